@@ -17,6 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::group::Group;
@@ -71,6 +73,23 @@ pub(crate) async fn beat(groups: Groups, heartbeat: Duration) {
 }
 
 impl Group {
+    /// Whether this replica is with the majority: it heard its leader lately or, being the leader, most voters. One
+    /// that is cut off goes on naming the leader that it had.
+    pub fn is_with_majority(&self, lately: Duration) -> bool {
+        let leadership = *self.inner.leadership.borrow();
+        if !leadership.is_local {
+            return leadership.leader.is_some() && self.inner.pulse.silence() < lately;
+        }
+        let voters = self.status().voters;
+        let metrics = self.inner.core.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let heard = |node: &u64| {
+            let at = metrics.heartbeat.as_ref().and_then(|heard| heard.get(node).copied().flatten());
+            *node == self.inner.me || at.is_some_and(|at| at.elapsed() < lately)
+        };
+        voters.iter().filter(|node| heard(node)).count() > voters.len() / 2
+    }
+
     /// Runs openraft's timer if an election may become due; says whether this node leads.
     fn regulate(&self, heartbeat: Duration) -> bool {
         let leadership = *self.inner.leadership.borrow();

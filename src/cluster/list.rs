@@ -31,7 +31,8 @@ const SEARCH_MAX: Duration = Duration::from_secs(30);
 
 impl Cluster {
     /// Executions that match, in the order of listings: open ones first, then the latest closed, then
-    /// the latest started. `after` is the sort key of the last row of the page before.
+    /// the latest started. `after` is the sort key of the last row of the page before. A page that would be too large
+    /// is cut, and says so.
     pub async fn list(
         &self,
         namespace_id: &str,
@@ -41,10 +42,14 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<ListPage> {
         let pages = self.ask_shards(namespace_id, filter, page_size, after, false, deadline).await?;
+        // Behind the last row of a page that was cut its shard may have more.
+        let cut = pages.iter().filter(|page| page.is_cut).filter_map(|page| page.rows.last());
+        let end = cut.map(|row| row.sort_key.clone()).min();
         let mut rows: Vec<list_page::Row> = pages.into_iter().flat_map(|page| page.rows).collect();
+        rows.retain(|row| end.as_ref().is_none_or(|end| row.sort_key <= *end));
         rows.sort_by(|a, b| a.sort_key.cmp(&b.sort_key));
         rows.truncate(usize::try_from(page_size).unwrap_or(usize::MAX));
-        Ok(ListPage { rows, ..ListPage::default() })
+        Ok(ListPage { rows, is_cut: end.is_some(), ..ListPage::default() })
     }
 
     /// How many executions match; with the filter's GROUP BY also by status name.

@@ -41,11 +41,13 @@ pub(super) fn remains(
 ) -> std::result::Result<ListPage, Error> {
     let mut page = ListPage { quiet: true, ..ListPage::default() };
     let most = usize::try_from(list.page_size).unwrap_or(usize::MAX);
+    // With their memos so many runs could be too large to be sent.
+    let id = |run: Visibility| Visibility { workflow_id: run.workflow_id, run_id: run.run_id, ..Visibility::default() };
     let mut chains = BTreeSet::new();
     for slot in slots {
         store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |_, value| {
             if page.rows.len() < most {
-                let visibility = Visibility::decode(value).ok();
+                let visibility = Visibility::decode(value).ok().map(id);
                 page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility });
                 return ControlFlow::Continue(());
             }

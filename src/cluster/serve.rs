@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{
-    ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, notice, request, response,
-    shard_control,
+    ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, meta_call, notice, request,
+    response, shard_control,
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -125,10 +125,20 @@ impl Cluster {
             question @ (request::Kind::List(_) | request::Kind::CheckListings(_)) => {
                 self.serve_rows(question, deadline).await
             }
-            request::Kind::Meta(call) => match call.kind {
-                Some(kind) => self.inner.meta.serve(kind).await,
-                None => response::Kind::Failed(reply::invalid_argument("an empty change")),
-            },
+            request::Kind::Meta(call) => {
+                let leads = self.inner.meta.group().leadership().borrow().is_local;
+                match call.kind {
+                    // A node that has moved may reach this one alone, and the leader looks for it where it was.
+                    Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
+                        match self.meta_call(meta_call::Kind::UpdateMember(member), deadline).await {
+                            Ok(reply) => response::Kind::Meta(reply),
+                            Err(rejection) => response::Kind::Failed(rejection),
+                        }
+                    }
+                    Some(kind) => self.inner.meta.serve(kind).await,
+                    None => response::Kind::Failed(reply::invalid_argument("an empty change")),
+                }
+            }
             request::Kind::AwaitMetaIndex(index) => {
                 self.inner.meta.await_index(index, deadline.saturating_duration_since(Instant::now())).await;
                 response::Kind::Done(Done {})
@@ -165,7 +175,7 @@ impl Cluster {
         join: bristlecone_proto::node::JoinRequest,
         deadline: Instant,
     ) -> JoinReply {
-        use bristlecone_proto::node::{AllocateNode, meta_call};
+        use bristlecone_proto::node::AllocateNode;
         let allocate = AllocateNode { member: join.member, request_key: join.request_key };
         tracing::info!(address = %from.address, "a node asks to join");
         match self.meta_call(meta_call::Kind::AllocateNode(allocate), deadline).await {

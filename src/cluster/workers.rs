@@ -20,34 +20,37 @@ const MEMORY: Duration = Duration::from_secs(300);
 const ASK_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub struct Workers {
+pub struct Workers(Mutex<Known>);
+
+#[derive(Debug, Default)]
+struct Known {
     /// By namespace id and worker instance key.
-    known: Mutex<HashMap<(String, String), (Instant, WorkerHeartbeat)>>,
+    workers: HashMap<(String, String), (Instant, WorkerHeartbeat)>,
     /// When those that are gone were forgotten last: each start of a worker has a key of its own.
-    tidied: Mutex<Option<Instant>>,
+    tidied: Option<Instant>,
 }
 
 impl Workers {
     fn record(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) {
         let now = Instant::now();
-        let mut known = self.known.lock();
-        let mut tidied = self.tidied.lock();
-        if known.len() >= WORKERS_MAX || tidied.is_none_or(|at| now.duration_since(at) >= MEMORY) {
-            known.retain(|_, (at, _)| now.duration_since(*at) < MEMORY);
+        let Known { workers, tidied } = &mut *self.0.lock();
+        if workers.len() >= WORKERS_MAX || tidied.is_none_or(|at| now.duration_since(at) >= MEMORY) {
+            workers.retain(|_, (at, _)| now.duration_since(*at) < MEMORY);
             *tidied = Some(now);
         }
         for heartbeat in heartbeats {
             let key = (namespace_id.to_string(), heartbeat.worker_instance_key.clone());
-            if known.len() < WORKERS_MAX || known.contains_key(&key) {
-                known.insert(key, (now, heartbeat));
+            if workers.len() < WORKERS_MAX || workers.contains_key(&key) {
+                workers.insert(key, (now, heartbeat));
             }
         }
     }
 
     pub(super) fn of(&self, namespace_id: &str) -> Vec<WorkerHeartbeat> {
         let now = Instant::now();
-        let known = self.known.lock();
+        let known = self.0.lock();
         let live = known
+            .workers
             .iter()
             .filter(|((namespace, _), (at, _))| namespace == namespace_id && now.duration_since(*at) < MEMORY);
         live.map(|(_, (_, heartbeat))| heartbeat.clone()).collect()

@@ -79,6 +79,10 @@ fn of_key(name: &Node<'_>, values: &Node<'_>, entries: &mut Vec<Entry>) -> anyho
         keys::warn_of(name);
         return Ok(());
     };
+    // All of its values may be commented out.
+    if matches!(values.data, YamlData::Value(Scalar::Null)) {
+        return Ok(());
+    }
     let values = values.data.as_sequence().with_context(|| format!("{name} is not a list of values"))?;
     for entry in values {
         let line = entry.span.start.line();
@@ -122,10 +126,11 @@ fn constraints_of(node: &Node<'_>) -> anyhow::Result<Constraints> {
     let mut constraints = Constraints::default();
     for (field, node) in pairs(node, "constraints")? {
         let text = || node.data.as_str().map(str::to_owned).context("a constraint is not a text");
-        match field.data.as_str() {
+        // Case matters as little as in keys.
+        match field.data.as_str().map(str::to_ascii_lowercase).as_deref() {
             Some("namespace") => constraints.namespace = Some(text()?),
-            Some("taskQueueName") => constraints.task_queue = Some(text()?),
-            Some("taskType") => constraints.task_type = Some(task_type(node)?),
+            Some("taskqueuename") => constraints.task_queue = Some(text()?),
+            Some("tasktype") => constraints.task_type = Some(task_type(node)?),
             other => bail!("constraints are namespace, taskQueueName and taskType, not {other:?}"),
         }
     }

@@ -196,8 +196,14 @@ fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The original server takes a text, too.
 fn flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
-    *limit = value.as_bool().ok_or_else(|| anyhow!("{value} is neither true nor false"))?;
+    let given = match value.as_str() {
+        Some("true" | "True" | "TRUE" | "t" | "T" | "1") => Some(true),
+        Some("false" | "False" | "FALSE" | "f" | "F" | "0") => Some(false),
+        _ => value.as_bool(),
+    };
+    *limit = given.ok_or_else(|| anyhow!("{value} is neither true nor false"))?;
     Ok(())
 }
 

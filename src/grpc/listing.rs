@@ -59,9 +59,10 @@ impl Edge {
         let after = if token.is_empty() { Bytes::new() } else { self.open_place(namespace, query_hash, token)? };
         let most = self.cluster().settings_of(&namespace.name).edge.listing_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=most).contains(size)).unwrap_or(most);
-        let rows = self.cluster().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?.rows;
+        let page = self.cluster().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
         // As the API has it, a full page has a next one, which may be empty.
-        let is_full = rows.len() >= rows_max as usize;
+        let is_full = page.is_cut || page.rows.len() >= rows_max as usize;
+        let rows = page.rows;
         let next_page_token = match rows.last() {
             Some(last) if is_full => self.cluster().tokens().seal(&ListPageToken {
                 after: last.sort_key.clone(),

@@ -20,7 +20,7 @@ pub fn prepared(
     if meta.update_id.is_empty() {
         meta.update_id = edge.cluster().new_id();
     }
-    let limits = &edge.cluster().settings().core;
+    let limits = &edge.cluster().settings_of(&request.namespace).core;
     validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
     let policy = request.wait_policy.get_or_insert_default();
     match policy.lifecycle_stage() {

@@ -211,7 +211,8 @@ fn decide(draft: Draft<'_>, kind: &Kind) -> Step {
 
 /// An operator says that a quarantined chain may go on.
 fn release(mut draft: Draft<'_>) -> Step {
-    if draft.record().is_none_or(|record| record.quarantined.is_empty()) {
+    let Some(record) = draft.record() else { return draft.reject(reply::not_found("there is no such workflow")) };
+    if record.quarantined.is_empty() {
         return draft.unchanged(reply::done());
     }
     draft.record_mut().quarantined.clear();

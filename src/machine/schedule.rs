@@ -174,6 +174,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         schedule.head.conflict_token += 1;
         remember(schedule, &request.request_id);
     }
+    advance::pass_over(&mut draft);
     advance::go_on(&mut draft);
     draft.finish(reply::done())
 }

@@ -246,6 +246,8 @@ fn schedule(
     let head =
         record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
     run.head.standalone = Some(head.into());
+    // The activity has its own, which operators may change or take away: there is no workflow whose would stand in.
+    run.head.priority = None;
     let attributes = ActivityTaskScheduledEventAttributes {
         activity_id: command.activity_id.clone(),
         activity_type: command.activity_type.clone(),

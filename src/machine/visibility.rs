@@ -1,5 +1,7 @@
 //! What a listing shows of a run.
 
+use alloc::string::String;
+
 use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
@@ -19,7 +21,7 @@ pub fn of(chain: &ChainId, run: &Run) -> record::Visibility {
         workflow_id: chain.workflow_id.clone(),
         run_id: run.id.clone(),
         workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
-        task_queue: started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        task_queue: task_queue(run),
         status: run.head.status,
         start_time: Some(timestamp(run.start_time)),
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
@@ -34,6 +36,15 @@ pub fn of(chain: &ChainId, run: &Run) -> record::Visibility {
         parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
         root_workflow_id: root.map_or_else(|| chain.workflow_id.clone(), |e| e.workflow_id.clone()),
         root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
+    }
+}
+
+/// A standalone activity may have been moved to another queue than it was started on.
+fn task_queue(run: &Run) -> String {
+    let pending = run.activities.iter().next().map(|(_, pending)| pending);
+    match run.head.standalone.as_deref().and_then(|known| pending.or(known.closed.as_ref())) {
+        Some(activity) => activity.task_queue.clone(),
+        None => run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
     }
 }
 

@@ -33,14 +33,18 @@ const LAG_MAX: u64 = 100;
 const LIMBO: Duration = Duration::from_secs(5);
 /// How often a node makes sure that it is still a member.
 const REMOVAL_EVERY: Duration = Duration::from_secs(2);
+/// A node that has not heard of the majority for so long does not serve: longer than an election takes.
+const MAJORITY_MAX: Duration = Duration::from_secs(3);
 /// How often all rows are read, so that damage is found while the other replicas are whole.
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+/// How often it is said that this node should lead nothing, while nobody else takes what it leads.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// How often the disk is looked at.
 const DISK_EVERY: u32 = 4;
 
 /// Starts the loops of the keeper.
-/// `fatal` hears why the process has to stop.
-pub fn spawn(cluster: &Cluster, env: &Env, me: Member, fatal: &UnboundedSender<String>) {
+/// `seeds` are addresses of members that the node was told; `fatal` hears why the process has to stop.
+pub fn spawn(cluster: &Cluster, env: &Env, me: Member, seeds: Vec<String>, fatal: &UnboundedSender<String>) {
     let tasks = env.tasks.clone();
     tasks.spawn(tell_time(cluster.clone()));
     tasks.spawn(feel_pulse(cluster.clone()));
@@ -48,7 +52,7 @@ pub fn spawn(cluster: &Cluster, env: &Env, me: Member, fatal: &UnboundedSender<S
     tasks.spawn(keep_replicas(cluster.clone()));
     tasks.spawn(keep_groups(cluster.clone()));
     tasks.spawn(keep_placement(cluster.clone()));
-    tasks.spawn(report(cluster.clone(), me));
+    tasks.spawn(report(cluster.clone(), me, seeds));
     tasks.spawn(notice_removal(cluster.clone(), fatal.clone()));
     tasks.spawn(verify_rows(cluster.clone()));
     tasks.spawn(deletion::delete_namespaces(cluster.clone()));
@@ -136,7 +140,10 @@ fn brokers(parts: &Parts, view: &MetaView) -> Vec<u64> {
 
 fn is_ready(parts: &Parts, view: &MetaView) -> bool {
     let led = |group: &Group| group.leadership().borrow().leader.is_some();
-    parts.health.is_caught_up() && !view.cluster.cluster_id.is_empty() && parts.groups.0.list().iter().all(led)
+    // Every node has a replica of the metadata: it tells whether this one is cut off, or most are gone.
+    let with_majority = parts.meta.group().is_with_majority(MAJORITY_MAX);
+    let is_founded = !view.cluster.cluster_id.is_empty();
+    parts.health.is_caught_up() && is_founded && with_majority && parts.groups.0.list().iter().all(led)
 }
 
 /// Creates replicas that this node should hold, opens their shards, and removes those it should not.
@@ -194,6 +201,7 @@ async fn is_member_still(parts: &Parts, view: &MetaView, group: &Group) -> bool 
 async fn keep_groups(cluster: Cluster) {
     let parts = cluster.parts();
     let mut every = interval(PASS);
+    let mut warned: Option<Instant> = None;
     loop {
         every.tick().await;
         let view = cluster.meta();
@@ -201,6 +209,14 @@ async fn keep_groups(cluster: Cluster) {
         for group in parts.groups.0.list() {
             if !group.leadership().borrow().is_local {
                 continue;
+            }
+            match why_not_to_lead(parts, &view) {
+                Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
+                    tracing::warn!(reason, "should lead nothing");
+                    warned = Some(Instant::now());
+                }
+                Some(_) => {}
+                None => warned = None,
             }
             let step = async {
                 match view.shard(group.id()) {
@@ -343,11 +359,7 @@ fn takes_leaderships(parts: &Parts, answering: &BTreeSet<u64>, node: u64) -> boo
 
 /// Whether leaders have to leave this node.
 fn must_not_lead(parts: &Parts, view: &MetaView) -> bool {
-    let reason = why_not_to_lead(parts, view);
-    if let Some(reason) = &reason {
-        tracing::warn!(reason, "leads nothing");
-    }
-    reason.is_some()
+    why_not_to_lead(parts, view).is_some()
 }
 
 /// Its clock is wrong, its disk is full, it is starved, it drains, leaves, or has only begun to join.
@@ -389,12 +401,13 @@ async fn keep_placement(cluster: Cluster) {
 
 /// Tells the cluster this node's addresses and version, once after each start, and learns from the answer how new
 /// the metadata has to be.
-async fn report(cluster: Cluster, me: Member) {
+async fn report(cluster: Cluster, me: Member, seeds: Vec<String>) {
     let parts = cluster.parts();
     let mut view = parts.meta.watch();
-    let known = view.wait_for(|view| view.member(parts.me).is_some()).await.is_ok();
+    // Who has no metadata after so long may be looked for where it is not: it says where it is all the same.
+    let ended = matches!(timeout(STEP_TIME, view.wait_for(|view| view.member(parts.me).is_some())).await, Ok(Err(_)));
     let member = Member { node_id: parts.me, ..me };
-    if !known {
+    if ended {
         return;
     }
     loop {
@@ -411,11 +424,17 @@ async fn report(cluster: Cluster, me: Member) {
             }
             Err(rejection) => {
                 tracing::debug!(reason = rejection.message, "the cluster does not know where this node is");
+                let request = || {
+                    let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
+                    Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) }
+                };
                 // A leader does not find who came back under another address, so it may be any of them.
                 for other in cluster.meta().present_members().filter(|other| other.node_id != parts.me) {
-                    let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
-                    let request = Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) };
-                    drop(parts.peers.call(other.node_id, request, PASS).await);
+                    drop(parts.peers.call(other.node_id, request(), PASS).await);
+                }
+                // They may have moved as well, and who has no metadata yet knows nobody.
+                for seed in &seeds {
+                    drop(parts.peers.call_address(seed, request(), PASS).await);
                 }
             }
         }
@@ -480,8 +499,11 @@ pub async fn hand_everything_over(cluster: &Cluster) {
     let handovers = led.map(|group| {
         let answering = &answering;
         async move {
-            let fit = |node: &u64| *node != parts.me && answering.contains(node);
-            let to = next_leader(&group.status(), fit);
+            let status = group.status();
+            let answers = |node: &u64| *node != parts.me && answering.contains(node);
+            // One that would hand it over at once is better than none.
+            let keeps = next_leader(&status, |node| takes_leaderships(parts, answering, *node));
+            let to = keeps.or_else(|| next_leader(&status, answers));
             if let Some(to) = to
                 && let Err(rejection) = cluster.hand_over(group.id(), to).await
             {

@@ -52,6 +52,8 @@ use crate::token::Tokens;
 
 /// Chains that one shard keeps in memory.
 const CHAINS_MAX: usize = 8_000;
+/// How long a founder listens whether another cluster misses a node here: members dial who is gone every second.
+const MISSED_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -70,6 +72,8 @@ pub struct Node {
 #[derive(Debug, Default)]
 struct Who {
     identity: RwLock<Option<Identity>>,
+    /// Which node of another cluster was looked for here, before this one had an identity.
+    missed: RwLock<Option<String>>,
     boot: u64,
     meta: OnceLock<tokio::sync::watch::Receiver<Arc<crate::meta::MetaView>>>,
 }
@@ -84,6 +88,24 @@ impl Policy for Who {
         let Some(meta) = self.meta.get() else { return false };
         let view = meta.borrow();
         view.member(node_id).is_some_and(|member| member.state() == record::member::State::Removed)
+    }
+
+    fn missed(&self, node_id: u64, cluster_id: &str) {
+        *self.missed.write() = Some(format!("node {node_id} of cluster {cluster_id}"));
+    }
+}
+
+impl Who {
+    /// Refuses to found a cluster in the place of a node whose disk is not mounted, or lost: what clients start in the
+    /// new one would be gone as soon as the old data is back.
+    async fn require_not_missed(&self) -> anyhow::Result<()> {
+        tokio::time::sleep(MISSED_TIME).await;
+        let missed = self.missed.read().clone();
+        let Some(node) = missed else { return Ok(()) };
+        anyhow::bail!(
+            "the data directory is empty, but {node} is looked for at this address: is its disk mounted? If its data \
+             is lost, remove it from its cluster and start here with --join instead of --bootstrap"
+        )
     }
 }
 
@@ -123,6 +145,10 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         ..record::Member::default()
     };
     let known = founding::identify(&config, &env, &peers, &me).await?;
+    // Nobody can look for a port that is another one each time, nor for a node in memory.
+    if known.founds && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
+        who.require_not_missed().await?;
+    }
     let identity = known.identity.clone();
     let (fatal_sender, fatal) = mpsc::unbounded_channel();
     let log = open_log(&config, &env, &known, &fatal_sender).await?;
@@ -168,7 +194,11 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     env.tasks.spawn(meta_actor.run());
     server.set_cluster(cluster.clone());
     env.tasks.spawn(cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
-    keeper::spawn(&cluster, &env, me, &fatal_sender);
+    let seeds = match &config.role {
+        Role::Join { seeds } => seeds.clone(),
+        Role::Restart | Role::Bootstrap { .. } => Vec::new(),
+    };
+    keeper::spawn(&cluster, &env, me, seeds, &fatal_sender);
     let dynamic = Arc::clone(&cluster.parts().dynamic);
     env.tasks.spawn(async move { dynamic.follow().await });
     // Before the first call: a client that connects at once finds them.

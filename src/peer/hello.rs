@@ -64,6 +64,9 @@ pub trait Policy: Debug + Send + Sync + 'static {
 
     /// Whether a node of this cluster was removed for good.
     fn is_removed(&self, node_id: u64) -> bool;
+
+    /// A member of a cluster looks for this node of it here, while this one belongs to none.
+    fn missed(&self, _node_id: u64, _cluster_id: &str) {}
 }
 
 /// Who is at the other end of a connection. Cheap to clone.
@@ -198,6 +201,9 @@ enum Standing {
 fn judge_dialler(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result<(Lane, Standing), String> {
     let standing = judge(me, policy, hello)?;
     if hello.expected_node_id != 0 && hello.expected_node_id != me.node_id {
+        if me.node_id == 0 && !hello.cluster_id.is_empty() {
+            policy.missed(hello.expected_node_id, &hello.cluster_id);
+        }
         let found = if me.node_id == 0 { "a node that has not joined".into() } else { format!("node {}", me.node_id) };
         return Err(format!("expected node {} at this address, but it is {found}", hello.expected_node_id));
     }

@@ -141,13 +141,18 @@ impl Actor {
                 } else if matches!(input.kind, Some(input::Kind::Wake(_))) {
                     let again = self.now() + WAKE_AGAIN_NANOS;
                     self.deadlines.again(key, again);
+                } else if let (Some(input::Kind::Answer(answer)), CallError::Busy) = (&input.kind, &error) {
+                    // Nobody else would ask for it, and what follows waits for it.
+                    self.outbox.again(key, answer.sequence);
                 }
                 return;
             }
         };
         self.settle_queries(key, &chain, &mut input, &reply, &noted);
-        if let Some(input::Kind::Answer(answer)) = &input.kind {
-            self.outbox.again(key, answer.sequence);
+        match &input.kind {
+            Some(input::Kind::Answer(answer)) => self.outbox.again(key, answer.sequence),
+            Some(input::Kind::Release(_)) => self.outbox.all_again(key),
+            _ => {}
         }
         if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
             && completed.next.is_some()

@@ -77,12 +77,17 @@ impl Outbox {
         send.target
     }
 
-    /// An answer was taken. Is its row still there, then the run has ended over it, as one does that hits a limit: sent
-    /// again, the row is answered to the closed run.
+    /// An answer came. Is its row still there, then the step failed, or the run has ended over it, as one does that hits
+    /// a limit: sent again, the row is answered once more, or to the closed run.
     pub fn again(&mut self, sender: &ChainKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
         }
+    }
+
+    /// The sender is in service again. Answers that came meanwhile were refused: they are asked for once more.
+    pub fn all_again(&mut self, sender: &ChainKey) {
+        self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
     /// Takes what is to be sent now.

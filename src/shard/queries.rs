@@ -182,7 +182,7 @@ impl Queries {
         let mut expired = Expired::default();
         for (id, query) in &mut self.direct {
             let untaken_until = query.deadline - NO_POLLER_MARGIN;
-            if query.deadline <= now {
+            if query.deadline <= now || query.respond.is_closed() {
                 over.push(*id);
             } else if !query.taken && !query.asked && untaken_until <= now {
                 query.asked = true;

@@ -30,6 +30,8 @@ use crate::filter::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, inde
 
 /// Ranges and rows between two looks at the clock.
 const ROWS_A_LOOK: u32 = 256;
+/// Bytes of a page's rows: they have to fit into one message between nodes.
+const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Slots in which the ways are tried.
 const SAMPLED_SLOTS: usize = 4;
 /// What a way may cost there: first this, then four times as much as often as no way gets by with it.
@@ -66,7 +68,20 @@ pub fn search(
     search.slots(slots.clone(), &slots, &plan)?;
     let row = |(key, run)| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
     search.page.rows = search.best.into_iter().map(row).collect();
+    cut(&mut search.page);
     Ok(search.page)
+}
+
+/// Leaves out the rows with which the page would be too large, but never the first one.
+fn cut(page: &mut ListPage) {
+    let mut bytes = 0;
+    let fitting = page.rows.iter().take_while(|row| {
+        bytes += row.encoded_len();
+        bytes <= PAGE_BYTES_MAX
+    });
+    let rows = fitting.count().max(1);
+    page.is_cut = rows < page.rows.len();
+    page.rows.truncate(rows);
 }
 
 /// What can be said of a run's place in the listing by its index row alone.

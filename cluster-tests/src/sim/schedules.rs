@@ -1,4 +1,5 @@
-//! Schedules: a client creates one, triggers it, pauses it, has it make up for the past, and deletes it.
+//! Schedules: a client creates one, triggers it, pauses it, has it make up for the past, says again what it is, and
+//! deletes it.
 //!
 //! # Contract
 //! The times of a schedule are the multiples of its interval, and a workflow that it starts is named after the time.
@@ -17,7 +18,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, DeleteScheduleRequest, DescribeScheduleRequest, DescribeScheduleResponse,
-    PatchScheduleRequest,
+    PatchScheduleRequest, UpdateScheduleRequest,
 };
 use prost_types::Timestamp;
 use tokio::time::sleep;
@@ -73,6 +74,7 @@ pub async fn keep(world: Arc<World>, number: u64, mut rng: Rng) {
     let every_s = i64::try_from(rng.between(3..=9)).unwrap_or(5);
     let mut client = Client { world, id: format!("{PREFIX}{number}"), requests: 0 };
     let script = format!("A T{}", rng.between(10..=every_s.unsigned_abs() * 1_500));
+    let schedule = schedule(&client.id, every_s, policy, &script);
     let from = client.now();
     let created = Span { from, to: i64::MAX };
     client.note(|all, id| {
@@ -81,7 +83,7 @@ pub async fn keep(world: Arc<World>, number: u64, mut rng: Rng) {
         let asked = Asked { every_s, policy, created, deleted, triggers, past, perhaps_paused, paused, decided };
         all.insert(id.to_string(), asked);
     });
-    if client.create(&mut rng, every_s, policy, &script).await.is_err() {
+    if client.create(&mut rng, &schedule).await.is_err() {
         return;
     }
     let to = client.now();
@@ -89,9 +91,10 @@ pub async fn keep(world: Arc<World>, number: u64, mut rng: Rng) {
     for _ in 0..rng.between(2..=5) {
         let pause = rng.millis(1_500..=7_000);
         sleep(pause).await;
-        let done = match rng.below(3) {
+        let done = match rng.below(4) {
             0 => client.trigger(&mut rng).await,
             1 => client.past(&mut rng, every_s).await,
+            2 => client.update(&mut rng, &schedule).await,
             _ => client.pause(&mut rng).await,
         };
         if done.is_err() {
@@ -126,29 +129,11 @@ impl Client {
         });
     }
 
-    async fn create(&mut self, rng: &mut Rng, every_s: i64, policy: Policy, input: &str) -> Result<(), Status> {
-        let interval = Some(prost_types::Duration { seconds: every_s, nanos: 0 });
-        let workflow = NewWorkflowExecutionInfo {
-            workflow_id: self.id.clone(),
-            workflow_type: Some(WorkflowType { name: "sim".into() }),
-            task_queue: Some(script::queue()),
-            input: Some(script::payload(input)),
-            workflow_task_timeout: script::millis(3_000),
-            ..NewWorkflowExecutionInfo::default()
-        };
-        let schedule = Schedule {
-            spec: Some(ScheduleSpec {
-                interval: vec![IntervalSpec { interval, phase: None }],
-                ..ScheduleSpec::default()
-            }),
-            action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
-            policies: Some(SchedulePolicies { overlap_policy: policy.into(), ..SchedulePolicies::default() }),
-            state: None,
-        };
+    async fn create(&mut self, rng: &mut Rng, schedule: &Schedule) -> Result<(), Status> {
         let request = CreateScheduleRequest {
             namespace: NAMESPACE.to_string(),
             schedule_id: self.id.clone(),
-            schedule: Some(schedule),
+            schedule: Some(schedule.clone()),
             request_id: format!("{}-create", self.id),
             ..CreateScheduleRequest::default()
         };
@@ -157,6 +142,23 @@ impl Client {
             async move { service.create_schedule(request).await }
         };
         self.insist(rng, "create", ask).await.map(|_| ())
+    }
+
+    /// The schedule stays what it is: no time may be lost or taken twice.
+    async fn update(&mut self, rng: &mut Rng, schedule: &Schedule) -> Result<(), Status> {
+        self.requests += 1;
+        let request = UpdateScheduleRequest {
+            namespace: NAMESPACE.to_string(),
+            schedule_id: self.id.clone(),
+            schedule: Some(schedule.clone()),
+            request_id: format!("{}-{}", self.id, self.requests),
+            ..UpdateScheduleRequest::default()
+        };
+        let ask = |mut service: Service| {
+            let request = timed(request.clone());
+            async move { service.update_schedule(request).await }
+        };
+        self.insist(rng, "update", ask).await.map(|_| ())
     }
 
     async fn patch(&mut self, rng: &mut Rng, what: &str, patch: SchedulePatch) -> Result<(), Status> {
@@ -296,6 +298,24 @@ impl Client {
             let pause = rng.millis(50..=500);
             sleep(pause).await;
         }
+    }
+}
+
+fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule {
+    let interval = Some(prost_types::Duration { seconds: every_s, nanos: 0 });
+    let workflow = NewWorkflowExecutionInfo {
+        workflow_id: id.to_string(),
+        workflow_type: Some(WorkflowType { name: "sim".into() }),
+        task_queue: Some(script::queue()),
+        input: Some(script::payload(input)),
+        workflow_task_timeout: script::millis(3_000),
+        ..NewWorkflowExecutionInfo::default()
+    };
+    Schedule {
+        spec: Some(ScheduleSpec { interval: vec![IntervalSpec { interval, phase: None }], ..ScheduleSpec::default() }),
+        action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+        policies: Some(SchedulePolicies { overlap_policy: policy.into(), ..SchedulePolicies::default() }),
+        state: None,
     }
 }
 

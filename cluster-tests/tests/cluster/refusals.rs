@@ -40,8 +40,18 @@ async fn an_address_that_another_cluster_took_over() {
     let mut ours = Cluster::start("two", 3).await;
     let place = ours.node(3).place.clone();
     ours.node(3).kill();
+    // An empty directory founds nothing there: the disk of ours may not be mounted.
     let mut other = Cluster::empty("taken");
-    other.add_at(place);
+    other.add_at(place.clone());
+    assert_eq!(other.node(1).wait_end(TIME).await.code(), Some(1));
+    assert!(other.node(1).log().contains("is looked for at this address"), "{}", other.node(1).log());
+    // One that was founded elsewhere may move there.
+    other.node(1).place = Place::local();
+    other.node(1).start().expect("the program starts");
+    other.wait_healthy().await;
+    other.node(1).stop().await;
+    other.node(1).place = place;
+    other.node(1).start().expect("the program starts");
     // Nodes of the one dial the other, and both say why nothing comes of it.
     for (cluster, number) in [(&mut ours, 1), (&mut other, 1)] {
         until("a refusal in the log", TIME, || {

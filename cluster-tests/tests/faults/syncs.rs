@@ -29,6 +29,7 @@ async fn f10_a_sync_fails_once() {
             .args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync"])
             .args(["-e", "inject=fdatasync:error=EIO:when=1", "-p", &pid])
             .stdin(Stdio::null())
+            .stderr(Stdio::piped())
             .spawn()
             .expect("strace was found");
         let begun = Instant::now();
@@ -42,6 +43,9 @@ async fn f10_a_sync_fails_once() {
         })
         .await;
         if forbidden && stage.cluster.node(victim).is_running() {
+            let said = injector.wait_with_output().expect("it has ended").stderr;
+            let said = String::from_utf8_lossy(&said);
+            assert!(said.contains("not permitted"), "strace ended, and the node did not: {said}");
             println!("skipped: strace may not follow other processes here");
             return;
         }

@@ -15,6 +15,7 @@ mod cluster_status;
 mod drain_node;
 mod join_node;
 mod leave_node;
+mod release_workflow;
 mod remove_node;
 mod transfer_leader;
 mod undrain_node;
@@ -26,8 +27,9 @@ use bristlecone_machine::reply;
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
 use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, RemoveNodeRequest,
-    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse,
+    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
+    ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
+    UndrainNodeRequest, UndrainNodeResponse,
 };
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
@@ -141,6 +143,14 @@ impl AdminService for Admin {
     ) -> std::result::Result<Response<CheckVisibilityResponse>, Status> {
         let by = answer_by(&request);
         answer(check_visibility::check_visibility(self, request.into_inner(), by).await)
+    }
+
+    async fn release_workflow(
+        &self,
+        request: Request<ReleaseWorkflowRequest>,
+    ) -> std::result::Result<Response<ReleaseWorkflowResponse>, Status> {
+        let by = answer_by(&request);
+        answer(release_workflow::release_workflow(self, request.into_inner(), by).await)
     }
 }
 

@@ -4,8 +4,9 @@ use anyhow::{Context, bail};
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
 use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, RemoveNodeRequest,
-    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse,
+    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
+    ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
+    UndrainNodeRequest, UndrainNodeResponse,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -89,6 +90,13 @@ impl AdminService for Unjoined {
         &self,
         _: Request<CheckVisibilityRequest>,
     ) -> Result<Response<CheckVisibilityResponse>, Status> {
+        not_a_member()
+    }
+
+    async fn release_workflow(
+        &self,
+        _: Request<ReleaseWorkflowRequest>,
+    ) -> Result<Response<ReleaseWorkflowResponse>, Status> {
         not_a_member()
     }
 }

@@ -9,6 +9,8 @@
 //!
 //! Whatever puts an activity back changes its stamp, so that a task already offered is not started.
 
+use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -24,9 +26,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::{is_started, options};
+use crate::chain::Run;
 use crate::draft::{Draft, normal_queue};
-use crate::stamp::{UnixNanos, duration_nanos, nanos, timestamp};
-use crate::{Step, fold, reply, retry, validate};
+use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
+use crate::{Step, fold, reply, retry, standalone, validate};
 
 /// Which pending activities of a run are meant.
 enum Wanted<'a> {
@@ -174,6 +177,10 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if given.is_some() && request.update_mask.is_none() {
         return draft.reject(reply::invalid_argument("UpdateMask is not provided"));
     }
+    let delay = match new_delay(&draft, given, &paths) {
+        Ok(delay) => delay,
+        Err(rejection) => return draft.reject(rejection),
+    };
     let (now, limits) = (draft.now(), draft.at().limits);
     draft.begin_transition(&run_id);
     let mut last = None;
@@ -190,6 +197,10 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
             },
         };
         let mut answer = wanted.clone();
+        if let Some(delay) = delay {
+            put_off(draft.run_mut(&run_id), id, delay, now);
+            answer.start_delay = draft.run(&run_id).head.standalone.as_ref().and_then(|known| known.start_delay);
+        }
         change(&mut draft, &run_id, id, |activity| {
             if activity.original_options.is_none() {
                 activity.original_options = Some(of(activity));
@@ -209,6 +220,35 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     }
     let response = UpdateActivityOptionsResponse { activity_options: last };
     draft.finish(reply::of(ReplyKind::ActivityOptions(response)))
+}
+
+/// The start delay in nanoseconds that a standalone activity is given, if the mask names it.
+fn new_delay(
+    draft: &Draft<'_>,
+    given: Option<&ActivityOptions>,
+    paths: &BTreeSet<String>,
+) -> Result<Option<i64>, Rejection> {
+    let named = paths.contains("startDelay") && standalone::is_standalone(draft.id());
+    let Some(given) = given.filter(|_| named) else { return Ok(None) };
+    let delay = validate::duration(given.start_delay.as_ref())
+        .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
+    Ok(Some(duration_nanos(delay.as_ref())))
+}
+
+/// Moves the first attempt of a standalone activity, unless a worker has had one: to so long after the activity's
+/// start, or to now, when that has passed. Timeouts count from there.
+fn put_off(run: &mut Run, scheduled_event_id: i64, delay: i64, now: UnixNanos) {
+    let start = run.start_time;
+    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
+    let first = activity.first_scheduled_time.as_ref().map_or(start, nanos);
+    let at = start.saturating_add(delay).max(first.min(now));
+    let had_one = is_started(activity) || activity.last_attempt_complete_time.is_some();
+    if had_one || at == first {
+        return;
+    }
+    activity.first_scheduled_time = Some(timestamp(at));
+    activity.scheduled_time = activity.first_scheduled_time;
+    run.head.standalone.get_or_insert_default().start_delay = (at > start).then(|| duration(at.saturating_sub(start)));
 }
 
 /// The open run and the scheduled event ids of the activities that are meant, at least one.
@@ -260,8 +300,9 @@ fn forget_heartbeat(activity: &mut record::Activity) {
     activity.last_heartbeat_time = None;
 }
 
-/// Puts an attempt that nobody has back, to be offered then.
+/// Puts an attempt that nobody has back, to be offered then, though not before a start delay is over.
 fn reschedule(activity: &mut record::Activity, at: UnixNanos, now: UnixNanos) {
+    let at = at.max(activity.first_scheduled_time.as_ref().map_or(0, nanos));
     activity.scheduled_time = Some(timestamp(at));
     activity.offered = !activity.paused && at <= now;
     activity.last_failure = None;

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
-use crate::{retry, rules};
+use crate::{retry, rules, standalone};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
@@ -27,7 +27,10 @@ pub(super) fn follow(
 ) -> Result<(), RetryState> {
     let id = activity.scheduled_event_id;
     let rule = rules::pauses(draft, run_id, activity);
-    match decide(activity, activity.paused || rule.is_some(), failure, draft.now()) {
+    // The API promises that the last attempt of a paused activity ends it; that of a workflow waits all the same, as by
+    // the original server.
+    let ends = standalone::is_standalone(draft.id()) && is_last(activity);
+    match decide(activity, !ends && (activity.paused || rule.is_some()), failure, draft.now()) {
         Decision::Close(state) => return Err(state),
         Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),
     }
@@ -93,6 +96,12 @@ fn next_attempt(
     if let Some(interval) = interval {
         activity.scheduled_time = Some(timestamp(now.saturating_add(interval)));
     }
+}
+
+/// Whether the policy allows no attempt after this one.
+fn is_last(activity: &record::Activity) -> bool {
+    let most = activity.retry_policy.as_ref().map_or(0, |policy| policy.maximum_attempts);
+    most > 0 && activity.attempt >= most
 }
 
 /// When all attempts together have to be over, if ever.

@@ -138,7 +138,7 @@ impl Draft<'_> {
     }
 
     fn visibility_row(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        // What a listing shows of an open run stands in these, but for the delay of a standalone activity.
+        // What a listing shows of an open run stands in these, but for a standalone activity's delay and task queue.
         let same = |before: &Run| {
             before.head.status == now.head.status && Arc::ptr_eq(&before.fields, &now.fields) && now.is_running()
         };

@@ -72,6 +72,15 @@ pub(super) fn take_times(draft: &mut Draft<'_>) -> bool {
     false
 }
 
+/// Leaves out what a new spec names before now: nothing of it is taken, and there may be millions of times since the
+/// last action. Those that jitter may move past now stay.
+pub(super) fn pass_over(draft: &mut Draft<'_>) {
+    let Some(schedule) = &draft.chain().schedule else { return };
+    let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref())).max(0);
+    let earliest = draft.now().saturating_sub(jitter).saturating_sub(SECOND);
+    set_processed(draft, earliest);
+}
+
 fn set_processed(draft: &mut Draft<'_>, at: UnixNanos) {
     if let Some(schedule) = draft.schedule_mut()
         && schedule.head.processed.as_ref().is_none_or(|processed| nanos(processed) < at)

@@ -40,11 +40,17 @@ const INTERNAL: [&str; 6] = [
     "TemporalExternalPayloadSizeBytes",
 ];
 
-/// Drops what a run was given under names that its namespace has forgotten since. SDKs hand on all that a run
-/// has, and no worker can take a name out of the history.
+/// Drops what a run was given under names that its namespace has forgotten since, or has for values of another type by
+/// now. SDKs hand on all that a run has, and no worker can take a name out of the history.
 pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &Stamp<'_>) {
-    let fields = &mut attributes.indexed_fields;
-    fields.retain(|name, _| !had.indexed_fields.contains_key(name) || is_ours(name) || type_of(name, at).is_some());
+    attributes.indexed_fields.retain(|name, payload| {
+        let had = had.indexed_fields.get(name);
+        match type_of(name, at) {
+            _ if is_ours(name) => true,
+            None => had.is_none(),
+            Some(value_type) => fits(payload, value_type) || had.is_none_or(|had| had.data != payload.data),
+        }
+    });
 }
 
 /// Whether the attributes may be set: their names, how many they are, and their types.
@@ -274,6 +280,31 @@ mod tests {
         ] {
             assert!(check_one(name, text).is_err(), "{name}: {text}");
         }
+    }
+
+    #[test]
+    fn a_run_goes_on_without_what_has_another_type_by_now() {
+        let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
+        let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
+        let limits = Limits::default();
+        let at = Stamp {
+            now: 0,
+            seed: 0,
+            limits: &limits,
+            namespace: &namespace,
+            namespaces: &NoNamespaces,
+            caller_timeout_ms: 0,
+        };
+        let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
+        let is_kept = |now: &str, had: &str| {
+            let mut attributes = with(now);
+            drop_forgotten(&mut attributes, &with(had), &at);
+            !attributes.indexed_fields.is_empty()
+        };
+        assert!(!is_kept("\"5\"", "\"5\""));
+        assert!(is_kept("5", "5"));
+        // A new value that is wrong is the worker's mistake.
+        assert!(is_kept("\"6\"", "\"5\""));
     }
 
     #[test]

@@ -21,6 +21,14 @@ fn offer(tasks: Vec<OfferedTask>) -> Offer {
     Offer { queue: Some(key()), group_id: 2, backlog_count: tasks.len() as u64, tasks, ..Offer::default() }
 }
 
+/// What comes of one poll and one task.
+fn match_one(brokers: &mut Brokers, now: Instant) -> Match {
+    brokers.register(poll(1, 60_000), now, 0);
+    let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1)]), now);
+    let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
+    matched
+}
+
 #[test]
 fn urgent_tasks_go_first_and_the_longest_waiting_poll_gets_them() {
     let now = Instant::now();
@@ -51,12 +59,10 @@ fn there_is_room_for_what_all_shards_offer() {
 fn repeated_offers_and_registrations_change_nothing() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    brokers.register(poll(1, 1_000), now, 0);
-    brokers.register(poll(1, 1_000), now, 0);
-    let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1)]), now);
-    let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
+    brokers.register(poll(1, 60_000), now, 0);
+    let matched = match_one(&mut brokers, now);
     // While the claim is under way neither is matched again.
-    assert!(brokers.register(poll(1, 1_000), now, 0).is_empty());
+    assert!(brokers.register(poll(1, 60_000), now, 0).is_empty());
     assert!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.is_empty());
     // A stale task is dropped; the poll still waits and takes the next one.
     assert!(brokers.settle(matched, Outcome::Stale, now).is_empty());
@@ -67,9 +73,7 @@ fn repeated_offers_and_registrations_change_nothing() {
 fn a_task_that_is_given_back_before_its_match_is_settled_is_not_forgotten() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    brokers.register(poll(1, 60_000), now, 0);
-    let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1)]), now);
-    let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
+    let matched = match_one(&mut brokers, now);
     brokers.cancel(&key(), 7, &[1]);
     // Its poll was gone when it came: the shard has taken the start back, and offers the task again.
     assert!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.is_empty());
@@ -107,9 +111,7 @@ fn a_claim_that_nobody_decides_is_made_again_and_again_but_not_for_ever() {
 fn a_poll_that_ends_during_its_match_does_not_come_back() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    brokers.register(poll(1, 60_000), now, 0);
-    let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1)]), now);
-    let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
+    let matched = match_one(&mut brokers, now);
     brokers.cancel(&key(), 7, &[1]);
     assert!(brokers.settle(matched, Outcome::Stale, now).is_empty());
     assert!(brokers.offer(1, offer(vec![task("b", 3, 2)]), now).0.is_empty());

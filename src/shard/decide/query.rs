@@ -19,6 +19,10 @@ use crate::shard::{CallError, ChainKey};
 impl Actor {
     /// Decides how a query is answered, and sets it on its way.
     pub(super) fn route_query(&mut self, key: &ChainKey, chain: &ChainId, mut query: WaitingQuery) {
+        // No worker is to answer whoever has given up.
+        if query.respond.is_closed() {
+            return;
+        }
         let input = Input { kind: Some(input::Kind::Query((*query.request).clone())), origin: None };
         let left = millis(query.deadline.saturating_duration_since(Instant::now()));
         let reply = match self.step(key, chain, &input, left) {
@@ -67,6 +71,7 @@ impl Actor {
     /// The queries of a run that go with its workflow task.
     pub(super) fn attach_queries(&mut self, key: &ChainKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
         let Some(live) = self.chains.loaded(key) else { return Default::default() };
+        live.queries.retain(|query| !query.respond.is_closed());
         let mut attached = BTreeMap::new();
         for query in live.queries.iter_mut().filter(|query| query.run_id == run_id) {
             query.with_task = true;
@@ -89,8 +94,10 @@ impl Actor {
         if live.queries.is_empty() {
             return;
         }
-        if let (Some(input::Kind::CompleteWorkflowTask(complete)), Some(ReplyKind::WorkflowTaskCompleted(_))) =
-            (&mut input.kind, &reply.kind)
+        // What a worker says with a task that fails comes from a state that is not kept: the next task answers.
+        if let Some(input::Kind::CompleteWorkflowTask(complete)) = &mut input.kind
+            && let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &reply.kind
+            && completed.failed.is_none()
         {
             let results = complete.request.as_mut().map(|r| std::mem::take(&mut r.query_results)).unwrap_or_default();
             let (answered, waiting): (Vec<_>, Vec<_>) =

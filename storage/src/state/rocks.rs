@@ -325,11 +325,21 @@ impl StateStore for RocksStore {
         let Some(directory) = &self.directory else {
             return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()));
         };
-        // Files that a compaction replaces meanwhile must stay to be read.
-        self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
-        let verified = verify_files(directory, self.options.open_files_max);
-        self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
-        verified.map_err(classify)
+        // Files that a compaction replaces meanwhile must stay to be read. While all of a large store is read they
+        // would fill the disk: so it is read in parts, and they go after each.
+        let parts = u16::try_from(self.usage()?.disk / VERIFIED_BYTES).unwrap_or(PARTS_MAX).min(PARTS_MAX);
+        let slots = keys::SLOTS.div_ceil(parts + 1);
+        let all = KeyRange::all();
+        let mut start = all.start;
+        for slot in (slots..keys::SLOTS).step_by(slots.into()).map(Some).chain([None]) {
+            let end = slot.map_or_else(|| all.end.clone(), |slot| keys::slot_range(slot, keys::SLOTS).start);
+            let part = KeyRange::new(std::mem::replace(&mut start, end.clone()), end);
+            self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
+            let verified = verify_files(directory, self.options.open_files_max, &part);
+            self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
+            verified.map_err(classify)?;
+        }
+        Ok(())
     }
 
     fn usage(&self) -> Result<Usage> {
@@ -409,14 +419,21 @@ const FAMILY: &str = "default";
 const BATCH_HEADER_BYTES: usize = 12;
 const BULK_READ_BYTES: usize = 1 << 20;
 
-/// Reads all files of a directory as another process would: past every cache of the open store.
-fn verify_files(directory: &Path, open_files_max: i32) -> std::result::Result<(), rocksdb::Error> {
+/// Bytes that are verified in one go, as long as these are not too many parts.
+const VERIFIED_BYTES: u64 = 4 << 30;
+const PARTS_MAX: u16 = 255;
+
+/// Reads a part of the rows in the files of a directory as another process would: past every cache of the open store.
+fn verify_files(directory: &Path, open_files_max: i32, part: &KeyRange) -> std::result::Result<(), rocksdb::Error> {
     let cache = Cache::new_lru_cache(BULK_READ_BYTES);
     let db = DB::open_for_read_only(&tuning::bulk(&cache, open_files_max), directory, false)?;
     let mut reads = ReadOptions::default();
     reads.set_verify_checksums(true);
     reads.fill_cache(false);
     reads.set_readahead_size(BULK_READ_BYTES);
+    reads.set_iterate_lower_bound(&part.start[..]);
+    reads.set_iterate_upper_bound(&part.end[..]);
+    reads.set_total_order_seek(true);
     let mut rows = db.raw_iterator_opt(reads);
     rows.seek_to_first();
     walk(&mut rows, Direction::Forward, &mut |_, _| ControlFlow::Continue(()))
