@@ -121,6 +121,20 @@ need_build_tools() {
   need_rocksdb
 }
 
+# An interpreter that has the Python SDK, in BRISTLECONE_PYTHON.
+need_python_sdk() {
+  local venv=$tools/python requirements=$root/cluster-tests/sdk/python/requirements.txt
+  if ! cmp -s "$requirements" "$venv/requirements.txt"; then
+    rm -rf "$venv"
+    python3 -m venv "$venv" || { install_packages python3-venv && python3 -m venv "$venv"; }
+    "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements"
+    cp "$requirements" "$venv/requirements.txt"
+  fi
+  # The sandbox of the SDK imports modules anew for every workflow: half of the time goes when they stay compiled.
+  unset PYTHONDONTWRITEBYTECODE
+  export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
+}
+
 # The program, built when it is not up to date; BRISTLECONE_BIN names one that is there already.
 build_bristlecone() {
   if [ -n "${BRISTLECONE_BIN:-}" ]; then

@@ -48,6 +48,11 @@ impl Api {
         Self { nodes, attempt_time: Duration::from_secs(5), call_time: Duration::from_secs(60) }
     }
 
+    /// One for each node, which tries that node first.
+    pub fn each_first(addresses: &[String]) -> Vec<Self> {
+        (0..addresses.len()).map(|first| Self::new(&[&addresses[first..], &addresses[..first]].concat())).collect()
+    }
+
     /// One node, and no second attempt.
     pub fn once(address: &str) -> Self {
         Self { call_time: Duration::ZERO, ..Self::new(&[address.to_string()]) }

@@ -1,7 +1,7 @@
 //! A cluster of processes: starting, breaking and asking it.
 
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -12,11 +12,15 @@ use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::disk::Disk;
+use crate::network::Network;
 use crate::node::{Becomes, Node, Place, program};
 use crate::wait::until;
 
 /// How long a cluster may take to be healthy after whatever happened to it.
 pub const HEAL_TIME: Duration = Duration::from_secs(90);
+/// Nodes that have a machine of their own at one time, at most.
+const MACHINES: usize = 5;
 const CONNECT_TIME: Duration = Duration::from_secs(1);
 const ASK_TIME: Duration = Duration::from_secs(3);
 
@@ -27,20 +31,15 @@ pub struct Cluster {
     nodes: Vec<Node>,
     /// Numbers of those that were forgotten.
     gone: Vec<usize>,
+    /// Where each node has a machine of its own.
+    network: Option<Network>,
 }
 
 impl Cluster {
     /// Starts nodes on this machine and waits until the cluster is healthy.
     pub async fn start(name: &str, count: usize) -> Self {
-        Self::start_at(name, (0..count).map(|_| Place::local()).collect()).await
-    }
-
-    /// The same at given places.
-    pub async fn start_at(name: &str, places: Vec<Place>) -> Self {
-        let mut cluster = Self::empty(name);
-        for place in places {
-            cluster.add_at(place);
-        }
+        let mut cluster = Self::unstarted(name, count);
+        cluster.start_all();
         cluster.wait_healthy().await;
         cluster
     }
@@ -51,12 +50,66 @@ impl Cluster {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("temporary files can be written");
-        Self { dir, nodes: Vec::new(), gone: Vec::new() }
+        Self { dir, nodes: Vec::new(), gone: Vec::new(), network: None }
     }
 
-    /// Starts a further node, which joins (the first one founds); its number.
+    /// Nodes that are not started yet, each on a machine of its own: a network namespace and a file system.
+    ///
+    /// # Errors
+    /// This machine or user does not allow it; says what is missing.
+    pub fn on_machines(name: &str, count: usize) -> anyhow::Result<Self> {
+        let mut cluster = Self::empty(name);
+        cluster.network = Some(Network::new(MACHINES)?);
+        for _ in 0..count {
+            cluster.create_next()?;
+        }
+        Ok(cluster)
+    }
+
+    pub fn network(&self) -> &Network {
+        self.network.as_ref().expect("its nodes have machines of their own")
+    }
+
+    /// Starts a further node, which joins (the first one founds), in the place of a forgotten one if there is one; its
+    /// number.
     pub fn add(&mut self) -> usize {
-        self.add_at(Place::local())
+        let forgotten = self.gone.pop().inspect(|number| self.replace(*number));
+        let number = forgotten.unwrap_or_else(|| self.create_next().expect("there are machines"));
+        self.node(number).start().expect("the program starts");
+        number
+    }
+
+    fn create_next(&mut self) -> anyhow::Result<usize> {
+        let place = self.network.as_ref().map_or_else(Place::local, |network| network.place(self.nodes.len() + 1));
+        let number = self.create(place, self.next_becomes());
+        if self.network.is_some() {
+            self.node(number).mount_disk()?;
+        }
+        Ok(number)
+    }
+
+    /// Starts all nodes; does not wait for them to serve.
+    pub fn start_all(&mut self) {
+        for number in self.numbers() {
+            self.node(number).start().expect("the program starts");
+        }
+    }
+
+    /// kill -9 of all nodes.
+    pub fn kill_all(&mut self) {
+        self.nodes.iter_mut().for_each(Node::kill);
+    }
+
+    /// The power of these machines goes in the same moment, and comes back.
+    pub fn power_cycle(&mut self, numbers: &[usize]) {
+        Disk::power_off(numbers.iter().map(|number| self.nodes[number - 1].disk()));
+        for number in numbers {
+            self.node(*number).kill();
+        }
+        for number in numbers {
+            self.node(*number).disk().power_on();
+            self.node(*number).start().expect("the program starts");
+        }
     }
 
     pub fn add_at(&mut self, place: Place) -> usize {
@@ -233,9 +286,18 @@ impl Cluster {
 
     /// Runs one of the program's commands against a node.
     pub fn command(&self, number: usize, name: &str, arguments: &[&str]) -> Output {
+        self.command_line(number, name, arguments).output().expect("the program runs")
+    }
+
+    /// Begins `bristlecone cluster …` against a node.
+    pub fn spawn_cli(&self, number: usize, arguments: &[&str]) -> Child {
+        self.command_line(number, "cluster", arguments).stdout(Stdio::null()).spawn().expect("the program runs")
+    }
+
+    fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program());
         command.arg(name).args(arguments).args(["--address", &self.address(number)]);
-        command.output().expect("the program runs")
+        command
     }
 }
 

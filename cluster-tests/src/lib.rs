@@ -5,8 +5,9 @@
 //! wait.rs     waiting for conditions, with a bound                           network.rs  nodes in network namespaces, to cut
 //! api.rs      the API without an SDK: histories as bytes, single calls       worker.rs   SDK workers and clients
 //! load.rs     work under way, and the record of what was acknowledged        probe.rs    how long shards do not answer
-//! relay.rs    requests that come twice, or late                          skew.rs     wall clocks of nodes that are off
-//! limits.rs   processor time and disks that are short                    work/       workflows and activities
+//! relay.rs    requests that come twice, or late                              skew.rs     wall clocks of nodes that are off
+//! limits.rs   processor time and disks that are short                        work/       workflows and activities
+//! disk.rs     file systems whose power goes, and that fill up                flood.rs    as many writes as a cluster takes
 //! ```
 //!
 //! # Contract
@@ -22,6 +23,8 @@
 
 pub mod api;
 pub mod cluster;
+pub mod disk;
+pub mod flood;
 pub mod limits;
 pub mod load;
 pub mod network;

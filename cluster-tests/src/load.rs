@@ -60,21 +60,18 @@ struct Run {
 }
 
 impl Load {
-    /// Starts writers that call any of `addresses`; workers must poll `queue`.
-    pub fn start(name: &str, addresses: &[String], queue: &str, writers: u32) -> Self {
+    /// Starts writers that call any of `addresses`; one for each of `queues`, which workers must poll. Offers go to the
+    /// first.
+    pub fn start(name: &str, addresses: &[String], queues: &[&str]) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-        let api = |first: usize| {
-            let mut addresses = addresses.to_vec();
-            addresses.rotate_left(first);
-            Api::new(&addresses).with_times(ATTEMPT_TIME, STUCK_AFTER)
-        };
-        let apis: Vec<Api> = (0..addresses.len()).map(api).collect();
-        let writer = |(number, api): (u32, &Api)| {
+        let patient = |api: Api| api.with_times(ATTEMPT_TIME, STUCK_AFTER);
+        let apis: Vec<Api> = Api::each_first(addresses).into_iter().map(patient).collect();
+        let writer = |(number, (queue, api)): (usize, (&str, &Api))| {
             let prefix = format!("load-{name}-{number}");
             tokio::spawn(write(api.clone(), prefix, queue.to_string(), Arc::clone(&stop), Arc::clone(&done)))
         };
-        let writers = (0..writers).zip(apis.iter().cycle()).map(writer).collect();
-        Self { stop, done, writers, offers: Vec::new(), name: name.to_string(), queue: queue.to_string(), apis }
+        let writers = queues.iter().copied().zip(apis.iter().cycle()).enumerate().map(writer).collect();
+        Self { stop, done, writers, offers: Vec::new(), name: name.to_string(), queue: queues[0].to_string(), apis }
     }
 
     /// Starts so many workflows a second more, until the offer is ended.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::disk::Disk;
 use crate::wait::until;
 
 /// Ports below those that the system gives to outgoing connections: a node finds its own free again after a restart.
@@ -53,6 +54,7 @@ pub struct Node {
     pub name: String,
     pub dir: PathBuf,
     data_dir: PathBuf,
+    disk: Option<Disk>,
     becomes: Becomes,
     /// Further flags.
     pub flags: Vec<String>,
@@ -64,7 +66,17 @@ pub struct Node {
 impl Node {
     pub fn new(dir: PathBuf, name: String, place: Place, becomes: Becomes) -> Self {
         let data_dir = dir.join("data");
-        Self { place, name, dir, data_dir, becomes, flags: Vec::new(), environment: Vec::new(), process: None }
+        Self {
+            place,
+            name,
+            dir,
+            data_dir,
+            disk: None,
+            becomes,
+            flags: Vec::new(),
+            environment: Vec::new(),
+            process: None,
+        }
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -74,6 +86,19 @@ impl Node {
     /// The next start uses another directory.
     pub fn set_data_dir(&mut self, data_dir: PathBuf) {
         self.data_dir = data_dir;
+    }
+
+    /// The next start uses a file system of the node's own.
+    ///
+    /// # Errors
+    /// This machine or user does not allow it.
+    pub fn mount_disk(&mut self) -> anyhow::Result<()> {
+        self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"))?).dir.join("data");
+        Ok(())
+    }
+
+    pub fn disk(&self) -> &Disk {
+        self.disk.as_ref().expect("it has a disk of its own")
     }
 
     pub fn log_path(&self) -> PathBuf {

@@ -1,5 +1,8 @@
-//! Workers and clients of the Rust SDK, as it is published.
+//! Workers and clients of the Rust SDK, and workers of the Python SDK, as they are published.
 
+use std::fs::File;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::str::FromStr;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -56,6 +59,29 @@ impl Worker {
         let ended = tokio::task::spawn_blocking(move || thread.join());
         let outcome = within("the worker's end", STOP_TIME, ended).await.expect("joined");
         outcome.expect("the worker does not panic").expect("the worker ends well");
+    }
+}
+
+/// A process with a worker of the Python SDK, for the workflow `Doubles`. It ends when this is dropped.
+#[derive(Debug)]
+pub struct PythonWorker(Child);
+
+impl PythonWorker {
+    /// Starts one that talks to one node; `None` unless `BRISTLECONE_PYTHON` names an interpreter that has the SDK.
+    pub fn start(address: &str, queue: &str, log: &Path) -> Option<Self> {
+        let mut command = Command::new(std::env::var_os("BRISTLECONE_PYTHON")?);
+        command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/load_worker.py"), address, queue]);
+        let log = File::create(log).expect("temporary files can be written");
+        command.stdin(Stdio::piped()).stdout(log.try_clone().expect("it is open")).stderr(log);
+        Some(Self(command.spawn().expect("the interpreter is there")))
+    }
+}
+
+impl Drop for PythonWorker {
+    fn drop(&mut self) {
+        // It may have ended by itself: then its workflows were found stuck.
+        drop(self.0.kill());
+        drop(self.0.wait());
     }
 }
 

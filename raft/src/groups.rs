@@ -153,6 +153,11 @@ impl Groups {
         self.found(id, nothing).await
     }
 
+    /// The log that all of them write to.
+    pub fn log(&self) -> &Log {
+        &self.node.env.log
+    }
+
     pub fn group(&self, id: GroupId) -> Option<Group> {
         self.node.groups.read().get(&id).cloned()
     }

@@ -14,8 +14,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
 };
 use rand::seq::index::sample;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::Config;
@@ -130,10 +131,8 @@ where
             }
         }
         Some(rate) => {
-            let begun = Instant::now();
-            for number in 0..count {
-                let due = begun + Duration::from_secs_f64(number as f64 / rate);
-                sleep_until(due).await;
+            let mut beats = beats(count, rate);
+            while let Some((number, due)) = beats.recv().await {
                 while running.len() >= ON_THEIR_WAY_MAX || running.try_join_next().map(flatten).transpose()?.is_some() {
                     if running.len() >= ON_THEIR_WAY_MAX {
                         running.join_next().await.map(flatten).transpose()?;
@@ -147,6 +146,21 @@ where
         flatten(ended)?;
     }
     Ok(())
+}
+
+/// The numbers up to `count`, each with the time at which it is due, when that has come. From a thread: the runtime's
+/// timers are a millisecond or two late, which would be counted as the server's.
+fn beats(count: u64, per_second: f64) -> mpsc::Receiver<(u64, Instant)> {
+    let (sender, beats) = mpsc::channel(ON_THEIR_WAY_MAX);
+    std::thread::spawn(move || {
+        let begun = Instant::now();
+        (0..count).try_for_each(|number| {
+            let due = begun + Duration::from_secs_f64(number as f64 / per_second);
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            sender.blocking_send((number, due))
+        })
+    });
+    beats
 }
 
 fn flatten(ended: Result<anyhow::Result<()>, tokio::task::JoinError>) -> anyhow::Result<()> {

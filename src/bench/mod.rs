@@ -174,7 +174,7 @@ impl Pass {
             let filled = Instant::now();
             if scenario == Scenario::Priorities {
                 let numbers = 0..self.plan.workflows();
-                self.ledger.expect_in_order(numbers.map(|number| worker::level(self.plan.priority(number))));
+                self.ledger.expect_in_order(numbers.map(|number| self.plan.priority(number)));
             }
             self.hire();
             self.ledger.wait_all().await?;

@@ -202,7 +202,7 @@ impl Worker {
                 let after = started.and_then(|started| started.duration_since(due).ok()).unwrap_or_default();
                 self.ledger.was_due(number, &execution.run_id, after);
             }
-            Scenario::Priorities => self.ledger.came(level(self.plan.priority(number)), self.at_once),
+            Scenario::Priorities => self.ledger.came(self.plan.priority(number), self.at_once),
             _ => {}
         }
     }
@@ -300,12 +300,6 @@ impl Worker {
         // Too late: the server gives it to somebody again.
         drop(done.await);
     }
-}
-
-/// Of the priorities beyond the last level, the server takes all as that level.
-pub fn level(priority: u64) -> u64 {
-    const LAST: u64 = 5;
-    priority.min(LAST)
 }
 
 fn since(time: &prost_types::Timestamp) -> Duration {

@@ -49,8 +49,8 @@ pub(super) struct Args {
     /// Milliseconds of a timer in the scenarios `timer` and `open` [default: 1000, 1 day].
     #[arg(long, value_name = "MS")]
     timer_ms: Option<u64>,
-    /// Priorities that the scenario `priorities` asks for.
-    #[arg(long, default_value_t = 10)]
+    /// Priorities that the scenario `priorities` asks for; the server has to have as many (matching.priorityLevels).
+    #[arg(long, default_value_t = 5)]
     priorities: u64,
     /// Seconds until the first schedule is due in the scenario `schedules` [default: 10, and one for each thousand].
     #[arg(long, value_name = "SECONDS")]

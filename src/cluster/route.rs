@@ -40,10 +40,11 @@ pub enum Ask {
 impl Ask {
     /// How long it is worth trying while no leader answers.
     fn patience(&self) -> Duration {
-        match self {
-            Self::AwaitHistory(head) if head.wait_after_event_id > 0 => LEADERLESS_READER_MAX,
-            Self::AwaitHistory(_) | Self::Input(_) => LEADERLESS_MAX,
-        }
+        if self.waits_for_news() { LEADERLESS_READER_MAX } else { LEADERLESS_MAX }
+    }
+
+    fn waits_for_news(&self) -> bool {
+        matches!(self, Self::AwaitHistory(head) if head.wait_after_event_id > 0)
     }
 
     /// Whether asking twice does no harm.
@@ -179,6 +180,9 @@ impl Cluster {
                     }
                 }
                 Attempt::Elsewhere(next) => {
+                    if !ask.waits_for_news() && self.is_cut_off_from(shard) {
+                        return Err(unavailable("this node does not reach most replicas of the workflow's shard"));
+                    }
                     if now + PAUSE >= give_up {
                         return Err(unavailable("the shard of this workflow has no leader at the moment"));
                     }
@@ -193,6 +197,14 @@ impl Cluster {
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Whether no election is worth waiting for: the caller is better off with another node. One that has only just begun
+    /// has heard nobody yet.
+    fn is_cut_off_from(&self, shard: &record::Shard) -> bool {
+        let is_heard = |node: &&u64| **node == self.inner.me || !self.inner.peers.is_silent(**node);
+        let heard = shard.replicas.iter().filter(is_heard).count();
+        2 * heard < shard.replicas.len() && self.node().started.elapsed() > LEADERLESS_MAX
     }
 
     /// Who leads a shard, as far as this node knows.

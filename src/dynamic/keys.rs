@@ -108,6 +108,7 @@ const KEYS: &[Key] = &[
     key!("frontend.callbackHeaderMaxLength", Namespace, number, core.callback_header_bytes_max),
     key!("limit.historySize.suggestContinueAsNew", Namespace, number, core.history_bytes_suggest),
     key!("limit.historyCount.suggestContinueAsNew", Namespace, number, core.history_events_suggest),
+    key!("matching.priorityLevels", Namespace, number, core.priority_levels),
     key!("limit.numPendingActivities.error", Namespace, number, core.pending_activities_max),
     key!("limit.numPendingChildExecutions.error", Namespace, number, core.pending_children_max),
     key!("limit.numPendingSignals.error", Namespace, number, core.pending_signals_max),

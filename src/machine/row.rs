@@ -114,7 +114,7 @@ pub enum Row {
 pub struct TaskKey {
     pub kind: TaskKind,
     pub queue: String,
-    /// 1 (first) to 5; 3 when nothing was asked for.
+    /// The level, from 1 (first) on.
     pub priority: u8,
     /// When it was scheduled: within a priority the older goes first.
     pub scheduled: UnixNanos,

@@ -73,6 +73,8 @@ pub struct Limits {
     pub pending_children_max: usize,
     pub pending_signals_max: usize,
     pub pending_cancels_max: usize,
+    /// Levels of priority for the tasks of runs that begin; 0 means 5 (`matching.priorityLevels`).
+    pub priority_levels: u8,
     /// Signals that a run takes in its life (`history.maximumSignalsPerExecution`).
     pub signals_max: i64,
     /// Buffered events, and their bytes (`history.maximumBufferedEventsBatch`, `…SizeInBytes`).
@@ -178,6 +180,7 @@ impl Default for Limits {
             pending_children_max: 2_000,
             pending_signals_max: 2_000,
             pending_cancels_max: 2_000,
+            priority_levels: 0,
             signals_max: 10_000,
             buffered_events_max: 100,
             buffered_bytes_max: 2 * MIB as i64,

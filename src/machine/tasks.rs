@@ -12,6 +12,9 @@ use crate::row::{Row, TaskKey, TaskKind};
 use crate::stamp::nanos;
 use crate::workflow_task;
 
+/// Levels of priority unless others are configured.
+const LEVELS_DEFAULT: u8 = 5;
+
 /// A row of a backlog: its key and its value.
 pub type Offer = (TaskKey, record::Task);
 
@@ -46,7 +49,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     let key = TaskKey {
         kind: TaskKind::Workflow,
         queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
-        priority: level(task.priority.as_ref()),
+        priority: level(run, task.priority.as_ref()),
         scheduled: task.scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
@@ -73,7 +76,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
     let key = TaskKey {
         kind: TaskKind::Activity,
         queue: activity.task_queue.clone(),
-        priority: level(priority.as_ref()),
+        priority: level(run, priority.as_ref()),
         scheduled: activity.scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: activity.scheduled_event_id,
@@ -116,13 +119,13 @@ pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority
     })
 }
 
-/// 1 (first) to 5 (last); the middle when nothing was asked for.
-fn level(priority: Option<&Priority>) -> u8 {
-    const LAST: i32 = 5;
-    const MIDDLE: u8 = 3;
+/// 1 (first) to the last of the run's levels; the middle when nothing was asked for. Not by what is configured now: a
+/// row has to be found again where it was written.
+fn level(run: &Run, priority: Option<&Priority>) -> u8 {
+    let last = u8::try_from(run.head.priority_levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
     match priority.map_or(0, |priority| priority.priority_key) {
-        key if key <= 0 => MIDDLE,
-        key => u8::try_from(key.min(LAST)).unwrap_or(MIDDLE),
+        key if key <= 0 => last.div_ceil(2),
+        key => u8::try_from(key).map_or(last, |key| key.min(last)),
     }
 }
 

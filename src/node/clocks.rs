@@ -130,7 +130,7 @@ impl Clocks {
         ClockReading { wall: self.clock.wall(), leads_nothing, late_us }
     }
 
-    /// Whether this node is short of the processor, unlike the others.
+    /// Whether this node is short of the processor or the disk, unlike the others.
     pub fn is_starved(&self) -> bool {
         let readings = self.readings.lock();
         let last = readings.values().filter_map(VecDeque::back).filter(|heard| heard.at.elapsed() < FRESH);

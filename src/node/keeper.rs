@@ -77,12 +77,13 @@ fn tell(parts: &Parts, view: &MetaView) {
     }
 }
 
-/// Notes how late this process is woken.
+/// Notes how late this process is woken, or how long its disk has kept it waiting by then.
 async fn feel_pulse(cluster: Cluster) {
     loop {
         let due = Instant::now() + pulse::EVERY;
         sleep_until(due).await;
-        cluster.parts().clocks.pulse.woken(due.elapsed());
+        let parts = cluster.parts();
+        parts.clocks.pulse.woken(due.elapsed().max(parts.groups.0.log().busy_for()));
     }
 }
 
@@ -374,7 +375,7 @@ fn why_not_to_lead(parts: &Parts, view: &MetaView) -> Option<String> {
         return Some("the disk is nearly full".into());
     }
     if parts.clocks.is_starved() {
-        return Some("the process gets too little of the processor, unlike the others".into());
+        return Some("the process gets too little of the processor or of the disk, unlike the others".into());
     }
     let active = view.member(parts.me).is_some_and(|member| member.state() == State::Active);
     (!active).then(|| "the node is no active member".into())

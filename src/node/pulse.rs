@@ -1,10 +1,11 @@
-//! Whether this process gets the processor when it wants it.
+//! Whether this process gets the processor and the disk when it wants them.
 //!
 //! # Contract
-//! A task that wants to be woken four times a second notes how much later it is. A node that is woken late again and
-//! again while the others are not is starved (by a limit on its container, by a neighbour on its machine): as a leader
-//! it would hold up everybody, as a follower nobody. When all are late it is the load, and nobody moves. One long gap, as
-//! of a process that was stopped, says nothing about now.
+//! A task that wants to be woken four times a second notes how much later it is or, if that is more, for how long the
+//! log has waited for the disk by then. A node that is late again and again while the others are not is starved (by a
+//! limit on its container, by a neighbour on its machine, by a disk that fails): as a leader it would hold up everybody,
+//! as a follower nobody. When all are late it is the load, and nobody moves. One long gap, as of a process that was
+//! stopped, says nothing about now.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -53,7 +54,7 @@ impl Pulse {
         if state.late.len() < WAKES { Duration::ZERO } else { median(state.late.iter().copied().collect()) }
     }
 
-    /// Whether this node is, or lately was, short of the processor, unlike `others` (their lateness).
+    /// Whether this node is, or lately was, short of the processor or the disk, unlike `others` (their lateness).
     pub fn is_starved(&self, others: Vec<Duration>) -> bool {
         let own = self.lateness();
         let unlike_others = !others.is_empty() && own >= median(others) * TIMES;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bristlecone_machine::stamp::nanos;
 use bristlecone_proto::chain::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{Offer, OfferedTask, PollRegister, QueueKey};
+use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -30,7 +30,7 @@ use crate::shard::OFFERED_IN_ALL_MAX;
 use line::{Line, Waiting};
 
 /// Tasks of one queue that are held for each shard that has some: as many as a shard offers at one time. It offers
-/// others when most of these have gone: one that is not held would keep others waiting, too, until all are offered
+/// others when these have gone: one that is not held would keep others waiting, too, until all are offered
 /// again.
 const TASKS_OF_SHARD: usize = OFFERED_IN_ALL_MAX;
 /// For so many shards at least, and at most, there is room.
@@ -112,8 +112,8 @@ struct Flow {
 
 #[derive(Debug)]
 struct Backlog {
-    count: u64,
-    oldest: Option<UnixNanos>,
+    /// By priority.
+    levels: BTreeMap<u32, LevelBacklog>,
     said: Instant,
 }
 
@@ -218,7 +218,7 @@ impl Brokers {
         let Undecided { queue: key, order } = undecided;
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
         if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
-            queue.hold(order, offered, now);
+            queue.hold(order, offered);
         }
         self.matches(&key, now)
     }
@@ -260,12 +260,16 @@ impl Brokers {
         let Some(key) = offer.queue else { return (Vec::new(), Vec::new()) };
         let Some(queue) = self.queue(&key, now) else { return (Vec::new(), Vec::new()) };
         queue.used = now;
-        let backlog = queue.backlogs.entry(offer.group_id).or_insert(Backlog { count: 0, oldest: None, said: now });
+        for (priority, level) in &offer.backlog {
+            queue.flow(*priority, now).added.add(level.added, now);
+        }
+        let backlog = queue.backlogs.entry(offer.group_id).or_insert(Backlog { levels: BTreeMap::new(), said: now });
         backlog.said = now;
         // A query comes alone, and says nothing of the backlog.
-        if offer.tasks.iter().all(|task| task.query_id == 0) {
-            backlog.count = offer.backlog_count;
-            backlog.oldest = offer.oldest.as_ref().map(nanos);
+        if offer.backlog.is_empty() {
+            queue.flow(0, now).added.add(1, now);
+        } else {
+            backlog.levels = offer.backlog;
         }
         let deserted = queue.polls.is_empty()
             && queue.claimed_polls.is_empty()
@@ -280,7 +284,7 @@ impl Brokers {
             let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
             match queue.claimed_tasks.get_mut(&order) {
                 Some(again) => *again = Some(offered),
-                None => queue.hold(order, offered, now),
+                None => queue.hold(order, offered),
             }
         }
         (self.matches(&key, now), orphans)
@@ -290,7 +294,7 @@ impl Brokers {
     pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
         let Match { queue: key, poll, task, node, group_id, claims, since, until, .. } = matched;
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
-        let (order, priority, is_query) = (TaskOrder::of(&task), task.priority, task.query_id != 0);
+        let (order, priority) = (TaskOrder::of(&task), task.priority);
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
         let again = queue.claimed_tasks.remove(&order).flatten();
         let claims = claims + 1;
@@ -301,7 +305,7 @@ impl Brokers {
         match (outcome, again) {
             // The poll was gone when its task came, and the shard's word of that was faster than its answer; or the offer
             // was on its way before, and the next claim of the task comes to nothing.
-            (Outcome::Started | Outcome::Retry, Some(again)) => queue.hold(order, again, now),
+            (Outcome::Started | Outcome::Retry, Some(again)) => queue.hold(order, again),
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(node, group_id, queue = key.name, "a claim was not decided");
                 // Until it is claimed again, offers of it are treated as while it was being claimed.
@@ -313,13 +317,12 @@ impl Brokers {
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
         // A shard whose last task has gone offers nothing, and so says nothing.
         if matches!(outcome, Outcome::Started | Outcome::Stale)
-            && !is_query
-            && let Some(backlog) = queue.backlogs.get_mut(&group_id)
+            && let Some(level) = queue.backlogs.get_mut(&group_id).and_then(|said| said.levels.get_mut(&priority))
         {
-            backlog.count = backlog.count.saturating_sub(1);
+            level.count = level.count.saturating_sub(1);
         }
         match outcome {
-            Outcome::Started => queue.flow(priority, now).dispatched.count(now),
+            Outcome::Started => queue.flow(priority, now).dispatched.add(1, now),
             _ if !waits => {}
             // The poll waited longest already: it stays first.
             Outcome::Stale | Outcome::NoPollers | Outcome::Unspecified | Outcome::Retry => {
@@ -521,22 +524,25 @@ impl Queue {
         (matches, None)
     }
 
-    fn hold(&mut self, order: TaskOrder, offered: Offered, now: Instant) {
+    fn hold(&mut self, order: TaskOrder, offered: Offered) {
         // The later offer knows better who leads the shard.
         let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
-        if self.tasks.insert(priority, &fairness_key, order, offered) {
-            self.flow(priority, now).added.count(now);
-        }
+        self.tasks.insert(priority, &fairness_key, order, offered);
         if self.tasks.len() > TASKS_OF_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX) {
             self.tasks.pop_last();
         }
+    }
+
+    /// What waits in each shard, by priority.
+    fn said(&self) -> impl Iterator<Item = (&u32, &LevelBacklog)> {
+        self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
     }
 
     /// Tasks that wait besides those that are being matched, as far as is known. Polls that wait take theirs at once:
     /// some SDKs poll no other queue while they believe that this one has a backlog.
     fn backlog_left(&self) -> i64 {
         let held = self.tasks.len() as u64;
-        let said: u64 = self.backlogs.values().map(|backlog| backlog.count).sum();
+        let said: u64 = self.said().map(|(_, level)| level.count).sum();
         let claimed = self.claimed_tasks.len() as u64;
         let left = if held == 0 { 0 } else { held.max(said.saturating_sub(claimed)) };
         i64::try_from(left.saturating_sub(self.polls.len() as u64)).unwrap_or(i64::MAX)

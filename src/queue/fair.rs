@@ -5,7 +5,7 @@
 //! Each key of a level has a *pass*, which grows by 1/weight with every task of it that goes; the key with the
 //! smallest pass is next, and within a key the oldest task. A key that had nothing to do begins where the
 //! level is: it neither catches up nor waits for the others. Where all tasks have one key, the oldest goes first.
-//! What is not held here is not weighed: shards offer the heads of their backlogs (`shard/backlog.rs`).
+//! What is not held here is not weighed: shards offer the oldest tasks of every key (`shard/backlog.rs`).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -134,13 +134,6 @@ impl<K: Ord + Clone, V> Fair<K, V> {
     /// The first task of each key, in no order.
     pub fn heads(&self) -> impl Iterator<Item = &K> {
         self.levels.values().flat_map(|level| level.keys.values()).filter_map(|key| key.tasks.keys().next())
-    }
-
-    /// How many tasks are held of each priority, and their first ones.
-    pub fn by_priority(&self) -> impl Iterator<Item = (u32, usize, Vec<&K>)> {
-        self.levels.iter().map(|(priority, level)| {
-            (*priority, level.len, level.keys.values().filter_map(|key| key.tasks.keys().next()).collect())
-        })
     }
 }
 

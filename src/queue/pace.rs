@@ -83,7 +83,7 @@ impl Meter {
         Self { start: now, seconds: [0; Self::SECONDS], last: 0 }
     }
 
-    pub fn count(&mut self, now: Instant) {
+    pub fn add(&mut self, times: u32, now: Instant) {
         let second = self.second(now);
         // Seconds in which nothing was counted hold what was counted a whole span before.
         for passed in (self.last + 1..=second).take(Self::SECONDS) {
@@ -91,7 +91,7 @@ impl Meter {
         }
         self.last = self.last.max(second);
         let counted = self.get(second);
-        self.set(second, counted.saturating_add(1));
+        self.set(second, counted.saturating_add(times));
     }
 
     /// How often in the last thirty seconds.
@@ -194,13 +194,13 @@ mod tests {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut meter = Meter::new(start);
-        (0..60).for_each(|_| meter.count(start));
+        meter.add(60, start);
         assert!((meter.per_second(at(10)) - 6.0).abs() < 0.01);
         assert!((meter.per_second(at(29)) - 60.0 / 29.0).abs() < 0.01);
         assert!(meter.per_second(at(30)).abs() < 0.01);
-        (0..30).for_each(|_| meter.count(at(45)));
+        meter.add(30, at(45));
         assert!((meter.per_second(at(50)) - 1.0).abs() < 0.01);
-        (0..30).for_each(|_| meter.count(at(500)));
+        meter.add(30, at(500));
         assert!((meter.per_second(at(500)) - 1.0).abs() < 0.01);
     }
 

@@ -17,7 +17,7 @@ use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::backlog::{self, Backlog};
+use super::backlog::{Backlog, Refill};
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
 use super::live::{Chains, Entry, Live};
@@ -70,11 +70,7 @@ pub enum Event {
     Deadlines(Result<deadlines::Found, bristlecone_storage::state::Error>),
     /// Runs whose retention is over, and how long it took to look for them.
     Expired(Result<Vec<Expired>, bristlecone_storage::state::Error>, Duration),
-    /// Rows of a queue, and whether these are all.
-    Refill {
-        queue: QueueKey,
-        rows: Result<(Vec<backlog::Row>, bool), bristlecone_storage::state::Error>,
-    },
+    Refill(Refill, Result<(), bristlecone_storage::state::Error>),
 }
 
 /// Rows to be fetched: of a chain, or (with `runs`) of further runs of one that is in memory.
@@ -127,8 +123,6 @@ pub struct Actor {
     pub sweep_at: Option<Instant>,
     /// Chains that were woken and whose wakes are not decided yet.
     pub waking: usize,
-    /// Queues whose rows are being read.
-    pub refilling: Vec<QueueKey>,
     /// Asked to hand the leadership over: no new batches.
     pub stop: watch::Receiver<bool>,
 }
@@ -362,10 +356,9 @@ impl Actor {
                     self.admit(Mail::unanswered(chain, input::Kind::Purge(Purge { run_id })));
                 }
             }
-            Event::Refill { queue, rows } => {
-                self.refilling.retain(|known| *known != queue);
-                let (rows, all) = rows.map_err(|error| self.storage(&error))?;
-                self.backlog.refilled(&queue, rows, all);
+            Event::Refill(refill, read) => {
+                self.backlog.refilled(refill);
+                read.map_err(|error| self.storage(&error))?;
             }
         }
         Ok(())
@@ -438,20 +431,17 @@ impl Actor {
         }
     }
 
-    /// Reads task rows of queues that have room for them.
-    pub fn refill_backlog(&mut self) {
-        for queue in self.backlog.hungry() {
-            if self.refilling.contains(&queue) {
-                // What is being read may be gone when it comes: look again then.
-                self.backlog.starve(queue);
-                continue;
-            }
-            self.refilling.push(queue.clone());
-            let first = self.backlog.read_from(&queue);
-            let slots: Vec<Slot> = self.slots.clone().collect();
+    /// Offers the tasks, and reads the task rows, that there is room for.
+    pub fn pursue_backlog(&mut self) {
+        let (offers, refills) = self.backlog.pursue(self.group.id());
+        for offer in offers {
+            self.around.queues.offer(offer);
+        }
+        for mut refill in refills {
+            let slots = self.slots.clone();
             self.read_rows(move |store| {
-                let rows = backlog::refill(store, &slots, &queue, first);
-                Event::Refill { queue, rows }
+                let read = refill.read(store, slots);
+                Event::Refill(refill, read)
             });
         }
     }

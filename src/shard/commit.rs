@@ -181,10 +181,7 @@ impl Actor {
 
     /// Offers what waits, and sends effects on their way.
     pub fn pursue(&mut self) {
-        for offer in self.backlog.offers(self.group.id()) {
-            self.around.queues.offer(offer);
-        }
-        self.refill_backlog();
+        self.pursue_backlog();
         for (sender, sequence, send) in self.outbox.take_ready() {
             let sender = ChainId {
                 namespace_id: sender.namespace_id().to_string(),

@@ -215,7 +215,7 @@ impl Actor {
         }
         let was_speculative = live.chain.current().is_some_and(|run| run.speculative.is_some());
         for (key, task) in step.offers {
-            self.backlog.row(id, &key, task);
+            self.backlog.speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
         let mut noted = self.note_rows(key, id, step.rows);
@@ -253,7 +253,7 @@ impl Actor {
         let slot = key.slot();
         for row in rows {
             match &row {
-                Row::Task { key, task } => self.backlog.row(id, key, task.clone()),
+                Row::Task { key, task } => self.backlog.row(&id.namespace_id, key, task.clone()),
                 Row::Deadline { due, armed } => self.deadlines.row(slot, key, *due, *armed),
                 Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
                 Row::Send { sequence, send: None } => {

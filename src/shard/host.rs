@@ -1,11 +1,10 @@
 //! One replica of a shard on this node: while it leads, epoch after epoch.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::QueueKey;
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Clock;
@@ -16,7 +15,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use super::actor::{Actor, HEARD_FIRST, Over, ShardTime, refuse};
-use super::backlog::{self, Backlog};
+use super::backlog::Backlog;
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
 use super::live::Chains;
@@ -130,11 +129,6 @@ impl Host {
                 return None;
             }
         };
-        let mut backlog = Backlog::default();
-        backlog.found(recovered.tasks);
-        for (queue, count) in recovered.more_tasks {
-            backlog.counted(queue, count);
-        }
         let mut deadlines = Deadlines::default();
         deadlines.found(recovered.deadlines, ChainKey::of);
         let mut outbox = Outbox::default();
@@ -160,7 +154,7 @@ impl Host {
             mends: VecDeque::new(),
             deadlines,
             wakes_from: Instant::now() + HEARD_FIRST,
-            backlog,
+            backlog: recovered.backlog,
             outbox,
             queries: Queries::new(first_query),
             update_waits: Default::default(),
@@ -169,15 +163,13 @@ impl Host {
             // Not at once: a new leader has other things to do first.
             sweep_at: Some(Instant::now() + retention::EVERY),
             waking: 0,
-            refilling: Vec::new(),
             stop: self.stop.clone(),
         })
     }
 }
 
 struct Recovered {
-    tasks: Vec<backlog::Row>,
-    more_tasks: HashMap<QueueKey, u64>,
+    backlog: Backlog,
     deadlines: deadlines::Found,
     sends: Vec<(ChainKey, u64, bristlecone_proto::chain::Send)>,
 }
@@ -185,7 +177,7 @@ struct Recovered {
 impl Recovered {
     fn read(store: &(impl Read + ?Sized), slots: Range<Slot>, now: i64) -> Result<Self, Error> {
         let slots: Vec<Slot> = slots.collect();
-        let (tasks, more_tasks) = backlog::scan(store, &slots)?;
+        let backlog = Backlog::read(store, &slots)?;
         let deadlines = deadlines::scan(store, &slots, now + HORIZON_NANOS)?;
         let mut sends = Vec::new();
         for slot in slots {
@@ -198,6 +190,6 @@ impl Recovered {
                 std::ops::ControlFlow::Continue(())
             })?;
         }
-        Ok(Self { tasks, more_tasks, deadlines, sends })
+        Ok(Self { backlog, deadlines, sends })
     }
 }

@@ -1,9 +1,11 @@
 """Search attributes: how their values may be written, and how listings show them."""
 
 import pytest
+from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import IndexedValueType
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, RemoveSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import (
+    DeleteWorkflowExecutionRequest,
     GetSearchAttributesRequest,
     ListArchivedWorkflowExecutionsRequest,
     ListWorkflowExecutionsRequest,
@@ -62,3 +64,18 @@ async def test_there_are_no_archives(client, namespace, page_size, status, messa
     with pytest.raises(RPCError) as refused:
         await client.workflow_service.list_archived_workflow_executions(request)
     assert (refused.value.status, refused.value.message) == (status, message)
+
+
+async def test_pages_that_would_be_too_large_are_cut_and_leave_nothing_out(client, name):
+    ids = [f"{name}-{number}" for number in range(40)]
+    for workflow_id in ids:
+        await client.start_workflow("Idle", id=workflow_id, task_queue=name, memo={"large": bytes(1_500_000)})
+    request = ListWorkflowExecutionsRequest(namespace=client.namespace, query=f"TaskQueue = '{name}'")
+    first = await client.workflow_service.list_workflow_executions(request)
+    assert len(first.executions) < len(ids) and first.next_page_token
+    assert sorted([run.id async for run in client.list_workflows(request.query)]) == sorted(ids)
+    for workflow_id in ids:
+        execution = WorkflowExecution(workflow_id=workflow_id)
+        await client.workflow_service.delete_workflow_execution(
+            DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
+        )

@@ -285,3 +285,28 @@ async def test_priorities_are_strict_and_keys_are_fair(client, clients, name):
     order = [activity_id.removeprefix(name + "-").split("-")[0] for _, activity_id in sorted(ended)]
     assert (order[0], order[-1]) == ("first", "last")
     assert 8 <= order[1:41].count("few") <= 12, "one of four, by weight"
+
+
+async def test_a_key_does_not_wait_behind_the_flood_of_another(client, clients, name):
+    """More wait than the shards have on offer, and the rate of their key holds them back."""
+    flood = 2_400
+    limit = UpdateTaskQueueConfigRequest.RateLimitUpdate(rate_limit=RateLimit(requests_per_second=1))
+    await config(client, name, update_fairness_key_rate_limit_default=limit)
+
+    def one(key, number, priority_key=3):
+        priority = Priority(priority_key=priority_key, fairness_key=key)
+        return start(client, activities.greet, key, name=name, suffix=f"-{key}-{number}", priority=priority)
+
+    for first in range(0, flood, 100):
+        await asyncio.gather(*(one("flood", number) for number in range(first, first + 100)))
+    late = await one("late", 0)
+    await one("last", 0, priority_key=5)
+
+    async def all_are_counted():
+        by_priority = (await describe_queue(client, name)).stats_by_priority_key
+        return {level: stats.approximate_backlog_count for level, stats in by_priority.items()} == {3: flood + 1, 5: 1}
+
+    await until(all_are_counted)
+    async with make_worker(clients[2], name):
+        assert await late.result() == "Hello, late!"
+    assert (await client.count_activities(f"TaskQueue = '{name}' AND ExecutionStatus = 'Completed'")).count < 100

@@ -5,6 +5,7 @@ mod damage;
 mod life;
 mod listings;
 mod refusals;
+mod release;
 
 use std::process::Output;
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::skew::{Skew, Skews};
 use bristlecone_cluster_tests::wait::pass;
-use bristlecone_cluster_tests::{Cluster, until};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{PROGRESS, Stage, WELL_AGAIN, rounds, three_nodes};
 
 const HOUR: i64 = 3_600;
 const SAYS: &str = "away from the others'";
@@ -24,7 +23,7 @@ const STROBE: Duration = Duration::from_millis(200);
 
 /// Three nodes whose wall clocks can be set; `None` where no such library can be built.
 async fn set(name: &str) -> Option<(Vec<Skew>, Stage)> {
-    let mut cluster = Cluster::unstarted(name, 3);
+    let mut cluster = three_nodes(name);
     let mut skews = Vec::new();
     for number in cluster.numbers() {
         let node = cluster.node(number);
@@ -37,10 +36,8 @@ async fn set(name: &str) -> Option<(Vec<Skew>, Stage)> {
             }
         };
         node.environment = skew.environment();
-        node.start().expect("the program starts");
         skews.push(skew);
     }
-    cluster.wait_healthy().await;
     Some((skews, Stage::at_work(name, cluster).await))
 }
 
@@ -59,16 +56,13 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
             started.elapsed().saturating_sub(TIMER)
         });
     }
-    let mut late = under_way.join_all().await;
-    late.sort();
-    late
+    under_way.join_all().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f13_a_clock_is_wrong() {
     let Some((skews, mut stage)) = set("clocks").await else { return };
     let rounds = rounds(1);
-    let (mut late, mut gone, mut elections) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let ahead = if round % 2 == 0 { HOUR } else { -HOUR };
@@ -80,35 +74,26 @@ async fn f13_a_clock_is_wrong() {
         let terms = stage.terms().await;
         let begun = Instant::now();
         skew.set(ahead);
-        until("leaders elsewhere", WELL_AGAIN, || async {
-            let led = stage.led_by(victim).await;
-            if led.is_empty() { Ok(()) } else { Err(led) }
-        })
-        .await;
-        gone.push(begun.elapsed());
+        stage.wait_leads_nothing(victim).await;
+        stage.times.add("it leads nothing after", begun.elapsed());
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         let elected = stage.terms().await - terms;
         // Once for each shard, and the metadata; the node is not handed any of them again.
         assert!(elected <= 2 * (led.len() as u64 + 1), "{elected} elections for {led:?}");
-        elections.push((elected, begun.elapsed()));
         assert!(stage.cluster.node(victim).log().matches(SAYS).count() > said, "the node says why");
         for strobe in 0..STROBES {
             skew.set(if strobe % 2 == 0 { 0 } else { -ahead });
             pass(STROBE).await;
         }
         skew.set(0);
-        late.extend(timers.await.expect("timers keep time"));
+        for late in timers.await.expect("timers keep time") {
+            assert!(late < LATE_MAX, "a timer is {late:?} late");
+            stage.times.add("timers are late by", late);
+        }
         stage.recover().await;
     }
-    late.sort();
-    stage.remarks.push(format!(
-        "an hour off, then to and fro: led nothing any more after {gone:.0?}, elections {elections:.1?}; of {} timers 0 fired early, late at most \
-         {:.0?}",
-        late.len(),
-        late.last().copied().unwrap_or_default()
-    ));
-    assert!(late.last().is_some_and(|late| *late < LATE_MAX), "{late:?}");
-    stage.clear("F-13 a clock an hour off", rounds).await;
+    stage.remarks.push(format!("none of {} timers was early", rounds * TIMERS));
+    stage.clear("F-13 a clock an hour off, then to and fro", rounds).await;
 }

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::shard_of;
-use bristlecone_cluster_tests::network::Network;
 use bristlecone_cluster_tests::wait::pass;
-use bristlecone_cluster_tests::{Cluster, within};
+use bristlecone_cluster_tests::{until, within};
 use rand::RngExt;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{BASELINE, PROGRESS, Stage, WELL_AGAIN, rounds};
 
 /// How soon whoever asks the minority must be told that it cannot help.
 const REFUSED_WITHIN: Duration = Duration::from_secs(5);
@@ -21,8 +20,6 @@ const MUTE: Duration = Duration::from_secs(6);
 
 /// How long a connection holds, and is cut, in turn.
 const FLAP_MS: std::ops::RangeInclusive<u64> = 1_000..=5_000;
-/// How long is measured before.
-const BASELINE: Duration = Duration::from_secs(6);
 /// Workflows that are started a second, however long they take.
 const OFFERED: u32 = 8;
 /// Of packets between nodes, and how late they are at most.
@@ -32,23 +29,9 @@ const LATE_MS: u32 = 20;
 /// How long one round of that is.
 const ROUGH_FOR: Duration = Duration::from_secs(12);
 
-/// A network, and a cluster at work in it; `None` where this machine has no such networks.
-pub(super) async fn set(name: &str) -> Option<(Network, Stage)> {
-    let network = match Network::new(3) {
-        Ok(network) => network,
-        Err(error) => {
-            println!("skipped: {error:#}");
-            return None;
-        }
-    };
-    let places = (1..=3).map(|node| network.place(node)).collect();
-    let stage = Stage::at_work(name, Cluster::start_at(name, places).await).await;
-    Some((network, stage))
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn f6_a_leader_is_cut_off() {
-    let Some((network, mut stage)) = set("cut").await else { return };
+    let Some(mut stage) = Stage::on_machines("cut").await else { return };
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
@@ -66,18 +49,28 @@ async fn f6_a_leader_is_cut_off() {
         api.start(&id, "W", "nobody-polls-this", &(), &id).await.expect("started");
 
         stage.measure();
-        network.cut(victim);
+        stage.cluster.network().cut(victim);
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         api.signal(&id, "s", &1, "after-the-cut").await.expect("the majority takes it");
         // The minority serves nothing that may be stale, and says so instead of hanging.
         let minority = Api::once(&stage.cluster.address(victim)).with_times(REFUSED_WITHIN, Duration::ZERO);
-        for stale in [minority.describe(&id).await.map(drop), minority.signal(&id, "s", &2, "minority").await] {
+        for writes in [false, true] {
+            let begun = Instant::now();
+            let stale = if writes {
+                minority.signal(&id, "s", &2, "minority").await
+            } else {
+                minority.describe(&id).await.map(drop)
+            };
             let refusal = stale.expect_err("it cannot know");
             assert!(matches!(refusal.code(), Code::Unavailable | Code::ResourceExhausted), "{refusal:?}");
+            stage.times.add("the minority refuses after", begun.elapsed());
         }
-        network.heal(victim);
+        stage.cluster.network().heal(victim);
+        let healed = Instant::now();
+        until("an answer of the former minority", WELL_AGAIN, || minority.describe(&id)).await;
+        stage.times.add("healed, it answers after", healed.elapsed());
         stage.recover().await;
 
         // What the majority took is there, whoever is asked.
@@ -93,21 +86,25 @@ async fn f6_a_leader_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f5_a_leader_is_heard_by_nobody() {
-    let Some((network, mut stage)) = set("mute").await else { return };
+    let Some(mut stage) = Stage::on_machines("mute").await else { return };
+    let mut changes = 0;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let led = stage.led_by(victim).await;
+        let before = stage.terms_by_group().await;
         stage.measure();
-        network.mute(victim);
+        stage.cluster.network().mute(victim);
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
         // The length of the fault: a node that hears others and is not heard must not disturb them.
         pass(MUTE).await;
         stage.load.wait_for(PROGRESS).await;
-        network.unmute(victim);
+        stage.cluster.network().unmute(victim);
         stage.recover().await;
+        changes = stage.terms_by_group().await.iter().map(|(group, term)| term - before[group]).fold(changes, u64::max);
     }
+    stage.remarks.push(format!("at most {changes} terms of a group in a round, with the return of the leadership"));
     stage.clear("F-5 a leader is heard by nobody", rounds).await;
 }
 
@@ -121,7 +118,7 @@ fn of_offered(before: f64, during: f64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f7_a_connection_flaps() {
-    let Some((network, mut stage)) = set("flaps").await else { return };
+    let Some(mut stage) = Stage::on_machines("flaps").await else { return };
     let rounds = rounds(3);
     let offer = stage.load.offer(OFFERED);
     let before = stage.flow(BASELINE).await;
@@ -137,9 +134,9 @@ async fn f7_a_connection_flaps() {
             let mut rng = rand::rng();
             (rng.random_range(FLAP_MS), rng.random_range(FLAP_MS))
         };
-        network.cut(victim);
+        stage.cluster.network().cut(victim);
         pass(Duration::from_millis(apart)).await;
-        network.heal(victim);
+        stage.cluster.network().heal(victim);
         let connected = stage.load.done();
         pass(Duration::from_millis(together)).await;
         idle += usize::from(stage.load.done() == connected);
@@ -162,13 +159,13 @@ async fn f7_a_connection_flaps() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f14_packets_are_lost_doubled_and_late() {
-    let Some((network, mut stage)) = set("rough").await else { return };
+    let Some(mut stage) = Stage::on_machines("rough").await else { return };
     let rounds = rounds(1);
     let offer = stage.load.offer(OFFERED);
     let before = stage.flow(BASELINE).await;
     let offered_before = offer.end();
     let terms = stage.terms().await;
-    let rough = match network.rough(LOST, DOUBLED, LATE_MS) {
+    let rough = match stage.cluster.network().rough(LOST, DOUBLED, LATE_MS) {
         Ok(rough) => rough,
         Err(error) => {
             println!("skipped: {error:#}");

@@ -80,19 +80,24 @@ async fn f12_a_bit_flips() {
                 (file, end / 2)
             }
         };
-        let at = rand::rng().random_range(0..end * 8);
-        let open = OpenOptions::new().read(true).write(true).open(&file).expect("there");
-        let mut byte = [0];
-        open.read_exact_at(&mut byte, at / 8).expect("long enough");
-        open.write_all_at(&[byte[0] ^ (1 << (at % 8))], at / 8).expect("writable");
-        drop(open);
+        let at = flip_a_bit(&file, end);
         let node = stage.cluster.node(victim);
         node.start().expect("the program starts");
         let ended = node.wait_end(TIME).await;
         assert!(!ended.success(), "bit {at} of {} was not noticed", file.display());
         stage.replace(victim, id).await;
     }
-    stage.clear("F-12 a bit flips, all detected", rounds).await;
+    stage.clear("F-12 a bit of the log or of a table flips, all detected", rounds).await;
+}
+
+/// Flips one of the bits in the first so many bytes; which.
+pub(super) fn flip_a_bit(file: &Path, bytes: u64) -> u64 {
+    let at = rand::rng().random_range(0..bytes * 8);
+    let open = OpenOptions::new().read(true).write(true).open(file).expect("there");
+    let mut byte = [0];
+    open.read_exact_at(&mut byte, at / 8).expect("long enough");
+    open.write_all_at(&[byte[0] ^ (1 << (at % 8))], at / 8).expect("writable");
+    at
 }
 
 fn largest_table(data_dir: &Path) -> (PathBuf, u64) {

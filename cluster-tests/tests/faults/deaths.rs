@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::wait::pass;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, percentile, rounds};
+use super::{PROGRESS, Stage, UNAVAILABLE, WELL_AGAIN, rounds};
 
 /// From so many kills on, percentiles mean something.
 const KILLS_MANY: usize = 50;
 const UNANSWERED_P99: Duration = Duration::from_secs(2);
 const UNANSWERED_MAX: Duration = Duration::from_secs(10);
+/// Workflows that are open when all nodes die.
+const OPEN: usize = 10_000;
 /// How long a node hangs: the first for the short form.
 const PAUSES: [Duration; 5] = [
     Duration::from_secs(20),
@@ -36,31 +38,27 @@ async fn f1_each_node_is_killed_in_turn() {
         stage.cluster.node(victim).start().expect("the program starts");
         stage.recover().await;
     }
-    let mut unanswered = stage.unanswered.clone();
-    unanswered.sort();
-    stage.clear("F-1 kill -9 of a leader", kills).await;
-    assert!(unanswered.last().is_some_and(|max| *max < UNANSWERED_MAX), "{unanswered:?}");
-    assert!(kills < KILLS_MANY || percentile(&unanswered, 99) < UNANSWERED_P99, "{unanswered:?}");
+    let times = stage.clear("F-1 kill -9 of a leader", kills).await;
+    assert!(times.percentile(UNAVAILABLE, 100) < UNANSWERED_MAX, "{times:?}");
+    assert!(kills < KILLS_MANY || times.percentile(UNAVAILABLE, 99) < UNANSWERED_P99, "{times:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f2_all_nodes_are_killed_at_once() {
     let rounds = rounds(2);
     let mut stage = Stage::set("blackout").await;
+    stage.open_workflows(OPEN).await;
     for _ in 0..rounds {
         let shards = stage.shards().await;
         stage.measure();
-        for number in stage.cluster.numbers() {
-            stage.cluster.node(number).kill();
-        }
-        for number in stage.cluster.numbers() {
-            stage.cluster.node(number).start().expect("the program starts");
-        }
+        stage.cluster.kill_all();
+        stage.cluster.start_all();
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&shards);
         stage.recover().await;
     }
-    stage.clear("F-2 kill -9 of all", rounds).await;
+    stage.assert_open(OPEN).await;
+    stage.clear("F-2 kill -9 of all, with 10,000 open workflows", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

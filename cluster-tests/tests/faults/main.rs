@@ -1,8 +1,8 @@
 //! Nodes that die, hang, are cut off, filled up and replaced, while SDK workers and clients go on.
 //!
 //! Every test holds the same: load flowed before, during and after the fault; nothing that was acknowledged is lost;
-//! no workflow is stuck; every node tells the same histories. Each prints a line of figures in the end. A test is a row
-//! of the table of faults (`scripts/faults` runs one row); `BRISTLECONE_ROUNDS` says how often the fault is done.
+//! no workflow is stuck; no read is stale; all replicas come to the same. Each prints its figures in the end. A test is a
+//! row of the table of faults (`scripts/faults` runs one row); `BRISTLECONE_ROUNDS` says how often the fault is done.
 
 mod clocks;
 mod cuts;
@@ -10,6 +10,7 @@ mod damage;
 mod deaths;
 mod disks;
 mod members;
+mod moves;
 mod overload;
 mod power;
 mod requests;
@@ -19,22 +20,29 @@ mod snapshots;
 mod soak;
 mod syncs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::load::Load;
+use bristlecone_cluster_tests::node::program;
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::pass;
-use bristlecone_cluster_tests::worker::Worker;
+use bristlecone_cluster_tests::worker::{PythonWorker, Worker};
 use bristlecone_proto::admin::ClusterStatusResponse;
 use tokio::time::Instant;
 
 const QUEUE: &str = "load";
-const WRITERS: u32 = 4;
+const PYTHON_QUEUE: &str = "load-python";
+/// How long is measured before a fault.
+const BASELINE: Duration = Duration::from_secs(6);
+const UNAVAILABLE: &str = "unavailable";
 /// Workflows that must complete before a fault, and again after it.
 const PROGRESS: u32 = 6;
 /// How long the shards may take to answer steadily again, whatever happened: far beyond what is expected.
@@ -42,22 +50,29 @@ const WELL_AGAIN: Duration = Duration::from_secs(40);
 
 /// A cluster at work.
 struct Stage {
-    /// How long shards did not answer, fault by fault.
-    unanswered: Vec<Duration>,
+    times: Times,
     /// What else the row prints.
     remarks: Vec<String>,
     workers: Vec<Worker>,
+    python: Option<PythonWorker>,
     load: Load,
     probes: Probes,
     cluster: Cluster,
 }
 
 impl Stage {
-    /// Three nodes on this machine, with workers on nodes 1 and 2.
+    /// Three nodes, with workers of the Rust SDK on nodes 1 and 2, and one of the Python SDK on node 2.
     async fn set(name: &str) -> Self {
-        Self::at_work(name, Cluster::start(name, 3).await).await
+        Self::at_work(name, three_nodes(name)).await
     }
 
+    /// The same for a fault of the network or of a disk; `None` where nodes cannot have machines of their own.
+    async fn on_machines(name: &str) -> Option<Self> {
+        let cluster = Cluster::on_machines(name, 3).inspect_err(|error| println!("skipped: {error:#}")).ok()?;
+        Some(Self::at_work(name, cluster).await)
+    }
+
+    /// Starts the nodes, and the work.
     async fn at_work(name: &str, cluster: Cluster) -> Self {
         let addresses = cluster.addresses();
         let workers = [cluster.address(1), cluster.address(2)];
@@ -65,16 +80,20 @@ impl Stage {
     }
 
     /// The same with workers and clients that know these addresses.
-    async fn at_work_through(name: &str, cluster: Cluster, workers: &[String], clients: &[String]) -> Self {
+    async fn at_work_through(name: &str, mut cluster: Cluster, workers: &[String], clients: &[String]) -> Self {
+        cluster.start_all();
+        cluster.wait_healthy().await;
         let mut at_work = Vec::new();
         for address in workers {
             at_work.push(Worker::start(address, QUEUE).await);
         }
-        let load = Load::start(name, clients, QUEUE, WRITERS);
+        let python = PythonWorker::start(&workers[1], PYTHON_QUEUE, &cluster.node(2).dir.join("python.log"));
+        let load =
+            Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, if python.is_some() { PYTHON_QUEUE } else { QUEUE }]);
         let status = cluster.status().await.expect("a healthy cluster answers");
         let probes = Probes::start(name, clients, &status).await;
         load.wait_for(PROGRESS).await;
-        Self { unanswered: Vec::new(), remarks: Vec::new(), workers: at_work, load, probes, cluster }
+        Self { times: Times::default(), remarks: Vec::new(), workers: at_work, python, load, probes, cluster }
     }
 
     /// The cluster is healthy again, and work goes on.
@@ -92,7 +111,9 @@ impl Stage {
     /// Notes how long these shards did not answer since [`Stage::measure`].
     fn note(&mut self, groups: &[u64]) {
         let gaps = self.probes.take();
-        self.unanswered.extend(groups.iter().filter_map(|group| gaps.get(group).copied()));
+        for gap in groups.iter().filter_map(|group| gaps.get(group)) {
+            self.times.add(UNAVAILABLE, *gap);
+        }
     }
 
     /// What goes through while that time passes.
@@ -112,13 +133,17 @@ impl Stage {
 
     /// How often leaders were elected so far: the terms of all groups.
     async fn terms(&self) -> u64 {
+        self.terms_by_group().await.values().sum()
+    }
+
+    async fn terms_by_group(&self) -> BTreeMap<u64, u64> {
         let status = self.status().await;
         let mut terms = BTreeMap::<u64, u64>::new();
         for group in status.nodes.values().flat_map(|reply| &reply.groups) {
             let term = terms.entry(group.group_id).or_default();
             *term = group.term.max(*term);
         }
-        terms.values().sum()
+        terms
     }
 
     /// The most memory that a node uses now, in MiB.
@@ -138,28 +163,50 @@ impl Stage {
 
     /// Stops everything, checks all that was acknowledged, and prints the figures of the row. What was lost, twice
     /// there, stuck or stale has ended the test before, with its name.
-    async fn clear(mut self, row: &str, rounds: usize) {
+    async fn clear(self, row: &str, rounds: usize) -> Times {
         let addresses = self.cluster.addresses();
-        let workflows = self.load.finish(&addresses).await;
-        let signals = self.probes.finish(&addresses).await;
+        let ((signals, reads), workflows) = tokio::join!(self.probes.finish(&addresses), self.load.finish(&addresses));
         for worker in self.workers {
             worker.stop().await;
         }
-        self.unanswered.sort();
-        let unanswered = match self.unanswered.last() {
-            Some(max) => {
-                let (p50, p99) = (percentile(&self.unanswered, 50), percentile(&self.unanswered, 99));
-                format!("p50 {p50:?}, p99 {p99:?}, max {max:?}")
-            }
-            None => "not measured".to_string(),
-        };
+        wait_for_equal_replicas(&self.cluster).await;
+        let sdks = if self.python.is_some() { "Rust and Python" } else { "Rust alone" };
         println!(
-            "{row}: {rounds} rounds; acknowledged {workflows} workflows, {signals} further signals; lost 0, duplicated \
-             0, stuck 0, stale 0; unavailable: {unanswered}"
+            "{row}: {rounds} rounds; acknowledged {workflows} workflows ({sdks}), {signals} further signals, {reads} \
+             reads; lost 0, duplicated 0, stuck 0, stale 0"
         );
+        for (what, times) in &self.times.0 {
+            let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(times, percent));
+            println!("    {what}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?}");
+        }
         for remark in self.remarks {
             println!("    {remark}");
         }
+        self.times
+    }
+
+    /// Leaves so many workflows open, each with a timer that is due in a day.
+    async fn open_workflows(&self, count: usize) {
+        let mut bench = Command::new(program());
+        bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
+        bench.args(["--count", &count.to_string(), "--target", &self.cluster.addresses().join(",")]);
+        let filled = tokio::task::spawn_blocking(move || bench.stdout(Stdio::null()).status());
+        assert!(filled.await.expect("it ends").expect("the program runs").success(), "the cluster was not filled");
+    }
+
+    /// They are open still.
+    async fn assert_open(&self, count: usize) {
+        let api = Api::new(&self.cluster.addresses());
+        let open = api.count("WorkflowType = 'bench' AND ExecutionStatus = 'Running'").await.expect("counted");
+        assert_eq!(open, count as i64, "open workflows are lost");
+    }
+
+    async fn wait_leads_nothing(&self, number: usize) {
+        until("leaders elsewhere", WELL_AGAIN, || async {
+            let led = self.led_by(number).await;
+            if led.is_empty() { Ok(()) } else { Err(led) }
+        })
+        .await;
     }
 
     /// A member whose process is gone is removed; its machine comes back with an empty disk, as another member.
@@ -185,6 +232,46 @@ impl Stage {
     }
 }
 
+/// Not started yet; each on a machine of its own, where that can be.
+fn three_nodes(name: &str) -> Cluster {
+    Cluster::on_machines(name, 3).unwrap_or_else(|error| {
+        println!("the nodes share one network and one file system: {error:#}");
+        Cluster::unstarted(name, 3)
+    })
+}
+
+/// Of each shard all replicas have applied the same entries, by the hash over all of them.
+async fn wait_for_equal_replicas(cluster: &Cluster) {
+    until("equal replicas", WELL_AGAIN, || async {
+        let status = cluster.status().await?;
+        for shard in &status.shards {
+            let state_of = |node| {
+                let replica = status.nodes.get(node)?.groups.iter().find(|group| group.group_id == shard.group_id)?;
+                Some((replica.applied_index, replica.state_hash))
+            };
+            let states: BTreeSet<_> = shard.replicas.iter().map(state_of).collect();
+            ensure!(states.len() == 1 && !states.contains(&None), "shard {}: {states:?}", shard.group_id);
+        }
+        Ok(())
+    })
+    .await;
+}
+
+/// How long things took, by what they are; the shortest first.
+#[derive(Debug, Default)]
+struct Times(BTreeMap<&'static str, Vec<Duration>>);
+
+impl Times {
+    fn add(&mut self, what: &'static str, time: Duration) {
+        let times = self.0.entry(what).or_default();
+        times.insert(times.partition_point(|known| *known < time), time);
+    }
+
+    fn percentile(&self, what: &str, percent: usize) -> Duration {
+        percentile(&self.0[what], percent)
+    }
+}
+
 /// What goes through: workflows and signals a second, and how long signals take.
 #[derive(Debug, Clone, Copy)]
 struct Flow {
@@ -197,7 +284,7 @@ struct Flow {
 impl fmt::Display for Flow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { workflows, signals, p50, p99 } = self;
-        write!(f, "{workflows:.1} workflows/s, {signals:.0} signals/s at p50 {p50:.0?}, p99 {p99:.0?}")
+        write!(f, "{workflows:.1} workflows/s, {signals:.0} signals/s at p50 {p50:.1?}, p99 {p99:.1?}")
     }
 }
 

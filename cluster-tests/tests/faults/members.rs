@@ -1,12 +1,13 @@
-//! Nodes that are replaced, join, leave and are drained while everything goes on.
+//! Nodes that are replaced, drained and stopped while everything goes on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::{Cluster, until};
+use tokio::time::Instant;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{Stage, WELL_AGAIN, rounds};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f16_a_node_is_replaced_with_an_empty_disk() {
@@ -21,53 +22,46 @@ async fn f16_a_node_is_replaced_with_an_empty_disk() {
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(1).await;
-        stage.replace(victim, lost).await;
+        let begun = Instant::now();
+        stage.swap(victim, lost);
+        stage.cluster.wait_healthy().await;
+        stage.times.add("three replicas again after", begun.elapsed());
+        stage.recover().await;
         assert!(stage.cluster.id_of(victim).await > lost, "a node id is never used again");
     }
     stage.clear("F-16 an empty disk", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_node_joins_and_another_leaves() {
-    let rounds = rounds(1);
-    let mut stage = Stage::set("fourth").await;
-    for leaves in (3..).take(rounds) {
-        stage.cluster.add();
-        stage.recover().await;
-        let left = stage.cluster.cli(1, &["leave", &format!("n{leaves}")]);
-        assert!(left.status.success(), "{left:?}");
-        stage.load.wait_for(PROGRESS).await;
-        stage.cluster.forget(leaves);
-        stage.recover().await;
-    }
-    stage.clear("F-18 a fourth node, and a third that left", rounds).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_drained_and_stopped_without_one_failed_request() {
+async fn f17_a_node_is_drained_and_stopped_without_one_failed_request() {
     let rounds = rounds(1);
     let mut stage = Stage::set("drained").await;
-    for _ in 0..rounds {
+    let shards = stage.shards().await;
+    for round in 0..rounds {
+        let victim = 3 - round % 3;
+        let (name, others) = (format!("n{victim}"), [victim % 3 + 1, (victim + 1) % 3 + 1]);
+        stage.measure();
         let clients = Clients::start(&stage.cluster, &[1, 2, 3]);
         clients.wait_for_more().await;
-        let drained = stage.cluster.cli(1, &["drain", "n3"]);
+        let drained = stage.cluster.cli(1, &["drain", &name]);
         assert!(drained.status.success(), "{drained:?}");
-        assert!(stage.led_by(3).await.is_empty());
+        assert!(stage.led_by(victim).await.is_empty());
         clients.wait_for_more().await;
-        let back = stage.cluster.cli(1, &["undrain", "n3"]);
+        let back = stage.cluster.cli(1, &["undrain", &name]);
         assert!(back.status.success(), "{back:?}");
         stage.cluster.wait_healthy().await;
         clients.wait_for_more().await;
         clients.finish().await;
 
         // A node that is told to stop hands over by itself; those who talk to others notice nothing.
-        let clients = Clients::start(&stage.cluster, &[1, 2]);
+        let clients = Clients::start(&stage.cluster, &others);
         clients.wait_for_more().await;
-        assert!(stage.cluster.node(3).stop().await.success());
+        assert!(stage.cluster.node(victim).stop().await.success());
         clients.wait_for_more().await;
-        stage.cluster.node(3).start().expect("the program starts");
+        stage.cluster.node(victim).start().expect("the program starts");
         stage.recover().await;
         clients.finish().await;
+        stage.note(&shards);
     }
     stage.clear("F-17 drained and stopped", rounds).await;
 }

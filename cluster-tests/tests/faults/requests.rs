@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use bristlecone_cluster_tests::flood::Flood;
 use bristlecone_cluster_tests::relay::Relay;
 use bristlecone_cluster_tests::wait::pass;
 use bristlecone_cluster_tests::{Cluster, until};
 
-use super::{PROGRESS, Stage, rounds};
+use super::{PROGRESS, Stage, rounds, three_nodes};
 
-/// How long everything comes several times, in one round.
-const SPELL: Duration = Duration::from_secs(10);
+/// Signals of one round, each of which comes two or three times.
+const FLOOD: usize = 20_000;
 /// Longer than a workflow task may take, and than an activity of the load.
 const PAUSE: Duration = Duration::from_secs(14);
 
@@ -27,13 +28,17 @@ async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
 #[tokio::test(flavor = "multi_thread")]
 async fn f15_every_request_comes_two_or_three_times() {
     let rounds = rounds(1);
-    let cluster = Cluster::start("twice", 3).await;
+    let cluster = three_nodes("twice");
     let relays = relays(&cluster, true).await;
     let addresses: Vec<String> = relays.iter().map(|relay| relay.address.clone()).collect();
     let mut stage = Stage::at_work_through("twice", cluster, &addresses[..2], &addresses).await;
-    let during = stage.flow(SPELL * rounds as u32).await;
+    let flood = Flood::start(&addresses);
+    for round in 1..=rounds {
+        flood.wait_for(round * FLOOD).await;
+    }
+    let signals = flood.finish(&stage.cluster.addresses()).await;
     let copies: u64 = relays.iter().map(Relay::copies).sum();
-    stage.remarks.push(format!("{during}, with {copies} copies of requests; 0 starts, signals or completions twice"));
+    stage.remarks.push(format!("and a flood of {signals} signals, each found once; {copies} copies of requests"));
     assert!(copies > 100, "hardly anything came twice");
     stage.clear("F-15 every request two or three times, in another order", rounds).await;
 }
@@ -41,7 +46,7 @@ async fn f15_every_request_comes_two_or_three_times() {
 #[tokio::test(flavor = "multi_thread")]
 async fn f21_a_worker_hangs_beyond_its_timeouts() {
     let rounds = rounds(1);
-    let cluster = Cluster::start("late", 3).await;
+    let cluster = three_nodes("late");
     let relay = Relay::start(&[cluster.address(3)], false).await;
     let workers = [cluster.address(1), relay.address.clone()];
     let clients = cluster.addresses();

@@ -6,7 +6,7 @@ use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::wait::pass;
 use rand::RngExt;
 
-use super::{PROGRESS, WELL_AGAIN, cuts, rounds};
+use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const CPU_PERCENT: u32 = 10;
 
@@ -14,6 +14,8 @@ const CPU_PERCENT: u32 = 10;
 enum Fault {
     Kill,
     KillAll,
+    PowerCut,
+    PowerCutAll,
     Restart,
     Hang,
     CutOff,
@@ -22,9 +24,11 @@ enum Fault {
     Replace,
 }
 
-const FAULTS: [Fault; 8] = [
+const FAULTS: [Fault; 10] = [
     Fault::Kill,
     Fault::KillAll,
+    Fault::PowerCut,
+    Fault::PowerCutAll,
     Fault::Restart,
     Fault::Hang,
     Fault::CutOff,
@@ -35,7 +39,7 @@ const FAULTS: [Fault; 8] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f25_one_fault_after_another() {
-    let Some((network, mut stage)) = cuts::set("soak").await else { return };
+    let Some(mut stage) = Stage::on_machines("soak").await else { return };
     let rounds = rounds(8);
     let mut drawn = [0; FAULTS.len()];
     let first = stage.memory();
@@ -57,13 +61,11 @@ async fn f25_one_fault_after_another() {
                 stage.cluster.node(victim).start().expect("the program starts");
             }
             Fault::KillAll => {
-                for number in stage.cluster.numbers() {
-                    stage.cluster.node(number).kill();
-                }
-                for number in stage.cluster.numbers() {
-                    stage.cluster.node(number).start().expect("the program starts");
-                }
+                stage.cluster.kill_all();
+                stage.cluster.start_all();
             }
+            Fault::PowerCut => stage.cluster.power_cycle(&[victim]),
+            Fault::PowerCutAll => stage.cluster.power_cycle(&[1, 2, 3]),
             Fault::Restart => {
                 assert!(stage.cluster.node(victim).stop().await.success());
                 stage.cluster.node(victim).start().expect("the program starts");
@@ -74,14 +76,14 @@ async fn f25_one_fault_after_another() {
                 stage.cluster.node(victim).resume();
             }
             Fault::CutOff => {
-                network.cut(victim);
+                stage.cluster.network().cut(victim);
                 pass(length).await;
-                network.heal(victim);
+                stage.cluster.network().heal(victim);
             }
             Fault::Mute => {
-                network.mute(victim);
+                stage.cluster.network().mute(victim);
                 pass(length).await;
-                network.unmute(victim);
+                stage.cluster.network().unmute(victim);
             }
             Fault::Starve => {
                 let limit = Limit::cpu(CPU_PERCENT).expect("namespaces need root, and so does this");

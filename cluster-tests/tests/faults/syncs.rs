@@ -19,7 +19,6 @@ async fn f10_a_sync_fails_once() {
     }
     let rounds = rounds(2);
     let mut stage = Stage::set("sync").await;
-    let mut gone_after = Vec::new();
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let led = stage.led_by(victim).await;
@@ -49,7 +48,9 @@ async fn f10_a_sync_fails_once() {
             println!("skipped: strace may not follow other processes here");
             return;
         }
-        gone_after.push(begun.elapsed());
+        let gone_after = begun.elapsed();
+        assert!(gone_after < GONE_WITHIN, "gone after {gone_after:?}");
+        stage.times.add("gone, with the time that strace takes to begin, after", gone_after);
         injector.wait().expect("it ends with the process that it follows");
         assert!(stage.cluster.node(victim).log().contains("the log cannot be written"), "the node says why");
         stage.probes.wait_answering(WELL_AGAIN).await;
@@ -59,6 +60,4 @@ async fn f10_a_sync_fails_once() {
         stage.recover().await;
     }
     stage.clear("F-10 a sync fails once", rounds).await;
-    println!("F-10: gone after {gone_after:?}, with the time that strace takes to begin");
-    assert!(gone_after.iter().all(|time| *time < GONE_WITHIN), "{gone_after:?}");
 }

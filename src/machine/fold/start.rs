@@ -26,6 +26,7 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         status: WorkflowExecutionStatus::Running.into(),
         next_event_id: 1,
         last_batch_id: 1,
+        priority_levels: limits.priority_levels.into(),
         auto_reset_points: started.prev_auto_reset_points.clone(),
         first_task_backoff_until: (backoff > 0).then(|| timestamp(start_time.saturating_add(backoff))),
         priority: started.priority.clone(),

@@ -33,8 +33,6 @@ impl Queue {
     fn describe(&self, now: Instant, wall: UnixNanos) -> QueueDescription {
         let by_priority = self.by_priority(now, wall);
         let sum = |rate: fn(&TaskQueueStats) -> f32| by_priority.values().map(rate).sum();
-        let waits = self.backlogs.values().filter(|backlog| backlog.count > 0 && !self.tasks.is_empty());
-        let oldest = waits.filter_map(|backlog| backlog.oldest).min();
         let (rate, source) = match self.effective_rate() {
             (Some(rate), source) if rate < RATE_MAX => (rate, source),
             _ => (RATE_MAX, RateLimitSource::System),
@@ -45,7 +43,7 @@ impl Queue {
                 tasks_add_rate: sum(|stats| stats.tasks_add_rate),
                 tasks_dispatch_rate: sum(|stats| stats.tasks_dispatch_rate),
                 rate_limiting_active: self.limited.is_some_and(|at| now.duration_since(at) < Meter::SPAN),
-                ..waiting(self.backlog_count(), oldest, wall)
+                ..self.waiting(|_| true, wall)
             }),
             stats_by_priority: by_priority,
             rate: Some(rate as f32),
@@ -71,47 +69,31 @@ impl Queue {
 
     /// Of every level that had a task lately.
     fn by_priority(&self, now: Instant, wall: UnixNanos) -> BTreeMap<i32, TaskQueueStats> {
-        let held: BTreeMap<u32, (usize, Option<UnixNanos>)> = self
-            .tasks
-            .by_priority()
-            // Queries are no backlog.
-            .filter(|(level, ..)| *level > 0)
-            .map(|(level, held, heads)| (level, (held, heads.iter().map(|order| order.scheduled).min())))
-            .collect();
-        // What is held tells the levels apart; all of a queue with one level is of that level.
-        let only = if held.len() > 1 { None } else { Some(held.keys().next().copied().unwrap_or(LEVEL_DEFAULT)) };
-        let levels: BTreeSet<u32> = held.keys().chain(self.flows.keys()).copied().chain([LEVEL_DEFAULT]).collect();
+        let levels: BTreeSet<u32> = self.flows.keys().copied().chain([LEVEL_DEFAULT]).collect();
         let stats = levels.into_iter().map(|level| {
-            let (count, oldest) = held.get(&level).copied().unwrap_or_default();
-            let count =
-                if only == Some(level) { self.backlog_count() } else { i64::try_from(count).unwrap_or(i64::MAX) };
             let rate =
                 |of: fn(&super::Flow) -> &Meter| self.flows.get(&level).map_or(0.0, |flow| of(flow).per_second(now));
             let stats = TaskQueueStats {
                 tasks_add_rate: rate(|flow| &flow.added),
                 tasks_dispatch_rate: rate(|flow| &flow.dispatched),
-                ..waiting(count, oldest, wall)
+                ..self.waiting(|priority| priority == level, wall)
             };
             (i32::try_from(level).unwrap_or(i32::MAX), stats)
         });
         stats.collect()
     }
 
-    /// A queue that holds nothing has no backlog, whatever a shard said while its last tasks went.
-    fn backlog_count(&self) -> i64 {
-        if self.tasks.is_empty() {
-            return 0;
+    /// What waits of some priorities. A queue that holds nothing has no backlog, whatever a shard said while its last
+    /// tasks went.
+    fn waiting(&self, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
+        let levels = || self.said().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
+        let count: u64 = levels().map(|(_, level)| level.count).sum();
+        let age = levels().map(|(_, level)| wall.saturating_sub(level.oldest)).fold(0, i64::max);
+        TaskQueueStats {
+            approximate_backlog_count: i64::try_from(count).unwrap_or(i64::MAX),
+            approximate_backlog_age: Some(duration(age)),
+            ..TaskQueueStats::default()
         }
-        i64::try_from(self.backlogs.values().map(|backlog| backlog.count).sum::<u64>()).unwrap_or(i64::MAX)
-    }
-}
-
-fn waiting(count: i64, oldest: Option<UnixNanos>, wall: UnixNanos) -> TaskQueueStats {
-    let age = oldest.map_or(0, |oldest| (wall - oldest).max(0));
-    TaskQueueStats {
-        approximate_backlog_count: count,
-        approximate_backlog_age: Some(duration(age)),
-        ..TaskQueueStats::default()
     }
 }
 
@@ -120,7 +102,7 @@ mod tests {
     use super::*;
     use bristlecone_proto::chain::Poll;
     use bristlecone_proto::node::claim_result::Outcome;
-    use bristlecone_proto::node::{Offer, OfferedTask, PollRegister};
+    use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister};
 
     fn key() -> QueueKey {
         QueueKey { namespace_id: "ns".into(), name: "q".into(), kind: 2 }
@@ -145,12 +127,16 @@ mod tests {
         let now = Instant::now();
         let mut brokers = Brokers::default();
         let task = |run: &str, priority| OfferedTask { run_id: run.into(), priority, ..OfferedTask::default() };
-        let offer = |backlog_count, tasks| Offer { queue: Some(key()), backlog_count, tasks, ..Offer::default() };
-        brokers.offer(1, offer(2, vec![task("a", 1), task("b", 5)]), now);
+        let offer = |added, tasks: Vec<OfferedTask>| {
+            let backlog =
+                tasks.iter().map(|task| (task.priority, LevelBacklog { count: 1, oldest: 0, added })).collect();
+            Offer { queue: Some(key()), group_id: 2, backlog, tasks }
+        };
+        brokers.offer(1, offer(1, vec![task("a", 1), task("b", 5)]), now);
         for matched in brokers.register(poll(1, "worker", None), now, 0) {
             brokers.settle(matched, Outcome::Started, now);
         }
-        brokers.offer(1, offer(1, vec![task("b", 5)]), now);
+        brokers.offer(1, offer(0, vec![task("b", 5)]), now);
         let described = brokers.describe(&key(), now, 0);
         let told = described.stats_by_priority.iter().map(|(level, stats)| {
             (*level, stats.approximate_backlog_count, stats.tasks_add_rate, stats.tasks_dispatch_rate)

@@ -18,7 +18,12 @@ fn task(run: &str, priority: u32, scheduled: i64) -> OfferedTask {
 }
 
 fn offer(tasks: Vec<OfferedTask>) -> Offer {
-    Offer { queue: Some(key()), group_id: 2, backlog_count: tasks.len() as u64, tasks, ..Offer::default() }
+    let mut backlog = BTreeMap::<u32, LevelBacklog>::new();
+    for task in &tasks {
+        let level = backlog.entry(task.priority).or_default();
+        (level.count, level.added) = (level.count + 1, level.added + 1);
+    }
+    Offer { queue: Some(key()), group_id: 2, backlog, tasks }
 }
 
 /// What comes of one poll and one task.

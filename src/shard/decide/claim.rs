@@ -22,7 +22,7 @@ impl Actor {
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                self.backlog.take(&chain.namespace_id, &task_key(&claim));
+                self.backlog.take(&chain.namespace_id, task_key(&claim));
                 let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
                 let delivery = WorkflowDelivery { started: Some(started), events: None, queries };
                 (Outcome::Started, Some(Delivery::Workflow(Box::new(delivery))))

@@ -66,6 +66,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_proto::record::LogId;
 use bytes::Bytes;
@@ -306,6 +307,11 @@ impl Log {
     /// Bytes of all segment files, spare ones included.
     pub fn disk_bytes(&self) -> u64 {
         self.owner.shared.files.bytes()
+    }
+
+    /// For how long the disk has been writing and syncing the batch that it is busy with; zero when it is idle.
+    pub fn busy_for(&self) -> Duration {
+        self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub fn stats(&self) -> LogStats {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::batch::Batch;
 use super::error::LogError;
@@ -28,6 +29,8 @@ pub(super) struct Shared {
     keeper: Mutex<Keeper>,
     for_keeper: Condvar,
     pub(super) ended: Notify,
+    /// Since when the disk has the batch that it is busy with.
+    pub(super) busy_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +54,7 @@ impl Shared {
             keeper: Mutex::new(Keeper { wanted: true, over: false }),
             for_keeper: Condvar::new(),
             ended: Notify::new(),
+            busy_since: Mutex::default(),
         }
     }
 

@@ -9,6 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::thread;
 
+use tokio::time::Instant;
+
 use super::batch::Batch;
 use super::error::LogError;
 use super::files::SegmentFile;
@@ -77,20 +79,23 @@ impl Writer {
         if batch.is_empty() {
             return Ok(());
         }
+        *self.shared.busy_since.lock() = Some(Instant::now());
         let file = self.file(batch)?;
         self.chain = batch.seal(self.session, self.chain);
         file.file.write_at(batch.sealed(), batch.offset).map_err(|error| stopped("write", &file, &error))
     }
 
     fn sync(&self, batch: &Batch) -> Result<(), LogError> {
-        match &self.current {
+        let synced = match &self.current {
             Some(_) if planted::has(Bug::AckBeforeSync) => Ok(()),
             Some((_, file)) if !batch.is_empty() => match file.file.sync_data() {
                 Err(_) if planted::has(Bug::SyncErrorIgnored) => Ok(()),
                 synced => synced.map_err(|error| stopped("sync", file, &error)),
             },
             _ => Ok(()),
-        }
+        };
+        *self.shared.busy_since.lock() = None;
+        synced
     }
 
     /// Lets other tasks run while the disk would be busy.

@@ -304,6 +304,7 @@ impl Commands {
             "pending_children_max" => limits.pending_children_max = number as usize,
             "pending_signals_max" => limits.pending_signals_max = number as usize,
             "pending_cancels_max" => limits.pending_cancels_max = number as usize,
+            "priority_levels" => limits.priority_levels = number as u8,
             "eager_activities" => limits.eager_activities = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,
             "search_attribute_bytes_max" => limits.search_attribute_bytes_max = number as usize,

@@ -1,0 +1,53 @@
+"""A worker for the load of the fault tests: load_worker.py ADDRESS QUEUE. It ends with its standard input."""
+
+import asyncio
+import sys
+from datetime import timedelta
+
+from temporalio import activity, workflow
+from temporalio.client import Client
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+
+@activity.defn
+async def double(number: int) -> int:
+    return number * 2
+
+
+@workflow.defn
+class Doubles:
+    """The twin of the Rust workflow of this name."""
+
+    def __init__(self) -> None:
+        self.inbox: list[int] = []
+
+    @workflow.run
+    async def run(self, expected: int) -> list[int]:
+        doubled: list[int] = []
+        while len(doubled) < expected:
+            await workflow.wait_condition(lambda: len(self.inbox) > len(doubled))
+            number = self.inbox[len(doubled)]
+            doubled.append(await workflow.execute_activity(double, number, start_to_close_timeout=timedelta(seconds=5)))
+            await asyncio.sleep(0.02)
+        return doubled
+
+    @workflow.signal
+    def add(self, number: int) -> None:
+        self.inbox.append(number)
+
+
+async def main(address: str, queue: str) -> None:
+    async with Worker(
+        await Client.connect(address),
+        task_queue=queue,
+        workflows=[Doubles],
+        activities=[double],
+        workflow_runner=UnsandboxedWorkflowRunner(),
+        # A history that does not replay fails the workflow, and with it the test.
+        workflow_failure_exception_types=[workflow.NondeterminismError],
+    ):
+        await asyncio.to_thread(sys.stdin.read)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

@@ -1,0 +1,43 @@
+//! `bristlecone cluster release`: a workflow that is out of service goes on.
+
+use std::path::Path;
+
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_proto::record;
+use bristlecone_storage::state::keys::{ChainRow, Id, Key, slot_of};
+use bristlecone_storage::state::{BatchBuilder, Read, RocksOptions, RocksStore, StateStore};
+use prost::Message;
+use tonic::Code;
+
+use super::{done, refused};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workflow_that_is_out_of_service_is_released() {
+    let mut cluster = Cluster::start("release", 1).await;
+    let api = Api::new(&cluster.addresses());
+    api.start("w", "W", "nobody-polls-this", &(), "once").await.expect("started");
+    let namespace_id = api.namespace_id().await.expect("it exists");
+    assert!(cluster.node(1).stop().await.success());
+    quarantine(&cluster.node(1).data_dir().join("state"), &namespace_id, "w", "a step failed");
+    cluster.start_all();
+    cluster.wait_healthy().await;
+
+    let refusal = api.signal("w", "s", &1, "first").await.expect_err("it is out of service");
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+    assert!(refusal.message().contains("a step failed"), "{refusal}");
+    refused(&cluster.cli(1, &["release", "another"]), "no such workflow");
+    done(&cluster.cli(1, &["release", "w"]));
+    api.signal("w", "s", &1, "second").await.expect("it goes on");
+}
+
+/// Writes what a shard writes when steps of a chain have failed.
+fn quarantine(state: &Path, namespace_id: &str, workflow_id: &str, reason: &str) {
+    let store = RocksStore::open(state, RocksOptions::small()).expect("the node has stopped");
+    let key = Key::Chain { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row: ChainRow::Record };
+    let key = key.encode(slot_of(namespace_id, workflow_id));
+    let chain = record::Chain::decode(store.get(&key).expect("readable").expect("there")).expect("a chain");
+    let mut batch = BatchBuilder::new();
+    batch.put(&key, &record::Chain { quarantined: reason.into(), ..chain }.encode_to_vec());
+    store.write(&[batch.finish().expect("small")]).and_then(|()| store.flush()).expect("writable");
+}

@@ -1,0 +1,108 @@
+//! Shards move, to nodes that join and from nodes that leave: in peace, and while those die who direct it.
+
+use std::collections::BTreeSet;
+
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::until;
+use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_storage::state::keys::SLOTS;
+use tokio::time::Instant;
+
+use super::{BASELINE, Stage, WELL_AGAIN, percentile, rounds};
+
+/// Of the two that go, one is a newcomer and one is not: each round replaces a node, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn f18_two_nodes_join_and_two_leave() {
+    let rounds = rounds(1);
+    let mut stage = Stage::set("five").await;
+    let before = stage.flow(BASELINE).await;
+    let shards = stage.shards().await;
+    let mut third = 3;
+    for _ in 0..rounds {
+        stage.measure();
+        let (guest, heir) = (stage.cluster.add(), stage.cluster.add());
+        wait_at_rest(&mut stage).await;
+        for number in [third, guest] {
+            let id = stage.cluster.id_of(number).await;
+            leave(&mut stage, number, id).await;
+        }
+        third = heir;
+        stage.note(&shards);
+    }
+    let p99 = percentile(&stage.probes.take_times(), 99);
+    stage.remarks.push(format!("before: {before}; p99 all the while {p99:.1?}"));
+    stage.clear("F-18 from three nodes to five, and back", rounds).await;
+}
+
+/// Two deaths a round: one while a node joins, one while it leaves.
+#[tokio::test(flavor = "multi_thread")]
+async fn f26_leaders_die_while_shards_move() {
+    let rounds = rounds(1);
+    let mut stage = Stage::set("moves").await;
+    for round in 0..rounds {
+        let guest = stage.cluster.add();
+        kill_in_a_move(&mut stage, round % 2 == 0).await;
+        wait_at_rest(&mut stage).await;
+        let id = stage.cluster.id_of(guest).await;
+        // The node goes on leaving when nobody waits for it.
+        let mut asking = stage.cluster.spawn_cli(1, &["leave", &id.to_string()]);
+        wait_for_move(&stage).await;
+        asking.kill().and_then(|()| asking.wait()).expect("it is ours");
+        kill_in_a_move(&mut stage, round % 2 == 1).await;
+        leave(&mut stage, guest, id).await;
+    }
+    stage.clear("F-26 the leader of the metadata, or of a shard, dies while the shard moves", rounds).await;
+}
+
+async fn kill_in_a_move(stage: &mut Stage, of_metadata: bool) {
+    let shard = wait_for_move(stage).await;
+    let victim = stage.cluster.leader(if of_metadata { META_GROUP } else { shard }).await;
+    let led = stage.led_by(victim).await;
+    stage.measure();
+    stage.cluster.node(victim).kill();
+    stage.probes.wait_answering(WELL_AGAIN).await;
+    stage.note(&led);
+    stage.cluster.node(victim).start().expect("the program starts");
+    until("its return", WELL_AGAIN, || stage.cluster.status_of(victim)).await;
+}
+
+async fn leave(stage: &mut Stage, number: usize, id: u64) {
+    let begun = Instant::now();
+    let left = stage.cluster.cli(1, &["leave", &id.to_string(), "--timeout", "60"]);
+    assert!(left.status.success(), "{left:?}");
+    stage.times.add("a node has left after", begun.elapsed());
+    stage.cluster.forget(number);
+    wait_at_rest(stage).await;
+}
+
+async fn wait_for_move(stage: &Stage) -> u64 {
+    until("a shard that moves", WELL_AGAIN, || async { moving(&stage.status().await).ok_or("none does") }).await
+}
+
+/// Every node has a replica, and no shard moves.
+async fn wait_at_rest(stage: &mut Stage) {
+    until("shards at rest", WELL_AGAIN, || async {
+        let status = stage.status().await;
+        let homes: BTreeSet<&u64> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
+        let rests = moving(&status).is_none() && homes.len() == stage.cluster.numbers().len();
+        if rests { Ok(()) } else { Err(status) }
+    })
+    .await;
+    stage.recover().await;
+}
+
+/// A shard whose voters are not those that the map names. Fails the test when a slot has two owners, or none.
+fn moving(status: &ClusterStatusResponse) -> Option<u64> {
+    for slot in 0..u32::from(SLOTS) {
+        let mapped = status.shards.iter().map(|shard| (shard.first_slot..shard.end_slot, shard.group_id));
+        let replicas = status.nodes.values().flat_map(|reply| &reply.groups).filter(|of| of.group_id != META_GROUP);
+        let held = replicas.map(|replica| (replica.first_slot..replica.end_slot, replica.group_id));
+        let owners: BTreeSet<u64> =
+            mapped.chain(held).filter(|(slots, _)| slots.contains(&slot)).map(|(_, id)| id).collect();
+        assert_eq!(owners.len(), 1, "owners of slot {slot}: {status:?}");
+    }
+    let mut shards = status.shards.iter();
+    let moves =
+        shards.find(|shard| leader_of(status, shard.group_id).is_some_and(|(_, led)| led.voters != shard.replicas));
+    moves.map(|shard| shard.group_id)
+}

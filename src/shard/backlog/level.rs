@@ -1,0 +1,285 @@
+//! The tasks of one priority of one queue, as *flows*: those of one fairness key, the oldest first.
+//!
+//! # Contract
+//! Each flow has its share of what is held and of what is offered, so that the broker has tasks of every key to choose
+//! from, however many of another key came first. Every row is held, or stands at or behind the *frontier* of a flow that
+//! will read it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bristlecone_proto::node::LevelBacklog;
+use bristlecone_proto::record::Task;
+
+use super::Place;
+
+/// Tasks that wait in memory, shared among the flows; and the least share.
+pub(super) const WAITING_MAX: usize = 4_096;
+const WAITING_SHARE_MIN: usize = 32;
+/// The same of tasks that are offered.
+pub(super) const OFFERED_MAX: usize = 512;
+const OFFERED_SHARE_MIN: usize = 4;
+/// Fairness keys with a flow of their own.
+pub(super) const FLOWS_MAX: usize = 512;
+
+/// The fairness key; `None` stands for all keys that came when there were too many.
+pub(super) type FlowId = Option<Arc<str>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Level {
+    held: HashMap<Place, Held>,
+    /// None of them is empty.
+    flows: BTreeMap<FlowId, Flow>,
+    /// Rows that are not held. One that is written over meanwhile counts twice, until all are read.
+    unread: u64,
+    /// Tasks that came since the last report.
+    added: u32,
+    /// While rows are read: those that changed meanwhile, of which what is read may be out of date; with the task where
+    /// it has to stand behind what is read.
+    meanwhile: Option<BTreeMap<Place, Option<Task>>>,
+}
+
+/// A task that its flow names, or else a worker has.
+#[derive(Debug)]
+struct Held {
+    task: Task,
+    flow: FlowId,
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    offered: BTreeSet<Place>,
+    waiting: BTreeSet<Place>,
+    /// From where rows are being read, and from where they are still to be.
+    reading: Option<Place>,
+    unread: Option<Place>,
+}
+
+/// What is read for a flow.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    /// Its frontier, which the reader moves behind what it found; `None`: there are no more rows.
+    pub from: Option<Place>,
+    /// How many rows; with 0 the flow is only named, so that no other takes its rows.
+    pub rows: usize,
+    pub found: BTreeMap<Place, Task>,
+}
+
+impl Level {
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.flows.is_empty()
+    }
+
+    pub fn is_all_offered(&self) -> bool {
+        self.flows.values().all(|flow| flow.waiting.is_empty() && flow.frontier().is_none())
+    }
+
+    pub fn has_grown(&self) -> bool {
+        self.added > 0
+    }
+
+    /// A row was written, or written over.
+    pub fn put(&mut self, place: Place, task: Task) {
+        self.outdate(&place);
+        if self.release(&place).is_some() {
+            self.hold(self.flow_of(&task), place, task);
+        } else {
+            self.added = self.added.saturating_add(1);
+            self.admit(place, task);
+        }
+    }
+
+    pub fn put_without_row(&mut self, place: Place, task: Task) {
+        self.release(&place);
+        self.added = self.added.saturating_add(1);
+        self.hold(self.flow_of(&task), place, task);
+    }
+
+    pub fn remove(&mut self, place: &Place) {
+        self.outdate(place);
+        if self.release(place).is_none() {
+            self.unread = self.unread.saturating_sub(1);
+        }
+    }
+
+    /// A worker has the task. Whether it is held.
+    pub fn take(&mut self, place: &Place) -> bool {
+        self.release(place).map(|held| self.held.insert(place.clone(), held)).is_some()
+    }
+
+    pub fn give_back(&mut self, place: Place) {
+        if let Some(Held { task, .. }) = self.release(&place) {
+            self.hold(self.flow_of(&task), place, task);
+        }
+    }
+
+    /// Has the row of a task read again, if this very task is on offer.
+    pub fn doubt(&mut self, place: Place, attempt: i32, stamp: i32) {
+        if let Some(held) = self.held.get(&place)
+            && (held.task.attempt, held.task.stamp) == (attempt, stamp)
+            && let Some(flow) = self.flows.get_mut(&held.flow)
+            && flow.offered.remove(&place)
+        {
+            self.held.remove(&place);
+            self.unread += 1;
+            flow.leave_unread(place);
+        }
+    }
+
+    /// Shows the tasks for which there is room on offer.
+    pub fn offer(&mut self, mut show: impl FnMut(&Place, &Task)) {
+        let flows = self.flows.len();
+        for (id, flow) in &mut self.flows {
+            while flow.offered.len() < share(id, flows, OFFERED_MAX, OFFERED_SHARE_MIN)
+                && let Some(place) = flow.waiting.pop_first()
+            {
+                if let Some(held) = self.held.get(&place) {
+                    show(&place, &held.task);
+                }
+                flow.offered.insert(place);
+            }
+        }
+    }
+
+    /// What is offered waits again.
+    pub fn withdraw(&mut self) {
+        for flow in self.flows.values_mut() {
+            flow.waiting.append(&mut flow.offered);
+        }
+    }
+
+    /// What workers have does not wait, though its rows are still there.
+    pub fn report(&mut self) -> LevelBacklog {
+        let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
+        let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
+        let oldest = firsts.flatten().map(|place| place.scheduled).min().unwrap_or_default();
+        LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
+    }
+
+    /// What is to be read, once a flow has used up half of its share. Others that have room go along: the reader passes
+    /// their rows anyway.
+    pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, Wanted>> {
+        let flows = self.flows.len();
+        let most = |id: &FlowId| share(id, flows, WAITING_MAX, WAITING_SHARE_MIN);
+        let is_hungry = |(id, flow): (&FlowId, &Flow)| flow.unread.is_some() && flow.waiting.len() <= most(id) / 2;
+        if self.meanwhile.is_some() || !self.flows.iter().any(is_hungry) {
+            return None;
+        }
+        self.meanwhile = Some(BTreeMap::new());
+        let unread = self.flows.iter_mut().filter(|(_, flow)| flow.unread.is_some());
+        let wanted = unread.map(|(id, flow)| {
+            flow.reading = flow.unread.take();
+            let rows = most(id).saturating_sub(flow.waiting.len());
+            (id.clone(), Wanted { from: flow.reading.clone(), rows, found: BTreeMap::new() })
+        });
+        Some(wanted.collect())
+    }
+
+    pub fn end_reading(&mut self, read: BTreeMap<FlowId, Wanted>) {
+        let meanwhile = self.meanwhile.take().unwrap_or_default();
+        for (id, Wanted { from, found, .. }) in read {
+            let flow = self.flows.entry(id.clone()).or_default();
+            flow.reading = None;
+            if let Some(rest) = from {
+                flow.leave_unread(rest);
+            }
+            for (place, task) in found {
+                if !meanwhile.contains_key(&place) && !self.held.contains_key(&place) {
+                    self.unread = self.unread.saturating_sub(1);
+                    self.hold(id.clone(), place, task);
+                }
+            }
+        }
+        self.flows.retain(|_, flow| !flow.is_empty());
+        for (place, task) in meanwhile {
+            if let Some(task) = task {
+                self.unread = self.unread.saturating_sub(1);
+                self.admit(place, task);
+            }
+        }
+        if self.flows.values().all(|flow| flow.unread.is_none()) {
+            self.unread = 0;
+        }
+    }
+
+    /// A row that is not held: it is, unless older ones of its flow are not, or there is no room.
+    pub fn admit(&mut self, place: Place, task: Task) {
+        let id = self.flow_of(&task);
+        let most = share(&id, self.flows.len(), WAITING_MAX, WAITING_SHARE_MIN);
+        let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= place);
+        let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= most) else {
+            return self.hold(id, place, task);
+        };
+        self.unread += 1;
+        match &mut self.meanwhile {
+            // Or a flow to which tasks keep coming would never be done with reading.
+            Some(meanwhile) if flow.reading.is_some() => drop(meanwhile.insert(place, Some(task))),
+            _ => flow.leave_unread(place),
+        }
+    }
+
+    /// After rows were admitted in no order: lets go of those that stand behind one that is not held.
+    pub fn keep_oldest(&mut self) {
+        for flow in self.flows.values_mut() {
+            let Some(frontier) = &flow.unread else { continue };
+            for place in flow.waiting.split_off(frontier) {
+                self.held.remove(&place);
+                self.unread += 1;
+            }
+        }
+    }
+
+    fn flow_of(&self, task: &Task) -> FlowId {
+        let own = Some(task.fairness_key.as_str().into());
+        match self.flows.get_key_value(&own) {
+            Some((known, _)) => known.clone(),
+            None => own.filter(|_| self.flows.len() < FLOWS_MAX),
+        }
+    }
+
+    fn hold(&mut self, flow: FlowId, place: Place, task: Task) {
+        self.flows.entry(flow.clone()).or_default().waiting.insert(place.clone());
+        self.held.insert(place, Held { task, flow });
+    }
+
+    fn release(&mut self, place: &Place) -> Option<Held> {
+        let held = self.held.remove(place)?;
+        if let Some(flow) = self.flows.get_mut(&held.flow)
+            && (flow.offered.remove(place) || flow.waiting.remove(place))
+            && flow.is_empty()
+        {
+            self.flows.remove(&held.flow);
+        }
+        Some(held)
+    }
+
+    fn outdate(&mut self, place: &Place) {
+        if let Some(meanwhile) = &mut self.meanwhile {
+            meanwhile.insert(place.clone(), None);
+        }
+    }
+
+    #[cfg(test)]
+    pub fn held(&self) -> usize {
+        self.held.len()
+    }
+}
+
+impl Flow {
+    fn is_empty(&self) -> bool {
+        self.offered.is_empty() && self.waiting.is_empty() && self.frontier().is_none()
+    }
+
+    fn frontier(&self) -> Option<&Place> {
+        self.reading.iter().chain(&self.unread).min()
+    }
+
+    fn leave_unread(&mut self, place: Place) {
+        self.unread = self.unread.take().into_iter().chain([place]).min();
+    }
+}
+
+/// What one of so many flows gets of `all`. That of the other keys may stand for most tasks: it gets as much as all.
+fn share(id: &FlowId, flows: usize, all: usize, least: usize) -> usize {
+    if id.is_some() { (all / flows.max(1)).max(least) } else { all }
+}

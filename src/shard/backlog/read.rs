@@ -1,0 +1,112 @@
+//! From task rows to a backlog: all of them when an epoch begins, and later the next ones of flows that have room.
+//!
+//! # Used by
+//! Reader tasks: everything here may wait for the disk.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+
+use bristlecone_machine::stamp::UnixNanos;
+use bristlecone_proto::node::QueueKey;
+use bristlecone_proto::record::Task;
+use bristlecone_storage::state::keys::{self, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, Read};
+use prost::Message;
+
+use super::level::{FlowId, Level, Wanted};
+use super::{Backlog, Place};
+
+/// Rows of one priority of a queue that are wanted, and then those that were found.
+#[derive(Debug)]
+pub struct Refill {
+    pub(super) queue: QueueKey,
+    pub(super) priority: u8,
+    pub(super) flows: BTreeMap<FlowId, Wanted>,
+}
+
+impl Backlog {
+    /// The backlog that the rows of these slots hold.
+    pub fn read(rows: &(impl Read + ?Sized), slots: &[Slot]) -> Result<Self, Error> {
+        let mut backlog = Self::default();
+        for slot in slots {
+            rows.scan(&keys::tasks(*slot), Direction::Forward, &mut |key, value| {
+                if let Ok((_, Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. })) =
+                    Key::parse(key)
+                    && let Ok(task) = Task::decode(value)
+                {
+                    let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
+                    let level = backlog.level(QueueKey { namespace_id, name, kind: kind.into() }, priority);
+                    level.admit(Place { scheduled, run_id: run.to_string().into(), event }, task);
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(Level::keep_oldest);
+        Ok(backlog)
+    }
+}
+
+impl Refill {
+    /// Finds the oldest rows of each flow, over all slots. After an error the frontiers stand where they stood.
+    pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
+        let Some(first) = self.hungry().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
+        // Not from the beginning: rows that went leave something behind until files are compacted.
+        let from = (self.priority, first.scheduled);
+        let kind = u8::try_from(self.queue.kind).unwrap_or_default();
+        for slot in slots {
+            let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, &self.queue.name, from);
+            let (mut until, mut seen) = (UnixNanos::MAX, 0usize);
+            rows.scan(&range, Direction::Forward, &mut |key, value| {
+                // It takes a look at every flow.
+                if seen.is_multiple_of(self.flows.len()) {
+                    until = self.until();
+                }
+                seen += 1;
+                match Key::parse(key) {
+                    Ok((_, Key::Task { priority, scheduled, run, event, .. }))
+                        if priority == self.priority && scheduled <= until =>
+                    {
+                        if let Ok(task) = Task::decode(value) {
+                            self.meet(Place { scheduled, run_id: run.to_string().into(), event }, task);
+                        }
+                        ControlFlow::Continue(())
+                    }
+                    _ => ControlFlow::Break(()),
+                }
+            })?;
+        }
+        for wanted in self.flows.values_mut().filter(|wanted| wanted.rows > 0) {
+            let next = if wanted.found.len() > wanted.rows { wanted.found.pop_last() } else { None };
+            wanted.from = next.map(|(place, _)| place);
+        }
+        Ok(())
+    }
+
+    fn hungry(&self) -> impl Iterator<Item = &Wanted> {
+        self.flows.values().filter(|wanted| wanted.rows > 0)
+    }
+
+    /// Of what was scheduled later no flow wants anything: each has found enough that is older.
+    fn until(&self) -> UnixNanos {
+        let of_flow = |wanted: &Wanted| match wanted.found.last_key_value() {
+            Some((last, _)) if wanted.found.len() > wanted.rows => last.scheduled,
+            _ => UnixNanos::MAX,
+        };
+        self.hungry().map(of_flow).max().unwrap_or(UnixNanos::MIN)
+    }
+
+    /// A flow keeps one row more than it wants: its next frontier.
+    fn meet(&mut self, place: Place, task: Task) {
+        for id in [Some(task.fairness_key.as_str().into()), None] {
+            let is_unread = |wanted: &&mut Wanted| wanted.from.as_ref().is_some_and(|from| *from <= place);
+            let Some(wanted) = self.flows.get_mut(&id).filter(is_unread) else { continue };
+            if wanted.rows > 0 {
+                wanted.found.insert(place, task);
+            }
+            if wanted.found.len() > wanted.rows + 1 {
+                wanted.found.pop_last();
+            }
+            return;
+        }
+    }
+}

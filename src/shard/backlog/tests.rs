@@ -1,0 +1,221 @@
+//! A backlog over rows: what is offered when, and that nothing is lost on the way from rows to offers.
+
+use std::collections::BTreeSet;
+
+use bristlecone_machine::Row;
+use bristlecone_machine::row::TaskKind;
+use bristlecone_proto::node::LevelBacklog;
+use bristlecone_storage::state::keys::Slot;
+use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::level::{FLOWS_MAX, OFFERED_MAX, WAITING_MAX};
+use super::*;
+use crate::shard::rows;
+
+const SLOTS: Slot = 7;
+/// More tasks than are held.
+const MANY: i64 = 3 * WAITING_MAX as i64;
+
+/// Tasks are known by a number, which is their event, and of every three their age.
+struct Shard {
+    store: RocksStore,
+    backlog: Backlog,
+    /// Read, and not yet handed in.
+    under_way: Vec<Refill>,
+    reported: BTreeMap<u32, LevelBacklog>,
+}
+
+fn key(priority: u8, number: i64) -> TaskKey {
+    let (kind, queue, run_id) = (TaskKind::Workflow, "q".into(), "r".into());
+    TaskKey { kind, queue, priority, scheduled: number / 3, run_id, scheduled_event_id: number }
+}
+
+impl Shard {
+    fn new() -> Self {
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        Self { store, backlog: Backlog::default(), under_way: Vec::new(), reported: BTreeMap::new() }
+    }
+
+    fn write(&mut self, priority: u8, number: i64, fairness_key: Option<&str>) {
+        let task = fairness_key.map(|name| record::Task { fairness_key: name.into(), ..record::Task::default() });
+        let (key, mut batch) = (key(priority, number), BatchBuilder::new());
+        self.backlog.row("n", &key, task.clone());
+        let chain = ChainId { namespace_id: "n".into(), ..ChainId::default() };
+        rows::write((number % i64::from(SLOTS)) as Slot, &chain, Row::Task { key, task }, &mut batch);
+        self.store.write(&[batch.finish().unwrap()]).unwrap();
+    }
+
+    fn fill(&mut self, priority: u8, numbers: impl IntoIterator<Item = i64>, fairness_key: &str) {
+        numbers.into_iter().for_each(|number| self.write(priority, number, Some(fairness_key)));
+    }
+
+    fn fail_over(&mut self) {
+        self.under_way.clear();
+        self.backlog = Backlog::read(&self.store, &Vec::from_iter(0..SLOTS)).unwrap();
+    }
+
+    /// What is offered after one batch. Rows that are read now come with the next.
+    fn step(&mut self) -> Vec<OfferedTask> {
+        std::mem::take(&mut self.under_way).into_iter().for_each(|refill| self.backlog.refilled(refill));
+        let (mut offers, refills) = self.backlog.pursue(1);
+        self.under_way = refills;
+        self.under_way.iter_mut().for_each(|refill| refill.read(&self.store, 0..SLOTS).unwrap());
+        let Some(offer) = offers.pop() else { return Vec::new() };
+        self.reported = offer.backlog;
+        offer.tasks
+    }
+
+    /// What is offered until nothing more is read.
+    fn offers(&mut self) -> Vec<OfferedTask> {
+        let mut tasks = self.step();
+        while !self.under_way.is_empty() {
+            tasks.extend(self.step());
+        }
+        tasks
+    }
+
+    fn numbers(&mut self) -> Vec<i64> {
+        self.offers().iter().map(|task| task.scheduled_event_id).collect()
+    }
+
+    /// Removes whatever is offered, until nothing is.
+    fn drain(&mut self) -> Vec<i64> {
+        let mut all = Vec::new();
+        loop {
+            let tasks = self.offers();
+            if tasks.is_empty() {
+                assert!(self.backlog.queues.is_empty(), "something is left");
+                return all;
+            }
+            for task in tasks {
+                self.write(task.priority as u8, task.scheduled_event_id, None);
+                all.push(task.scheduled_event_id);
+            }
+        }
+    }
+
+    fn held(&self) -> usize {
+        self.backlog.queues.values().flat_map(|queue| queue.levels.values()).map(Level::held).sum()
+    }
+}
+
+#[test]
+fn what_is_urgent_does_not_wait_until_others_have_gone() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..600, "");
+    assert_eq!(shard.numbers().len(), OFFERED_MAX);
+    shard.fill(3, [600], "");
+    assert!(shard.numbers().is_empty());
+    shard.fill(2, 601..1_300, "");
+    assert_eq!(shard.numbers().len(), OFFERED_MAX);
+    shard.fill(1, [1_300], "");
+    assert_eq!(shard.numbers(), [1_300]);
+}
+
+#[test]
+fn a_long_queue_goes_by_priority_and_age_also_under_another_leader() {
+    for fails_over in [false, true] {
+        let mut shard = Shard::new();
+        shard.fill(9, 0..MANY, "");
+        shard.fill(2, MANY..2 * MANY, "");
+        if fails_over {
+            shard.fail_over();
+        }
+        assert!(shard.held() <= 2 * WAITING_MAX);
+        assert_eq!(shard.drain(), Vec::from_iter((MANY..2 * MANY).chain(0..MANY)));
+    }
+}
+
+#[test]
+fn a_key_does_not_wait_behind_the_flood_of_another() {
+    for fails_over in [false, true] {
+        let mut shard = Shard::new();
+        shard.fill(3, 0..MANY, "flood");
+        shard.offers();
+        shard.fill(3, MANY..2 * MANY, "late");
+        if fails_over {
+            shard.fail_over();
+        }
+        // None of the flood goes, as when its key's rate is used up.
+        let mut gone = Vec::new();
+        while gone.len() < MANY as usize {
+            let late: Vec<i64> = shard.numbers().into_iter().filter(|number| *number >= MANY).collect();
+            assert!(!late.is_empty(), "after {} tasks", gone.len());
+            late.iter().for_each(|number| shard.write(3, *number, None));
+            gone.extend(late);
+        }
+        assert_eq!(gone, Vec::from_iter(MANY..2 * MANY));
+    }
+}
+
+#[test]
+fn what_is_not_offered_is_counted_by_priority() {
+    let mut shard = Shard::new();
+    shard.fill(1, 0..MANY, "");
+    shard.offers();
+    shard.fill(4, 3 * MANY..5 * MANY, "");
+    assert!(shard.offers().is_empty());
+    let urgent = LevelBacklog { count: MANY as u64, oldest: 0, added: 0 };
+    let other = LevelBacklog { count: 2 * MANY as u64, oldest: MANY, added: 2 * MANY as u32 };
+    assert_eq!(shard.reported, [(1, urgent), (4, other)].into());
+}
+
+#[test]
+fn a_speculative_task_is_not_forgotten_in_a_long_queue() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..MANY, "");
+    shard.backlog.speculative("n", &key(3, MANY), Some(record::Task::default()));
+    assert!(shard.drain().contains(&MANY));
+}
+
+#[test]
+fn what_workers_hold_does_not_keep_others_waiting() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..MANY, "");
+    for first in (0..MANY).step_by(OFFERED_MAX) {
+        let offered = shard.numbers();
+        assert_eq!(offered, Vec::from_iter((first..).take(OFFERED_MAX)));
+        offered.iter().for_each(|number| shard.backlog.take("n", key(3, *number)));
+    }
+    shard.backlog.give_back("r", 7);
+    assert_eq!(shard.numbers(), [7]);
+}
+
+/// Rows come, are written over and go while others are read, under few keys and under more than there are flows.
+#[test]
+fn every_row_is_offered_and_nothing_else() {
+    for (seed, keys) in (0..).zip([1, 3, 100, 4 * FLOWS_MAX]) {
+        let (mut shard, mut rng) = (Shard::new(), StdRng::seed_from_u64(seed));
+        let mut rows = BTreeSet::new();
+        for round in 0..60 {
+            for _ in 0..1_500 {
+                let number = rng.random_range(0..(round + 1) * 1_000);
+                let name = if rng.random_bool(0.5) { 0 } else { rng.random_range(0..keys) };
+                if rng.random_bool(0.7) {
+                    rows.insert(number);
+                    shard.write(3, number, Some(&name.to_string()));
+                } else if rows.remove(&number) {
+                    shard.write(3, number, None);
+                }
+            }
+            for number in shard.step().iter().map(|task| task.scheduled_event_id) {
+                assert!(rows.contains(&number), "{number} is offered and has no row");
+                match rng.random_range(0..50) {
+                    0 => shard.backlog.stale("n", &key(3, number), 0, 0),
+                    1..20 => {
+                        rows.remove(&number);
+                        shard.write(3, number, None);
+                    }
+                    _ => {}
+                }
+            }
+            if round == 40 { shard.fail_over() } else { shard.backlog.reoffer() }
+        }
+        let mut drained = shard.drain();
+        drained.sort_unstable();
+        assert!(drained.len() > WAITING_MAX);
+        assert_eq!(drained, Vec::from_iter(rows), "{keys} keys");
+    }
+}
