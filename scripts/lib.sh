@@ -148,6 +148,22 @@ build_bristlecone() {
   bristlecone=$target/release/bristlecone
 }
 
+# Runs a command in a network namespace of its own, where this user may make one. Tests that make networks would else
+# send what is still on its way to the machine's default route, once theirs is gone.
+without_network() {
+  if has unshare && has ip && unshare --net true 2>/dev/null; then
+    unshare --net bash -c 'ip link set lo up && exec "$@"' bash "$@"
+  else
+    "$@"
+  fi
+}
+
+# The fault tests, one after the other; arguments select them.
+run_faults() {
+  if has python3; then need_python_sdk; fi
+  without_network cargo test --quiet --release --workspace --test faults -- --test-threads=1 --nocapture "$@"
+}
+
 # ---------------------------------------------------------------- nodes
 
 api_port() { echo $((first_port + 100 * ($1 - 1))); }

@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::api::{Api, check_history, result};
-use crate::wait::until;
+use crate::wait::{pass, until};
 
 /// Signals of one workflow.
 const SIGNALS: u32 = 3;
@@ -23,6 +23,13 @@ const SIGNALS: u32 = 3;
 const STUCK_AFTER: Duration = Duration::from_secs(90);
 
 const ATTEMPT_TIME: Duration = Duration::from_secs(3);
+/// About as long as a workflow takes when nothing breaks.
+const WORKFLOW_TIME: Duration = Duration::from_millis(150);
+
+/// By how many times the load is thinner than usual (`BRISTLECONE_THIN`): the usual one takes a whole core.
+pub(crate) fn thinning() -> u32 {
+    std::env::var("BRISTLECONE_THIN").ok().and_then(|times| times.parse().ok()).unwrap_or(1).max(1)
+}
 
 /// Writers at work.
 #[derive(Debug)]
@@ -125,6 +132,7 @@ async fn write(api: Api, prefix: String, queue: String, stop: Arc<AtomicBool>, d
     while !stop.load(Ordering::Relaxed) {
         runs.push(run_one(&api, format!("{prefix}-{}", runs.len()), &queue).await);
         done.fetch_add(1, Ordering::Relaxed);
+        pass(WORKFLOW_TIME * (thinning() - 1)).await;
     }
     runs
 }

@@ -132,8 +132,9 @@ impl Node {
         let mut command = match &self.place.namespace {
             None => Command::new(program()),
             Some(namespace) => {
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(program());
+                // Not `ip netns exec`: its copy of all mounts would keep the disks of the others from going away.
+                let mut command = Command::new("nsenter");
+                command.arg(format!("--net=/run/netns/{namespace}")).arg(program());
                 command
             }
         };

@@ -18,6 +18,7 @@ use tonic::Code;
 
 use crate::api::Api;
 use crate::cluster::shard_of;
+use crate::load::thinning;
 
 /// Signals of one workflow; then the probe takes another.
 const SIGNALS_MAX: u32 = 1_000;
@@ -204,7 +205,7 @@ async fn probe(api: Api, ids: impl Iterator<Item = String>, gap: Arc<Gap>, stop:
             let asked = Instant::now();
             written.signal(&api).await;
             gap.answered(asked, &written);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAUSE * thinning()).await;
         }
         all.push(written);
     }
@@ -218,7 +219,7 @@ async fn read(node: Api, gaps: Vec<Arc<Gap>>, stop: Arc<AtomicBool>) -> u32 {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        tokio::time::sleep(READ_PAUSE).await;
+        tokio::time::sleep(READ_PAUSE * thinning()).await;
         let Some(written) = gap.written() else { continue };
         match node.describe(&written.workflow_id).await {
             Ok(told) => {

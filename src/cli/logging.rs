@@ -17,8 +17,11 @@ pub(super) enum LogFormat {
     Json,
 }
 
-/// Libraries whose news below warnings is of no use to an operator.
-const QUIET: &str = "openraft=warn,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+/// Libraries whose news below warnings is of no use to an operator. openraft warns of every single message to a node that
+/// is gone, thousands a second under load; `peer/link.rs` tells of such a node once.
+const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,openraft=warn,openraft::core=error,\
+                     openraft::engine::handler::replication_handler=error,openraft::replication=error,\
+                     openraft::replication::snapshot_transmitter=warn";
 
 /// Starts logging to standard error.
 ///

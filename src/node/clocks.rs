@@ -46,6 +46,8 @@ pub struct Clocks {
     members: AtomicUsize,
     readings: Mutex<HashMap<u64, VecDeque<Heard>>>,
     steady: Mutex<Option<Steady>>,
+    /// When this clock was found too far away last, and how far.
+    was_off: Mutex<Option<(Instant, i64)>>,
     /// Whether this node gets the processor.
     pub pulse: Pulse,
 }
@@ -107,6 +109,7 @@ impl Clocks {
             members: AtomicUsize::new(0),
             readings: Mutex::default(),
             steady: Mutex::default(),
+            was_off: Mutex::default(),
             pulse: Pulse::default(),
         }
     }
@@ -118,6 +121,8 @@ impl Clocks {
             readings.pop_front();
         }
         let ClockReading { wall, leads_nothing, late_us } = reading;
+        // Further back than a reading is under way: that clock was set, and what it showed before must outvote nobody.
+        readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(FRESH));
         let late = Duration::from_micros(late_us.into());
         readings.push_back(Heard { at: Instant::now(), wall, leads_nothing, late });
     }
@@ -185,6 +190,14 @@ impl Clocks {
         if alone { since.elapsed() >= DOUBT } else { self.agrees(wall, since) }
     }
 
+    /// [`Clocks::too_far`], now or a moment ago: leaderships must not follow a clock that jumps to and fro.
+    pub fn lately_too_far(&self) -> Option<i64> {
+        let now = self.too_far().map(|offset| (Instant::now(), offset));
+        let mut was_off = self.was_off.lock();
+        *was_off = now.or(was_off.filter(|(at, _)| at.elapsed() < FRESH));
+        was_off.map(|(_, offset)| offset)
+    }
+
     /// Nanoseconds by which the median of all clocks is ahead of ours, when it is too far away.
     pub fn too_far(&self) -> Option<i64> {
         let wall = self.clock.wall();
@@ -241,6 +254,22 @@ mod tests {
         assert_eq!(alone.too_far(), None);
         alone.heard(2, ClockReading { wall: 3_600 * SECOND, leads_nothing: false, late_us: 0 });
         assert_eq!(alone.too_far(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_that_was_put_right_outvotes_nobody_and_one_that_was_off_is_doubted_for_a_while() {
+        let clocks = Clocks::new(Arc::new(Fixed(0)));
+        let hear = |node, wall| clocks.heard(node, ClockReading { wall, leads_nothing: false, late_us: 0 });
+        hear(3, 3_600 * SECOND);
+        hear(3, 0);
+        hear(2, 3_600 * SECOND);
+        assert_eq!(clocks.lately_too_far(), None);
+        hear(3, 3_600 * SECOND);
+        assert_eq!(clocks.lately_too_far(), Some(3_600 * SECOND));
+        hear(3, 0);
+        assert_eq!((clocks.too_far(), clocks.lately_too_far()), (None, Some(3_600 * SECOND)));
+        tokio::time::advance(FRESH).await;
+        assert_eq!(clocks.lately_too_far(), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -365,7 +365,7 @@ fn must_not_lead(parts: &Parts, view: &MetaView) -> bool {
 
 /// Its clock is wrong, its disk is full, it is starved, it drains, leaves, or has only begun to join.
 fn why_not_to_lead(parts: &Parts, view: &MetaView) -> Option<String> {
-    if let Some(offset) = parts.clocks.too_far() {
+    if let Some(offset) = parts.clocks.lately_too_far() {
         return Some(format!("the wall clock is {} ms away from the others'", offset / 1_000_000));
     }
     if parts.clocks.is_lonely() {

@@ -196,7 +196,7 @@ impl Link {
                     if let (PeerError::Refused(why), Some(address)) = (&error, &address) {
                         self.context.reports.connection(address, why);
                     } else if failures == 0 {
-                        tracing::info!(node = self.facts.node_id, lane = ?self.lane, "cannot connect: {error}");
+                        tracing::warn!(node = self.facts.node_id, lane = ?self.lane, "cannot connect: {error}");
                     }
                     failures = if self.facts.address() == address { failures + 1 } else { 0 };
                     error

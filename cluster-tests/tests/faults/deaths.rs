@@ -10,6 +10,8 @@ use super::{PROGRESS, Stage, UNAVAILABLE, WELL_AGAIN, rounds};
 const KILLS_MANY: usize = 50;
 const UNANSWERED_P99: Duration = Duration::from_secs(2);
 const UNANSWERED_MAX: Duration = Duration::from_secs(10);
+/// In the log of one node, for one kill.
+const WARNINGS_MAX: usize = 25;
 /// Workflows that are open when all nodes die.
 const OPEN: usize = 10_000;
 /// How long a node hangs: the first for the short form.
@@ -38,6 +40,8 @@ async fn f1_each_node_is_killed_in_turn() {
         stage.cluster.node(victim).start().expect("the program starts");
         stage.recover().await;
     }
+    let warnings = stage.cluster.node(1).log().matches(" WARN ").count();
+    assert!(warnings < kills * WARNINGS_MAX, "{warnings} warnings: a node that is gone floods the logs of the others");
     let times = stage.clear("F-1 kill -9 of a leader", kills).await;
     assert!(times.percentile(UNAVAILABLE, 100) < UNANSWERED_MAX, "{times:?}");
     assert!(kills < KILLS_MANY || times.percentile(UNAVAILABLE, 99) < UNANSWERED_P99, "{times:?}");
