@@ -174,7 +174,7 @@ impl Group {
                 }
                 // Another begin was greater, or the lease is not there yet, or the answer got lost.
                 Ok((Outcome::Nothing | Outcome::Refused(_), _)) | Err(_) => {
-                    tokio::time::sleep(self.inner.config.heartbeat / 4).await;
+                    tokio::time::sleep(self.inner.config.heartbeat / 10).await;
                 }
             }
         }

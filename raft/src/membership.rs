@@ -46,6 +46,13 @@ impl Group {
         self.wait_matched(node, wait, near).await
     }
 
+    /// Waits until a member has the entries that there are now, for a lease at most: what is sent does reach it.
+    pub async fn wait_following(&self, node: NodeId) -> Result<(), Error> {
+        let last = self.status().last_index;
+        self.wait_matched(node, self.inner.config.lease(), |matched, _| matched.is_some_and(|id| id.index >= last))
+            .await
+    }
+
     /// Makes exactly these members the voters; the others become learners.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
         self.change(ChangeMembers::ReplaceAllVoters(voters), true).await

@@ -230,16 +230,19 @@ impl Cluster {
         if to == self.inner.me {
             return Ok(());
         }
-        let shard = (group_id != META_GROUP).then(|| self.inner.shards.get(group_id)).flatten().map(Stopped);
-        if let Some(Stopped(shard)) = &shard {
-            shard.set_stopped(true);
-            let mut leads = shard.leads();
-            // The batch under way ends first; a shard that hangs is handed over all the same.
-            drop(tokio::time::timeout(Duration::from_secs(1), leads.wait_for(|leads| !leads)).await);
-        }
-        let transferred = group.transfer_leader(to).await;
-        drop(shard);
-        match transferred {
+        let transfer = async {
+            // The shard goes on meanwhile: it is not stopped for a replica that cannot be reached yet.
+            group.wait_following(to).await?;
+            let shard = (group_id != META_GROUP).then(|| self.inner.shards.get(group_id)).flatten().map(Stopped);
+            if let Some(Stopped(shard)) = &shard {
+                shard.set_stopped(true);
+                let mut leads = shard.leads();
+                // The batch under way ends first; a shard that hangs is handed over all the same.
+                drop(tokio::time::timeout(Duration::from_secs(1), leads.wait_for(|leads| !leads)).await);
+            }
+            group.transfer_leader(to).await
+        };
+        match transfer.await {
             Err(error) if !is_done() => Err(unavailable(&format!("group {group_id}: {error}"))),
             _ => Ok(()),
         }

@@ -15,8 +15,9 @@ use super::view::MetaView;
 /// The next shard record to write, if any is to be changed.
 ///
 /// `alive` are the nodes that answer; a member that does not answer keeps its replicas (it may come
-/// back) but gets no new ones, and no leader belongs there.
-pub fn next_change(view: &MetaView, alive: &BTreeSet<u64>) -> Option<Shard> {
+/// back) but gets no new ones, and no leader belongs there unless it is `expected` back soon: then its shards
+/// stay with whoever was elected, instead of changing hands twice more.
+pub fn next_change(view: &MetaView, alive: &BTreeSet<u64>, expected: &BTreeSet<u64>) -> Option<Shard> {
     let members: BTreeMap<u64, State> = view.present_members().map(|m| (m.node_id, m.state())).collect();
     let homes: BTreeSet<u64> = members
         .iter()
@@ -27,7 +28,7 @@ pub fn next_change(view: &MetaView, alive: &BTreeSet<u64>) -> Option<Shard> {
     view.shards()
         .find_map(|shard| place_replicas(shard, &members, &homes, &held, factor(view)))
         .or_else(|| even_out_replicas(view, &homes, &held))
-        .or_else(|| place_leaders(view, &members, alive))
+        .or_else(|| place_leaders(view, &members, &(alive | expected)))
 }
 
 fn factor(view: &MetaView) -> usize {
@@ -148,7 +149,7 @@ mod tests {
     fn settle(mut view: MetaView, alive: &[u64]) -> MetaView {
         let alive = alive.iter().copied().collect();
         for _ in 0..200 {
-            let Some(shard) = next_change(&view, &alive) else { return view };
+            let Some(shard) = next_change(&view, &alive, &BTreeSet::new()) else { return view };
             let mut rows = bristlecone_storage::state::BatchBuilder::new();
             rows.put_row(
                 bristlecone_storage::state::keys::META_SLOT,
@@ -180,6 +181,12 @@ mod tests {
         let view = settle(settle(cluster(&[State::Active; 3], 3, 3), &[1, 2, 3]), &[1, 2]);
         assert!(view.shards().all(|shard| shard.replicas == [1, 2, 3]));
         assert!(!leaders(&view).contains_key(&3));
+    }
+
+    #[test]
+    fn nothing_moves_for_a_member_that_is_expected_back() {
+        let view = settle(cluster(&[State::Active; 3], 3, 3), &[1, 2, 3]);
+        assert_eq!(next_change(&view, &[1, 2].into(), &[3].into()), None);
     }
 
     #[test]

@@ -39,6 +39,11 @@ const MAJORITY_MAX: Duration = Duration::from_secs(3);
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often it is said that this node should lead nothing, while nobody else takes what it leads.
 const WARN_EVERY: Duration = Duration::from_secs(60);
+/// A member that is silent is expected back for so long.
+const EXPECTED: Duration = Duration::from_secs(30);
+/// A leadership is not handed on sooner, unless it has to be: a node that was away may be given one before it has the
+/// metadata that says so, and would give it back.
+const TENURE_MIN: Duration = Duration::from_secs(3);
 /// How often the disk is looked at.
 const DISK_EVERY: u32 = 4;
 
@@ -203,14 +208,17 @@ async fn keep_groups(cluster: Cluster) {
     let parts = cluster.parts();
     let mut every = interval(PASS);
     let mut warned: Option<Instant> = None;
+    let mut led_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         every.tick().await;
         let view = cluster.meta();
         let answering = alive(parts, &view);
         for group in parts.groups.0.list() {
             if !group.leadership().borrow().is_local {
+                led_since.remove(&group.id());
                 continue;
             }
+            let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
             match why_not_to_lead(parts, &view) {
                 Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
                     tracing::warn!(reason, "should lead nothing");
@@ -221,7 +229,7 @@ async fn keep_groups(cluster: Cluster) {
             }
             let step = async {
                 match view.shard(group.id()) {
-                    Some(shard) => keep_shard(&cluster, &view, &group, shard, &answering).await,
+                    Some(shard) => keep_shard(&cluster, &view, &group, shard, &answering, tenure).await,
                     None if group.id() == META_GROUP => keep_meta(&cluster, &view, &group, &answering).await,
                     None => Ok(()),
                 }
@@ -241,6 +249,7 @@ async fn keep_shard(
     group: &Group,
     shard: &Shard,
     answering: &BTreeSet<u64>,
+    tenure: Duration,
 ) -> Result<(), String> {
     let parts = cluster.parts();
     let wanted: BTreeSet<u64> = shard.replicas.iter().copied().collect();
@@ -252,7 +261,7 @@ async fn keep_shard(
     let must_go = must_not_lead(parts, view) || !wanted.contains(&parts.me);
     let preferred = Some(shard.preferred_leader).filter(|node| fit(node));
     let target = match preferred {
-        Some(preferred) if is_near(&status, preferred) => Some(preferred),
+        Some(preferred) if is_near(&status, preferred) && (must_go || tenure >= TENURE_MIN) => Some(preferred),
         _ if must_go => next_leader(&status, fit),
         _ => None,
     };
@@ -391,7 +400,9 @@ async fn keep_placement(cluster: Cluster) {
             continue;
         }
         let view = cluster.meta();
-        if let Some(shard) = placement::next_change(&view, &alive(parts, &view)) {
+        let members = view.present_members().map(|member| member.node_id);
+        let expected = members.filter(|node| parts.peers.heard_within(*node, EXPECTED)).collect();
+        if let Some(shard) = placement::next_change(&view, &alive(parts, &view), &expected) {
             let deadline = Instant::now() + STEP_TIME;
             if let Err(rejection) = cluster.meta_call(meta_call::Kind::PutShard(shard), deadline).await {
                 tracing::info!(reason = rejection.message, "the shard map was not changed");

@@ -140,7 +140,8 @@ impl Peers {
         !self.heard_within(node_id, SILENT)
     }
 
-    fn heard_within(&self, node_id: u64, time: Duration) -> bool {
+    /// Whether a node was heard less than so long ago.
+    pub fn heard_within(&self, node_id: u64, time: Duration) -> bool {
         self.last_heard(node_id).is_some_and(|at| at.elapsed() < time)
     }
 
