@@ -12,7 +12,7 @@ use bristlecone_cluster_tests::sim::linear::{Answer, Ask, Op};
 use bristlecone_storage::planted::Bug;
 
 /// Seeds that once showed a bug of the product.
-const REGRESSIONS: [(u64, &str); 9] = [
+const REGRESSIONS: [(u64, &str); 11] = [
     (1, "the wall clock of a leader stepped, its shards followed, and timers fired early"),
     (9, "a signal between workflows came again when its receipt was forgotten: a copy had been on its way for long"),
     (15, "a node died while it joined, between its identity and its log, and could never start again"),
@@ -20,6 +20,8 @@ const REGRESSIONS: [(u64, &str); 9] = [
     (45, "a node began anew with a wrong clock, heard one other, and led: two that differ cannot tell who is wrong"),
     (77, "a replica was removed and came back: the purger measured it by the one before, and died of it"),
     (300, "a leader died in the midst of a change of voters, and nobody finished it: the next death was one too many"),
+    (342, "a time came due while nobody led its schedule, and a pause that came before the wake dropped it"),
+    (389, "a disk failed under a replica that waited for snapshots, and nobody said so; nor did its machine end"),
     (837, "a node died while it joined, before the first entry of its log, and could never start again"),
     (1378, "a trigger that may overlap waited for word of a run that nobody led, and went with its schedule"),
 ];
@@ -79,13 +81,12 @@ fn planted_bugs_are_found() {
 /// The seed that found a bug when all were last searched from 1 on.
 fn usual_finder(bug: Bug) -> u64 {
     match bug {
-        Bug::DedupOff | Bug::VoteNotKept => 2,
-        Bug::OfferedOnce | Bug::SnapshotCutShort | Bug::IngestOverOld | Bug::SyncErrorIgnored => 3,
-        Bug::TermResumed | Bug::OutboxForgotten => 4,
-        Bug::WallClock => 5,
+        Bug::DedupOff | Bug::VoteNotKept | Bug::TermResumed => 2,
+        Bug::OfferedOnce | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
+        Bug::RetriedAsNew | Bug::OutboxForgotten => 4,
         Bug::ReceiptsLost => 6,
         Bug::HoleApplied => 10,
-        Bug::RetriedAsNew => 15,
+        Bug::SyncErrorIgnored => 23,
         Bug::ShortPages => 47,
         Bug::LostMemoryApplied => 54,
         Bug::ReadWithoutBarrier => 80,

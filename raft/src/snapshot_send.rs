@@ -32,6 +32,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// installed them. Dropping the future ends the transfer; what the receiver has of it is worth nothing.
 pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
     let sent = try_send(link, to, vote, shared).await;
+    if let Err(error @ (Error::Refused(_) | Error::Storage(_))) = &sent {
+        // Nothing else may tell of a disk that fails: a replica that waits for a snapshot writes no entries.
+        tracing::warn!(group = shared.group, node = to, %error, "a snapshot did not get through");
+    }
     if sent.is_err() {
         // The next attempt begins anew, and cutting is work: not more often than this.
         tokio::time::sleep(RETRY).await;

@@ -154,8 +154,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
     if let Err(rejection) = check_token(&request.conflict_token, schedule.head.conflict_token) {
         return draft.reject(rejection);
     }
-    // What was due by now was due as the schedule was.
-    advance::take_times(&mut draft);
+    advance::catch_up(&mut draft);
     let now = timestamp(draft.now());
     if let Some(schedule) = draft.schedule_mut() {
         let definition = Arc::make_mut(&mut schedule.definition);
@@ -203,7 +202,7 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     if is_repeated(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
-    advance::take_times(&mut draft);
+    advance::catch_up(&mut draft);
     apply_patch(&mut draft, &patch);
     if let Some(schedule) = draft.schedule_mut() {
         remember(schedule, &request.request_id);

@@ -160,6 +160,15 @@ fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
     });
 }
 
+/// Begins those machines anew whose power has gone. A process ends over it only when it writes to its log, and one that
+/// waits for snapshots of all its groups never does.
+pub fn restore_power(world: &Arc<World>) {
+    for node in world.nodes().iter().filter(|node| node.up().is_some() && !node.disk.has_power()) {
+        world.crash(node, true);
+        restart_later(world, node, Duration::from_millis(50));
+    }
+}
+
 /// Ends all that a fault may have left: every machine runs, hears all others, and has room and the right time.
 pub fn heal(world: &Arc<World>) {
     world.trace.line("all is healed");

@@ -158,7 +158,11 @@ fn crowd(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
 
 /// All replicas come to the same index, with the same rows.
 async fn settle(world: &Arc<World>) {
-    if !until(world, || nemesis::whole(world) && is_level(world)).await {
+    let is_settled = || {
+        nemesis::restore_power(world);
+        nemesis::whole(world) && is_level(world)
+    };
+    if !until(world, is_settled).await {
         lacking(world, "B-2: the replicas do not come to one state");
         return;
     }

@@ -35,8 +35,15 @@ pub(super) fn go_on(draft: &mut Draft<'_>) {
     note_wake(draft, all_taken);
 }
 
+/// Before the schedule is changed: what was due by now was due as the schedule was. After a failover a pause may come
+/// before the wake, and would drop it.
+pub(super) fn catch_up(draft: &mut Draft<'_>) {
+    take_times(draft);
+    work_off(draft);
+}
+
 /// Buffers the actions whose times have come. Says whether no more are left.
-pub(super) fn take_times(draft: &mut Draft<'_>) -> bool {
+fn take_times(draft: &mut Draft<'_>) -> bool {
     let now = draft.now();
     let Some(schedule) = &draft.chain().schedule else { return true };
     let Ok(spec) = schedule.spec.clone() else { return true };

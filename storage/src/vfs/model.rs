@@ -144,6 +144,11 @@ impl ModelVfs {
         self.disk.lock().faults.power = Some(changes);
     }
 
+    /// False from a power cut that was ordered until [`ModelVfs::crash`].
+    pub fn has_power(&self) -> bool {
+        self.disk.lock().powered().is_ok()
+    }
+
     /// As [`ModelVfs::cut_power_after`], counted from when a file or directory with this in its path is made or removed
     /// next; `None` takes it back. Nearly all changes are appends to one file: counted from any of them, a power cut
     /// hardly ever comes at another.
