@@ -165,7 +165,7 @@ fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
 pub fn restore_power(world: &Arc<World>) {
     for node in world.nodes().iter().filter(|node| node.up().is_some() && !node.disk.has_power()) {
         world.crash(node, true);
-        restart_later(world, node, Duration::from_millis(50));
+        restart_later(world, Arc::clone(node), Duration::from_millis(50));
     }
 }
 

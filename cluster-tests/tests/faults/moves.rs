@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
 use bristlecone_cluster_tests::until;
 use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::SLOTS;
 use tokio::time::Instant;
 
@@ -46,7 +47,11 @@ async fn f26_leaders_die_while_shards_move() {
         let id = stage.cluster.id_of(guest).await;
         // The node goes on leaving when nobody waits for it.
         let mut asking = stage.cluster.spawn_cli(1, &["leave", &id.to_string()]);
-        wait_for_move(&stage).await;
+        until("a node that leaves", WELL_AGAIN, || async {
+            let mut members = stage.status().await.members.into_iter();
+            members.find(|member| member.state() == State::Leaving).ok_or("none does")
+        })
+        .await;
         asking.kill().and_then(|()| asking.wait()).expect("it is ours");
         kill_in_a_move(&mut stage, round % 2 == 1).await;
         leave(&mut stage, guest, id).await;
