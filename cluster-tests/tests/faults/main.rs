@@ -87,7 +87,11 @@ impl Stage {
         for address in workers {
             at_work.push(Worker::start(address, QUEUE).await);
         }
-        let python = PythonWorker::start(&workers[1], PYTHON_QUEUE, &cluster.node(2).dir.join("python.log"));
+        let python = PythonWorker::start(
+            workers.last().expect("there are some"),
+            PYTHON_QUEUE,
+            &cluster.node(2).dir.join("python.log"),
+        );
         let load =
             Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, if python.is_some() { PYTHON_QUEUE } else { QUEUE }]);
         let status = cluster.status().await.expect("a healthy cluster answers");
@@ -268,7 +272,7 @@ impl Times {
     }
 
     fn percentile(&self, what: &str, percent: usize) -> Duration {
-        percentile(&self.0[what], percent)
+        percentile(self.0.get(what).expect("it was measured"), percent)
     }
 }
 
