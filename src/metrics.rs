@@ -75,6 +75,9 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
+        for namespace in cluster.meta().namespaces() {
+            crate::shard::announce_counters(&namespace.record.name);
+        }
         handle.run_upkeep();
     }
 }

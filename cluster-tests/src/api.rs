@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution, WorkflowType};
-use bristlecone_proto::temporal::api::enums::v1::HistoryEventFilterType;
+use bristlecone_proto::temporal::api::enums::v1::{EventType, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, history_event::Attributes};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
@@ -263,19 +263,6 @@ pub fn check_history(events: &[HistoryEvent]) -> anyhow::Result<()> {
     }
     let starts =
         |event: &HistoryEvent| matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)));
-    let closes = |event: &HistoryEvent| {
-        matches!(
-            event.attributes,
-            Some(
-                Attributes::WorkflowExecutionCompletedEventAttributes(_)
-                    | Attributes::WorkflowExecutionFailedEventAttributes(_)
-                    | Attributes::WorkflowExecutionTimedOutEventAttributes(_)
-                    | Attributes::WorkflowExecutionCanceledEventAttributes(_)
-                    | Attributes::WorkflowExecutionTerminatedEventAttributes(_)
-                    | Attributes::WorkflowExecutionContinuedAsNewEventAttributes(_)
-            )
-        )
-    };
     ensure!(events.iter().filter(|event| starts(event)).count() == 1, "it does not start once");
     ensure!(events.first().is_some_and(starts), "it begins with something else");
     let closing = events.iter().filter(|event| closes(event)).count();
@@ -286,6 +273,19 @@ pub fn check_history(events: &[HistoryEvent]) -> anyhow::Result<()> {
         ensure!(done.insert(scheduled), "the task that event {scheduled} scheduled was completed twice");
     }
     Ok(())
+}
+
+/// Whether the event is the last of its run.
+pub fn closes(event: &HistoryEvent) -> bool {
+    matches!(
+        event.event_type(),
+        EventType::WorkflowExecutionCompleted
+            | EventType::WorkflowExecutionFailed
+            | EventType::WorkflowExecutionCanceled
+            | EventType::WorkflowExecutionTimedOut
+            | EventType::WorkflowExecutionTerminated
+            | EventType::WorkflowExecutionContinuedAsNew
+    )
 }
 
 /// The event that scheduled the task whose completion this event is.

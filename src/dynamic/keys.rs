@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow, bail};
-use bristlecone_machine::stamp::RetryDefaults;
+use bristlecone_machine::stamp::{CallbackAddress, RetryDefaults};
 use serde_json::Value;
 
 use super::Settings;
@@ -106,6 +106,15 @@ const KEYS: &[Key] = &[
     key!("system.maxCallbacksPerWorkflow", Namespace, number, core.callbacks_max),
     key!("frontend.callbackURLMaxLength", Namespace, number, core.callback_url_bytes_max),
     key!("frontend.callbackHeaderMaxLength", Namespace, number, core.callback_header_bytes_max),
+    key!("component.callbacks.allowedAddresses", Namespace, addresses, core.callback_addresses),
+    key!("limit.userMetadataSummarySize", Namespace, number, core.summary_bytes_max),
+    key!("limit.userMetadataDetailsSize", Namespace, number, core.details_bytes_max),
+    key!("limit.blobSize.warn", Namespace, number, warn.blob_bytes),
+    key!("limit.memoSize.warn", Namespace, number, warn.memo_bytes),
+    key!("limit.historySize.warn", Namespace, number, warn.history_bytes),
+    key!("limit.historyCount.warn", Namespace, number, warn.history_events),
+    key!("limit.mutableStateSize.warn", Cluster, number, warn.state_bytes),
+    key!("limit.mutableStateActivityFailureSize.warn", Namespace, number, warn.activity_failure_bytes),
     key!("limit.historySize.suggestContinueAsNew", Namespace, number, core.history_bytes_suggest),
     key!("limit.historyCount.suggestContinueAsNew", Namespace, number, core.history_events_suggest),
     key!("matching.priorityLevels", Namespace, number, core.priority_levels),
@@ -144,11 +153,13 @@ const KEYS: &[Key] = &[
     key!("frontend.linkMaxSize", Namespace, number, core.link_bytes_max),
     key!("frontend.enableBatcher", Namespace, flag, core.batch_enabled),
     key!("frontend.MaxConcurrentBatchOperationPerNamespace", Namespace, number, core.batch_jobs_max),
+    key!("frontend.MaxExecutionCountBatchOperationPerNamespace", Namespace, number, edge.batch_executions_max),
     key!("worker.batcherRPS", Namespace, number, core.batch_rps),
     key!("worker.batcherConcurrency", Namespace, number, core.batch_concurrency),
     key!("frontend.WorkflowPauseEnabled", Namespace, flag, core.pause_enabled),
     key!("system.enableActivityEagerExecution", Namespace, flag, core.eager_activities),
     key!("matching.longPollExpirationInterval", Queue, milliseconds, edge.poll_ms),
+    key!("matching.maxFairnessKeyWeightOverrides", Namespace, number, edge.weight_overrides_max),
     key!("history.longPollExpirationInterval", Namespace, milliseconds, edge.history_wait_ms),
     key!("activity.longPollTimeout", Namespace, milliseconds, edge.activity_wait_ms),
     key!("activity.longPollBuffer", Namespace, milliseconds, edge.activity_wait_tail_ms),
@@ -211,6 +222,25 @@ fn flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
 fn names(names: &mut Vec<String>, value: &Value) -> anyhow::Result<()> {
     let given = value.as_array().and_then(|all| all.iter().map(|name| name.as_str().map(str::to_owned)).collect());
     *names = given.ok_or_else(|| anyhow!("{value} is not a list of names"))?;
+    Ok(())
+}
+
+/// A list of maps with a `Pattern` and, perhaps, `AllowInsecure`.
+fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Result<()> {
+    let address = |entry: &Value| {
+        let mut address = CallbackAddress::default();
+        for (name, value) in entry.as_object().into_iter().flatten() {
+            match name.to_ascii_lowercase().as_str() {
+                "pattern" => address.pattern = value.as_str().unwrap_or_default().to_owned(),
+                "allowinsecure" => flag(&mut address.insecure, value)?,
+                _ => bail!("{name}: there is no such field"),
+            }
+        }
+        anyhow::ensure!(!address.pattern.is_empty(), "{entry} has no Pattern");
+        Ok(address)
+    };
+    let entries = value.as_array().ok_or_else(|| anyhow!("{value} is not a list"))?;
+    *allowed = entries.iter().map(address).collect::<anyhow::Result<_>>()?;
     Ok(())
 }
 

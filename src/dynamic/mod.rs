@@ -34,6 +34,31 @@ pub struct Settings {
     /// What the state machine and the shards go by.
     pub core: Limits,
     pub edge: EdgeSettings,
+    pub warn: Thresholds,
+}
+
+/// Sizes beyond which the log tells of a workflow, well before a limit ends it (`limit.….warn`).
+#[derive(Debug, Clone, PartialEq)]
+pub struct Thresholds {
+    pub blob_bytes: i64,
+    pub memo_bytes: i64,
+    pub history_bytes: i64,
+    pub history_events: i64,
+    pub state_bytes: i64,
+    pub activity_failure_bytes: i64,
+}
+
+impl Default for Thresholds {
+    fn default() -> Self {
+        Self {
+            blob_bytes: 512 << 10,
+            memo_bytes: 2 << 10,
+            history_bytes: 10 << 20,
+            history_events: 10_240,
+            state_bytes: 1 << 20,
+            activity_failure_bytes: 2 << 10,
+        }
+    }
 }
 
 /// What only the API's edge goes by.
@@ -55,6 +80,10 @@ pub struct EdgeSettings {
     pub retention_ms_min: i64,
     /// Bad binaries of a namespace (`frontend.maxBadBinaries`).
     pub bad_binaries_max: usize,
+    /// Executions that a batch job names one by one (`frontend.MaxExecutionCountBatchOperationPerNamespace`).
+    pub batch_executions_max: usize,
+    /// Fairness keys of one queue whose weight is overridden (`matching.maxFairnessKeyWeightOverrides`).
+    pub weight_overrides_max: usize,
     /// Bytes of a worker's build id (`limit.workerBuildIdSize`).
     pub build_id_bytes_max: usize,
     /// Whether workflows may be queried (`system.disallowQuery` says no), updated
@@ -93,7 +122,7 @@ pub struct EdgeSettings {
     pub worker_heartbeats: bool,
     /// Namespaces that cannot be deleted (`worker.protectedNamespaces`).
     pub protected_namespaces: Vec<String>,
-    /// How long a deleted namespace is known after nothing is left of it, where its deletion does not say, milliseconds
+    /// How long a deleted namespace can be undeleted, where its deletion does not say, milliseconds
     /// (`frontend.deleteNamespaceNamespaceDeleteDelay`).
     pub delete_delay_ms: i64,
     /// Whether workflow rules are made and looked at (`frontend.workflowRulesAPIsEnabled`); those that there are apply
@@ -142,6 +171,8 @@ impl Default for EdgeSettings {
             listing_page_max: 1_000,
             retention_ms_min: 3_600_000,
             bad_binaries_max: 10,
+            batch_executions_max: 1_000,
+            weight_overrides_max: 1_000,
             build_id_bytes_max: 255,
             queries: true,
             updates: true,

@@ -59,6 +59,9 @@ pub async fn serve(
     let connections_max = CONNECTIONS_MAX.min(crate::process::raise_open_files() / 2);
     let serving = Server::builder()
         .max_concurrent_streams(STREAMS_MAX)
+        // By default twenty calls that were given up before they were read pass for an attack, and end the connection
+        // with all its other calls. A node that stood still for a moment finds many more.
+        .http2_max_pending_accept_reset_streams(Some(STREAMS_MAX as usize))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_max_header_list_size(HEADER_LIST_BYTES_MAX)

@@ -36,7 +36,7 @@ use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
 
 use crate::draft::Draft;
 use crate::stamp::Limits;
-use crate::{close, event, reply, update};
+use crate::{close, event, reply, update, validate};
 
 /// What the commands of one completion share.
 #[derive(Debug)]
@@ -96,6 +96,8 @@ impl CommandFailure {
 pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &Command) -> Result<(), CommandFailure> {
     let attributes = command.attributes.as_ref().filter(|attributes| type_of(attributes) == command.command_type());
     let Some(attributes) = attributes else { return Err(without_attributes(command.command_type())) };
+    validate::user_metadata(command.user_metadata.as_ref(), draft.at().limits)
+        .map_err(|text| CommandFailure::new(bad_attributes(command.command_type()), text))?;
     match attributes {
         A::ScheduleActivityTaskCommandAttributes(a) => schedule_activity::apply(draft, ctx, command, a),
         A::RequestCancelActivityTaskCommandAttributes(a) => request_cancel_activity::apply(draft, ctx, command, a),
@@ -235,7 +237,12 @@ fn type_of(attributes: &A) -> CommandType {
 }
 
 fn without_attributes(command_type: CommandType) -> CommandFailure {
-    let cause = match command_type {
+    let name = type_name(command_type);
+    CommandFailure::new(bad_attributes(command_type), format!("{name}CommandAttributes is not set on {name}Command."))
+}
+
+fn bad_attributes(command_type: CommandType) -> Cause {
+    match command_type {
         CommandType::ScheduleActivityTask => Cause::BadScheduleActivityAttributes,
         CommandType::RequestCancelActivityTask => Cause::BadRequestCancelActivityAttributes,
         CommandType::StartTimer => Cause::BadStartTimerAttributes,
@@ -256,9 +263,7 @@ fn without_attributes(command_type: CommandType) -> CommandFailure {
         CommandType::RequestCancelNexusOperation => Cause::BadRequestCancelNexusOperationAttributes,
         CommandType::ProtocolMessage => Cause::BadUpdateWorkflowExecutionMessage,
         CommandType::Unspecified => Cause::UnhandledCommand,
-    };
-    let name = type_name(command_type);
-    CommandFailure::new(cause, format!("{name}CommandAttributes is not set on {name}Command."))
+    }
 }
 
 /// `StartTimer`, `CompleteWorkflowExecution`.

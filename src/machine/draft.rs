@@ -45,6 +45,7 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 
 use crate::chain::{Chain, ReceiptKey, Run, Schedule};
 use crate::new_run::NewRun;
+use crate::schedule::Missed;
 use crate::stamp::{Stamp, UnixNanos};
 use crate::update::UpdateNews;
 use crate::{Step, event, external_payloads, fold, ids, reply, standalone, tasks, terminate};
@@ -62,6 +63,8 @@ pub(crate) struct Draft<'a> {
     rewrite_deadline: bool,
     /// What became of updates.
     pub(crate) news: Vec<UpdateNews>,
+    /// Actions that the schedule left out.
+    pub(crate) missed: Vec<Missed>,
 }
 
 /// What a step writes to the history of one run.
@@ -85,6 +88,7 @@ impl<'a> Draft<'a> {
             ids_made: 0,
             rewrite_deadline: false,
             news: Vec::new(),
+            missed: Vec::new(),
         }
     }
 
@@ -472,7 +476,7 @@ impl<'a> Draft<'a> {
     fn seal(mut self, reply: Reply) -> Step {
         let rows = self.rows();
         let offers = tasks::speculative_change(self.before, &self.chain);
-        Step { next: Some(self.chain), rows, reply, offers, news: self.news }
+        Step { next: Some(self.chain), rows, reply, offers, news: self.news, missed: self.missed }
     }
 
     /// An open run with too long a history, and why it has to end. Making a start durable is no reason, and

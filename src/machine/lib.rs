@@ -109,11 +109,13 @@ pub struct Step {
     pub offers: Vec<(row::TaskKey, Option<record::Task>)>,
     /// What became of updates, for those who wait: the last word of each counts.
     pub news: Vec<UpdateNews>,
+    /// Actions that a schedule left out, for metrics: the schedule itself may go in the same step.
+    pub missed: Vec<schedule::Missed>,
 }
 
 impl Step {
     fn unchanged(reply: Reply) -> Self {
-        Self { next: None, rows: Vec::new(), reply, offers: Vec::new(), news: Vec::new() }
+        Self { next: None, rows: Vec::new(), reply, offers: Vec::new(), news: Vec::new(), missed: Vec::new() }
     }
 }
 

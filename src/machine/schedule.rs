@@ -55,6 +55,7 @@ use crate::stamp::{Limits, duration, duration_nanos, nanos, timestamp};
 use crate::{Step, new_run, reply, validate};
 
 pub(crate) use action::{closed, start, started, tell, watch, watched};
+pub use advance::Missed;
 pub use parse::complete_ranges;
 pub(crate) use show::describe;
 pub use show::listed;
@@ -219,11 +220,8 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
-    for backfill in &patch.backfill_request {
-        if head.backfills.len() >= BUFFER_MAX {
-            head.buffer_dropped += 1;
-            continue;
-        }
+    let room = BUFFER_MAX.saturating_sub(head.backfills.len());
+    for backfill in patch.backfill_request.iter().take(room) {
         // The spec is asked for times after the start, which belongs to the range.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);
         head.backfills.push(BackfillRequest { start_time: Some(timestamp(start)), ..*backfill });
@@ -235,6 +233,9 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
             state.notes.clone_from(note);
             head.conflict_token += 1;
         }
+    }
+    for _ in room..patch.backfill_request.len() {
+        advance::miss(draft, Missed::BufferFull);
     }
 }
 

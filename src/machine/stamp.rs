@@ -128,6 +128,12 @@ pub struct Limits {
     /// `frontend.callbackHeaderMaxLength`).
     pub callback_url_bytes_max: usize,
     pub callback_header_bytes_max: usize,
+    /// Hosts that callbacks may name; the first that matches counts (`component.callbacks.allowedAddresses`).
+    pub callback_addresses: Vec<CallbackAddress>,
+    /// Bytes of the summary and the details for user interfaces (`limit.userMetadataSummarySize`, `…DetailsSize`).
+    /// Unlimited unless set: the original server names 400 and 20,000, but takes more, and workflows rely on that.
+    pub summary_bytes_max: usize,
+    pub details_bytes_max: usize,
     /// Eager dispatch of activities (`system.enableActivityEagerExecution`).
     pub eager_activities: bool,
     /// Batch operations: whether there are any (`frontend.enableBatcher`), jobs of a namespace that run at once
@@ -143,6 +149,15 @@ pub struct Limits {
     /// starts that reuse a workflow id keep to it (`history.enableWorkflowIdReuseStartTimeValidation`).
     pub successor_spacing_ms_min: i64,
     pub starts_are_spaced: bool,
+}
+
+/// Hosts that callbacks may name.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct CallbackAddress {
+    /// The host, with the port if URLs have one; `*` stands for any text.
+    pub pattern: String,
+    /// Whether `http` will do.
+    pub insecure: bool,
 }
 
 /// What a retry policy gets where it says nothing.
@@ -209,6 +224,9 @@ impl Default for Limits {
             workflow_retries: RetryDefaults::default(),
             callback_url_bytes_max: 1_000,
             callback_header_bytes_max: 8 * KIB,
+            callback_addresses: Vec::new(),
+            summary_bytes_max: usize::MAX,
+            details_bytes_max: usize::MAX,
             eager_activities: true,
             batch_enabled: true,
             batch_jobs_max: 1,

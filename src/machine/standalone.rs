@@ -298,6 +298,7 @@ fn checked(
     }
     validate::search_attributes::check(request.search_attributes.as_ref(), at).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), at.limits).map_err(invalid)?;
+    validate::user_metadata(request.user_metadata.as_ref(), at.limits).map_err(invalid)?;
     validate::links(&request.links, at.limits).map_err(invalid)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));

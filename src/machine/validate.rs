@@ -17,6 +17,7 @@ use alloc::string::String;
 
 use bristlecone_proto::temporal::api::common::v1::{Link, Memo, Payloads, Priority, link};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, TaskQueueKind};
+use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::Request;
 use prost::Message;
@@ -126,6 +127,19 @@ fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
     }
     if name.starts_with(RESERVED) {
         return Err(format!("task queue name cannot start with reserved prefix {RESERVED}"));
+    }
+    Ok(())
+}
+
+pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) -> Result<(), String> {
+    let Some(UserMetadata { summary, details }) = metadata else { return Ok(()) };
+    for (name, payload, most) in
+        [("summary", summary, limits.summary_bytes_max), ("details", details, limits.details_bytes_max)]
+    {
+        let bytes = payload.as_ref().map_or(0, Message::encoded_len);
+        if bytes > most {
+            return Err(format!("user_metadata.{name} exceeds size limit. Length={bytes} Limit={most}"));
+        }
     }
     Ok(())
 }

@@ -21,8 +21,6 @@ use super::{endpoints, rules};
 const MEMBERS_MAX: usize = 256;
 /// Task queues with a configuration at most.
 const QUEUE_CONFIGS_MAX: usize = 10_000;
-/// Fairness keys of one queue whose weight is overridden (`matching.maxFairnessKeyWeightOverrides`).
-pub const WEIGHT_OVERRIDES_MAX: usize = 1_000;
 /// Namespaces at most.
 const NAMESPACES_MAX: usize = 10_000;
 
@@ -33,6 +31,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
     match call {
         meta_call::Kind::PutNamespace(namespace) => reply.namespace = Some(put_namespace(view, &mut rows, namespace)?),
         meta_call::Kind::RenameNamespace(rename) => reply.namespace = Some(rename_namespace(view, &mut rows, rename)?),
+        meta_call::Kind::UndeleteNamespace(id) => reply.namespace = Some(undelete_namespace(view, &mut rows, &id)?),
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
         meta_call::Kind::SetMemberState(request) => reply.member = Some(set_member_state(view, &mut rows, request)?),
@@ -100,7 +99,7 @@ fn update_queue_config(
         config.fairness_weight_overrides.remove(key);
     }
     config.fairness_weight_overrides.extend(request.set_fairness_weight_overrides);
-    if config.fairness_weight_overrides.len() > WEIGHT_OVERRIDES_MAX {
+    if update.overrides_max.is_some_and(|most| config.fairness_weight_overrides.len() as u64 > most) {
         return Err(reply::invalid_argument("fairness weight overrides update rejected: exceeding maximum key size"));
     }
     let row = Key::QueueConfig {
@@ -170,18 +169,47 @@ pub(super) fn put_next(rows: &mut BatchBuilder, mut namespace: record::Namespace
     namespace
 }
 
+/// Frees the name of a deleted namespace.
 fn rename_namespace(
     view: &MetaView,
     rows: &mut BatchBuilder,
     rename: RenameNamespace,
 ) -> Result<record::Namespace, Rejection> {
-    let known = view.namespace_by_id(&rename.id).ok_or_else(|| reply::not_found("Namespace not found."))?;
-    if view.namespace(&rename.new_name).is_some() {
-        return Err(reply::plain(reply::code::ALREADY_EXISTS, "Namespace already exists."));
+    let namespace = known_namespace(view, &rename.id)?;
+    if namespace.state() != NamespaceState::Deleted {
+        return Err(reply::failed_precondition("the namespace was undeleted meanwhile"));
     }
-    let mut namespace = known.record.clone();
+    put_named(view, rows, namespace, rename.new_name)
+}
+
+/// Under its former name only: histories and pending children know it by that. Repeated, it changes nothing.
+fn undelete_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<record::Namespace, Rejection> {
+    let mut namespace = known_namespace(view, id)?;
+    if namespace.deleted.is_none() {
+        return Ok(namespace);
+    }
+    let former = namespace.former.take();
+    let former = former.ok_or_else(|| reply::failed_precondition("too late: the namespace is being removed"))?;
+    let namespace = record::Namespace { state: former.state, deleted: None, delete_delay: None, ..namespace };
+    put_named(view, rows, namespace, former.name)
+}
+
+fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
+    view.namespace_by_id(id).map(|known| known.record.clone()).ok_or_else(|| reply::not_found("Namespace not found."))
+}
+
+/// The next version of a namespace, under a name that no other has.
+fn put_named(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    mut namespace: record::Namespace,
+    name: String,
+) -> Result<record::Namespace, Rejection> {
+    if view.namespace(&name).is_some_and(|other| other.record.id != namespace.id) {
+        return Err(reply::plain(reply::code::ALREADY_EXISTS, format!("another namespace has the name {name}")));
+    }
     rows.delete(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT));
-    namespace.name = rename.new_name;
+    namespace.name = name;
     let id = namespace.id.clone().into_bytes();
     rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), &id);
     Ok(put_next(rows, namespace))

@@ -20,7 +20,6 @@ pub mod rules;
 mod service;
 mod view;
 
-pub use decide::WEIGHT_OVERRIDES_MAX;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
 pub use view::{MetaView, NamespaceEntry, QueueConfigs};
 

@@ -7,6 +7,7 @@
 //!
 //! | order | why |
 //! | --- | --- |
+//! | nothing until the delay is over; then the way back is closed, by an entry | an undelete comes before that entry and finds all, or is refused |
 //! | runs, open ones are terminated first | workflows of other namespaces hear that their children ended |
 //! | chains without runs, once their last messages were answered | whoever waits for those goes on |
 //! | the namespace | its id is needed until the last row is gone |
@@ -52,6 +53,10 @@ pub async fn delete_namespaces(cluster: Cluster) {
             meta.namespaces().filter(|entry| is_to_go(&entry.record)).map(|entry| entry.record.clone()).collect();
         without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
         for namespace in deleted {
+            if namespace.former.is_some() {
+                close_window(&cluster, namespace).await;
+                continue;
+            }
             while let Ok(true) = delete_some(&cluster, &namespace, &mut without_runs).await {}
         }
     }
@@ -61,6 +66,19 @@ pub async fn delete_namespaces(cluster: Cluster) {
 /// all that it has stays.
 fn is_to_go(namespace: &record::Namespace) -> bool {
     namespace.state() == NamespaceState::Deleted && namespace.deleted.is_some()
+}
+
+/// Once its delay is over a namespace cannot be undeleted any more. Refused when it has changed since it was read.
+async fn close_window(cluster: &Cluster, namespace: record::Namespace) {
+    let deleted = namespace.deleted.as_ref().map_or(0, nanos);
+    let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
+    if cluster.wall() < until || !cluster.parts().clocks.is_good() {
+        return;
+    }
+    let for_good = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });
+    if let Err(rejection) = cluster.meta_call(for_good, Instant::now() + CALL_TIME).await {
+        tracing::info!(reason = rejection.message, "the removal of a namespace does not begin yet");
+    }
 }
 
 /// One page of what is left; says whether there may be more that can go at once.
@@ -88,12 +106,9 @@ async fn delete_some(
         }
         return Ok(false);
     }
-    let known_until = namespace.deleted.as_ref().map_or(0, nanos) + duration_nanos(namespace.delete_delay.as_ref());
-    if cluster.wall() >= known_until {
-        let remove = meta_call::Kind::RemoveNamespace(namespace.id.clone());
-        cluster.meta_call(remove, Instant::now() + CALL_TIME).await?;
-        tracing::info!(namespace = namespace.name, "nothing is left of a deleted namespace");
-    }
+    let remove = meta_call::Kind::RemoveNamespace(namespace.id.clone());
+    cluster.meta_call(remove, Instant::now() + CALL_TIME).await?;
+    tracing::info!(namespace = namespace.name, "nothing is left of a deleted namespace");
     Ok(false)
 }
 

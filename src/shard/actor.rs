@@ -28,6 +28,7 @@ use super::outbox::Outbox;
 use super::queries::{self, Queries};
 use super::retention::{self, Expired};
 use super::rows::WrittenHistory;
+use super::sizes::SizeWarnings;
 use super::updates::UpdateWaits;
 use super::{CallError, ChainKey, Surroundings};
 
@@ -117,6 +118,7 @@ pub struct Actor {
     pub outbox: Outbox,
     pub queries: Queries,
     pub update_waits: UpdateWaits,
+    pub size_warnings: SizeWarnings,
     pub events: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
     pub expire_at: Instant,
     /// When to look for runs whose retention is over; `None` while a look is under way.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::actor::{Actor, Over, refuse};
 use super::history::{EventReader, Wanted};
 use super::mailbox::{Answer, Body, Claim, Mail};
+use super::tally::Tally;
 use super::{CallError, ChainKey, outbox};
 
 /// Events of the first page that a worker gets with its task.
@@ -39,6 +40,7 @@ pub struct Pending {
     pub grown: Vec<ChainKey>,
     /// Outbox rows that were removed: sender, sequence, receiver.
     pub forgets: Vec<(ChainId, u64, ChainId)>,
+    pub tally: Tally,
 }
 
 /// Something that must not leave before the batch is applied.
@@ -82,7 +84,7 @@ impl Actor {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let Pending { rows, releases, touched, grown, forgets } = std::mem::take(&mut self.pending);
+        let Pending { rows, releases, touched, grown, forgets, tally } = std::mem::take(&mut self.pending);
         let asked_at = self.around.clocks.wall();
         let confirmed = if rows.is_empty() {
             let (group, epoch) = (self.group.clone(), self.epoch);
@@ -100,6 +102,7 @@ impl Actor {
         match confirmed {
             Ok(()) => {
                 self.led_at = asked_at;
+                tally.publish();
                 for key in touched {
                     if let Some(live) = self.chains.loaded(&key) {
                         live.applied();

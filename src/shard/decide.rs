@@ -192,7 +192,8 @@ impl Actor {
             caller_timeout_ms,
         };
         let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
-        if live.chain.id.namespace.is_empty() {
+        // Rows know the id only, and the name is another while the namespace is deleted.
+        if live.chain.id.namespace != namespace.record.name {
             live.chain.id.namespace.clone_from(&namespace.record.name);
         }
         let quarantined = live.chain.record.as_ref().map(|record| record.quarantined.clone()).unwrap_or_default();
@@ -214,6 +215,8 @@ impl Actor {
             return Ok((reply::rejected(rejection), Noted::default()));
         }
         let was_speculative = live.chain.current().is_some_and(|run| run.speculative.is_some());
+        self.size_warnings.look(&live.chain, &step, &settings.warn);
+        self.pending.tally.note(&namespace.record.name, &step);
         for (key, task) in step.offers {
             self.backlog.speculative(&id.namespace_id, &key, task);
         }
@@ -378,12 +381,14 @@ fn is_another_run(before: &Chain, now: &Chain) -> bool {
     run(before) != run(now)
 }
 
-/// A deleted namespace begins no more runs. A deprecated one begins none for clients, whom the edge refuses, nor for
-/// schedules; its workflows go on with their children.
+/// A namespace that is deleted for good begins no more runs. A deprecated one, and one that may be undeleted, begins none
+/// for clients, whom the edge refuses, nor for schedules; its workflows go on with their children.
 fn takes(namespace: &NamespaceEntry, input: &Input) -> bool {
     match namespace.record.state() {
-        NamespaceState::Deleted => !begins(input),
-        NamespaceState::Deprecated => !matches!(input.kind, Some(input::Kind::ScheduledStart(_))),
+        NamespaceState::Deleted if namespace.record.former.is_none() => !begins(input),
+        NamespaceState::Deleted | NamespaceState::Deprecated => {
+            !matches!(input.kind, Some(input::Kind::ScheduledStart(_)))
+        }
         _ => true,
     }
 }

@@ -23,6 +23,7 @@ use super::mailbox::Mailbox;
 use super::outbox::Outbox;
 use super::queries::Queries;
 use super::retention;
+use super::sizes::SizeWarnings;
 use super::{CallError, ChainKey, Shard, Surroundings};
 
 /// How far ahead deadlines are read at the beginning of an epoch.
@@ -147,6 +148,7 @@ impl Host {
             number: 0,
             time,
             led_at: 0,
+            size_warnings: SizeWarnings::default(),
             chains: Chains::new(self.around.chains_max),
             fetches: Vec::new(),
             ready: Default::default(),

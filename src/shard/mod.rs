@@ -10,6 +10,7 @@
 //! queries.rs   queries that wait for a worker       history.rs    reading events
 //! updates.rs   callers who wait for updates         search.rs     the shard's part of a listing
 //! retention.rs closed runs that are old enough to go  audit.rs, mend.rs  are rows behind listings right? make them
+//! tally.rs     what batches add to metrics          sizes.rs      warnings of workflows that grow large
 //! ```
 //!
 //! # Contract
@@ -38,6 +39,8 @@ mod queries;
 mod retention;
 pub mod rows;
 mod search;
+mod sizes;
+mod tally;
 mod updates;
 mod visibility;
 
@@ -62,6 +65,7 @@ pub use backlog::OFFERED_IN_ALL_MAX;
 pub use history::EventReader;
 pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
 pub use search::{SearchError, search};
+pub use tally::announce_counters;
 
 use crate::cluster::Cluster;
 use crate::dynamic::Dynamic;

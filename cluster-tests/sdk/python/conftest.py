@@ -18,6 +18,8 @@ import workflows
 
 NODES = os.environ.get("BRISTLECONE_NODES", "127.0.0.1:7233,127.0.0.1:7333,127.0.0.1:7433").split(",")
 CLUSTER = Path(__file__).parents[3] / "scripts" / "cluster"
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", CLUSTER.parents[1] / "target"))
+PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecone"))
 
 # Seconds that one test may take, unless it says otherwise (its attribute `seconds`).
 TEST_TIME = 60

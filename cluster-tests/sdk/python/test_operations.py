@@ -61,7 +61,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import CLUSTER, NODES, cluster, until
+from conftest import CLUSTER, NODES, PROGRAM, cluster, until
 
 
 @activity.defn
@@ -574,9 +574,7 @@ test_a_deleted_namespace_leaves_nothing.seconds = 180
 def rows_of(node, namespace_id):
     """Rows by table that a stopped node has of a namespace."""
     directory = Path(os.environ.get("BRISTLECONE_CLUSTER_DIR", CLUSTER.parents[1] / ".cluster"))
-    target = Path(os.environ.get("CARGO_TARGET_DIR", CLUSTER.parents[1] / "target"))
-    program = os.environ.get("BRISTLECONE_BIN", str(target / "release" / "bristlecone"))
-    command = [program, "debug", "rows", "--data-dir", directory / f"n{node}" / "data", "--namespace", namespace_id]
+    command = [PROGRAM, "debug", "rows", "--data-dir", directory / f"n{node}" / "data", "--namespace", namespace_id]
     out = subprocess.run([*command, "-o", "json"], check=True, capture_output=True, timeout=60).stdout
     return {name: count for name, count in json.loads(out).items() if name not in ("runs", "history", "others")}
 

@@ -222,6 +222,7 @@ pub async fn history(
     run_id: &str,
 ) -> Result<Vec<HistoryEvent>, Status> {
     let demanded = b5_reads::demand(world, workflow_id, run_id);
+    let under = world.calls.call(workflow_id, Ask::Describe { run: Some(run_id.to_string()) });
     let mut events = Vec::new();
     let mut token = bytes::Bytes::new();
     loop {
@@ -241,6 +242,8 @@ pub async fn history(
             break;
         }
     }
+    let running = !events.last().is_some_and(crate::api::closes);
+    world.calls.returned(&under, Answer::Described { run: run_id.to_string(), running });
     world.tally.count("history read");
     world.trace.line(&format!("history of {workflow_id} {run_id}: {} events", events.len()));
     b2_histories::contiguous(world, workflow_id, run_id, &events);

@@ -16,9 +16,9 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["B-4"],
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],
         // Half of the slots are without rows.
-        Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2"],
+        Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
         Bug::WallClock => &["B-6"],
-        Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-4", "B-5", "replay"],
+        Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
         // Rows that no log can bring back.
         Bug::PurgeAboveFlushed => &["B-1", "B-2", "node: the log"],
         Bug::StartedRewritten => &["B-2", "replay"],

@@ -47,6 +47,8 @@ pub struct Known {
     pub tasks: BTreeMap<(String, i64), Accepted>,
     /// When a completion of a workflow task left the worker for the first time.
     pub sent: BTreeMap<(String, i64), Instant>,
+    /// Once all is healed: when a node was last seen not to serve.
+    pub calm_since: Option<Instant>,
 }
 
 /// What was seen of a run.

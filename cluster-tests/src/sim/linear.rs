@@ -24,7 +24,7 @@ pub enum Ask {
     Close {
         run: String,
     },
-    /// Of a run, or (with none) of the current one.
+    /// A description or a whole history: of a run, or (with none) of the current one.
     Describe {
         run: Option<String>,
     },

@@ -11,7 +11,7 @@ use tokio::time::{Instant, interval, sleep};
 use tonic::Status;
 
 use super::invariants::b2_replicas::{self, Replicas};
-use super::invariants::{b1_durable, b2_listings, b3_wakes, b4_once, b4_schedules, b5_linear};
+use super::invariants::{b1_durable, b2_listings, b3_rows, b3_wakes, b4_once, b4_schedules, b5_linear, b6_timers};
 use super::ledger;
 use super::options::Options;
 use super::rng::Rng;
@@ -83,9 +83,13 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         let (world, replicas) = (Arc::clone(world), Arc::clone(&replicas));
         async move {
             let mut every = interval(Duration::from_millis(100));
-            loop {
+            for tick in 0_u64.. {
                 every.tick().await;
                 replicas.look(&world);
+                b6_timers::look(&world);
+                if tick % 50 == 0 {
+                    b3_rows::check(&world);
+                }
             }
         }
     });
@@ -93,6 +97,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     safety(world).await;
     if !world.ledger.has_failed() {
         nemesis::heal(world);
+        world.ledger.known.lock().calm_since = Some(Instant::now());
         b3_wakes::wait(world).await;
     }
     for task in crowd {

@@ -1,6 +1,7 @@
 //! Clusters of real processes: their life by the command line, and what they refuse.
 
 mod bench;
+mod connections;
 mod damage;
 mod life;
 mod listings;

@@ -169,7 +169,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
         "{elections} elections; memory of a node {memory} MiB before, {memory_then} then; well again after {back:.1?}"
     ));
     let wrong = std::mem::take(&mut *storm.wrong.lock());
-    assert!(wrong.is_empty(), "{wrong:?}");
+    assert!(wrong.is_empty(), "{} refusals such as {:?}", wrong.len(), wrong.first());
     let api = Api::new(&stage.cluster.addresses());
     let acknowledged = storm.acknowledged.lock().clone();
     for id in &acknowledged {

@@ -3,7 +3,7 @@
 //! ```text
 //! client.rs   whom to ask, and how      view.rs   the answer, as people and programs read it
 //! health.rs (what is wrong), status.rs, members.rs, join.rs, drain.rs (and undrain), leave.rs, remove.rs,
-//! transfer_leader.rs, release.rs
+//! transfer_leader.rs, release.rs, undelete.rs
 //! ```
 
 pub(super) mod client;
@@ -16,6 +16,7 @@ mod release;
 mod remove;
 mod status;
 mod transfer_leader;
+mod undelete;
 mod view;
 
 use clap::{Subcommand, ValueEnum};
@@ -52,6 +53,8 @@ pub(super) enum Command {
     TransferLeader(transfer_leader::Args),
     /// Lets a workflow go on that is out of service because steps of it failed.
     Release(release::Args),
+    /// Brings a deleted namespace back, with all that it had, before the delay of its deletion is over.
+    Undelete(undelete::Args),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
@@ -67,6 +70,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Remove(args) => remove::run(args).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
             Command::Release(args) => release::run(args).await,
+            Command::Undelete(args) => undelete::run(args).await,
         }
     })
 }

@@ -18,6 +18,7 @@ mod leave_node;
 mod release_workflow;
 mod remove_node;
 mod transfer_leader;
+mod undelete_namespace;
 mod undrain_node;
 pub mod unjoined;
 
@@ -29,7 +30,7 @@ use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
     DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
     ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndrainNodeRequest, UndrainNodeResponse,
+    UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
 };
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
@@ -143,6 +144,14 @@ impl AdminService for Admin {
     ) -> std::result::Result<Response<CheckVisibilityResponse>, Status> {
         let by = answer_by(&request);
         answer(check_visibility::check_visibility(self, request.into_inner(), by).await)
+    }
+
+    async fn undelete_namespace(
+        &self,
+        request: Request<UndeleteNamespaceRequest>,
+    ) -> std::result::Result<Response<UndeleteNamespaceResponse>, Status> {
+        let by = answer_by(&request);
+        answer(undelete_namespace::undelete_namespace(self, request.into_inner(), by).await)
     }
 
     async fn release_workflow(

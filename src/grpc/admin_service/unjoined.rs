@@ -6,7 +6,7 @@ use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
     DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
     ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndrainNodeRequest, UndrainNodeResponse,
+    UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -90,6 +90,13 @@ impl AdminService for Unjoined {
         &self,
         _: Request<CheckVisibilityRequest>,
     ) -> Result<Response<CheckVisibilityResponse>, Status> {
+        not_a_member()
+    }
+
+    async fn undelete_namespace(
+        &self,
+        _: Request<UndeleteNamespaceRequest>,
+    ) -> Result<Response<UndeleteNamespaceResponse>, Status> {
         not_a_member()
     }
 

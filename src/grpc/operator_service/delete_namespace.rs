@@ -1,7 +1,8 @@
-//! DeleteNamespace: it is marked as deleted and renamed, so that its name is free at once.
+//! DeleteNamespace: it is marked as deleted and renamed, so that its name is free at once. Until its delay is over it
+//! can be undeleted; deleting it again with another delay changes when that is.
 
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::{duration, timestamp};
+use bristlecone_machine::stamp::{duration, duration_nanos, timestamp};
 use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -27,11 +28,15 @@ pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> 
         let message = format!("namespace {} is protected from deletion", namespace.name);
         return Err(reply::failed_precondition(message));
     }
-    if namespace.deleted.is_none() {
+    if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
+        let delay_default = || duration(settings.edge.delete_delay_ms.saturating_mul(1_000_000));
+        let delay = request.namespace_delete_delay.unwrap_or_else(delay_default);
+        let now = record::FormerNamespace { name: namespace.name.clone(), state: namespace.state };
+        let former = namespace.former.take().unwrap_or(now);
+        namespace.former = (duration_nanos(Some(&delay)) > 0).then_some(former);
         namespace.set_state(NamespaceState::Deleted);
         namespace.deleted = Some(timestamp(cluster.wall()));
-        let delay_default = || duration(settings.edge.delete_delay_ms.saturating_mul(1_000_000));
-        namespace.delete_delay = Some(request.namespace_delete_delay.unwrap_or_else(delay_default));
+        namespace.delete_delay = Some(delay);
         let allow_targets = settings.edge.delete_endpoint_targets;
         let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
         cluster.meta_call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;

@@ -15,10 +15,15 @@ pub async fn handle(
     request: StartBatchOperationRequest,
 ) -> Result<StartBatchOperationResponse> {
     let cluster = edge.cluster();
-    let limits = &cluster.settings_of(&request.namespace).core;
+    let settings = cluster.settings_of(&request.namespace);
+    let limits = &settings.core;
     let namespace = edge.namespace(&request.namespace)?;
     edge.check_batches(&request.namespace)?;
     batch::check(&request)?;
+    let most = settings.edge.batch_executions_max;
+    if request.executions.len() > most {
+        return Err(invalid_argument(format!("a batch names at most {most} executions: use a query")));
+    }
     check_query(&request.visibility_query)?;
     check::workflow_id(&request.job_id, limits)?;
     let open = edge.count_by_query(&call, &request.namespace, batch::OPEN_JOBS).await?.count;

@@ -12,7 +12,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use super::describe_task_queue::kind_of;
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result, check};
-use crate::meta::WEIGHT_OVERRIDES_MAX;
 
 /// Bytes of the reason for a limit.
 const REASON_MAX: usize = 1_000;
@@ -25,21 +24,23 @@ pub async fn handle(
     request: UpdateTaskQueueConfigRequest,
 ) -> Result<UpdateTaskQueueConfigResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    let settings = edge.cluster().settings();
+    let settings = edge.cluster().settings_of(&request.namespace);
     let limits = &settings.core;
-    checked(&request, limits.id_bytes_max)?;
+    let overrides_max = settings.edge.weight_overrides_max;
+    checked(&request, limits.id_bytes_max, overrides_max)?;
     let name = TaskQueue { name: request.task_queue.clone(), ..TaskQueue::default() };
     let queue = QueueKey {
         namespace_id: namespace.record.id.clone(),
         name: check::task_queue(Some(&name), limits)?.name,
         kind: kind_of(request.task_queue_type()).into(),
     };
-    let update = UpdateQueueConfig { queue: Some(queue), request: Some(request) };
+    let update =
+        UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: Some(overrides_max as u64) };
     let reply = edge.cluster().meta_call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
     Ok(UpdateTaskQueueConfigResponse { config: reply.queue_config })
 }
 
-fn checked(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize) -> Result<()> {
+fn checked(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize, overrides_max: usize) -> Result<()> {
     let invalid = |text: String| Err(reply::invalid_argument(text));
     // When no type is named, the workflow queue is meant.
     let of_workflows = matches!(request.task_queue_type(), TaskQueueType::Workflow | TaskQueueType::Unspecified);
@@ -58,10 +59,8 @@ fn checked(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize) -> Resul
     }
     let (set, unset) = (&request.set_fairness_weight_overrides, &request.unset_fairness_weight_overrides);
     let total = set.len() + unset.len();
-    if total > WEIGHT_OVERRIDES_MAX {
-        return invalid(format!(
-            "too many fairness weight overrides in request: got {total}, maximum {WEIGHT_OVERRIDES_MAX}"
-        ));
+    if total > overrides_max {
+        return invalid(format!("too many fairness weight overrides in request: got {total}, maximum {overrides_max}"));
     }
     for (key, weight) in set {
         fairness_key(key)?;
@@ -116,7 +115,8 @@ mod tests {
             task_queue_type: TaskQueueType::Activity.into(),
             ..UpdateTaskQueueConfigRequest::default()
         };
-        let text = |request: UpdateTaskQueueConfigRequest| checked(&request, 1_000).map_err(|error| error.message);
+        let text =
+            |request: UpdateTaskQueueConfigRequest| checked(&request, 1_000, 1_000).map_err(|error| error.message);
         let set = |key: &str, weight| [(key.to_owned(), weight)].into();
         assert_eq!(text(UpdateTaskQueueConfigRequest { update_queue_rate_limit: limit(0.0), ..activity() }), Ok(()));
         assert_eq!(

@@ -28,7 +28,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use jiff::Timestamp;
 use prost::Message;
 
-use super::{SECOND, advance, show};
+use super::{Missed, SECOND, advance, show};
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos, timestamp};
 use crate::start::policy::{self, Decision};
@@ -282,6 +282,8 @@ pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, answer: &
     let Some(starting) = take_starting(&mut schedule.head, message.action) else { return };
     if let Ok(ReplyKind::Start(response)) = answer {
         note_start(&mut schedule.head, starting, &response.run_id, now);
+    } else {
+        advance::miss(draft, Missed::Refused);
     }
     advance::go_on(draft);
 }

@@ -27,6 +27,32 @@ const STARTS_BYTES_MAX: usize = 8 << 20;
 /// How long a schedule that has nothing to do any more stays.
 const RETENTION: i64 = 7 * 24 * 3_600 * SECOND;
 
+/// Why an action that was due led to no run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missed {
+    /// Its time was longer ago than the catchup window.
+    Late,
+    /// A former run was open, and the overlap policy skips it then.
+    Overlap,
+    /// Too many others were waiting.
+    BufferFull,
+    /// The start was refused: the workflow id is taken, for instance.
+    Refused,
+}
+
+/// Counts an action that is left out.
+pub(super) fn miss(draft: &mut Draft<'_>, why: Missed) {
+    let Some(schedule) = draft.schedule_mut() else { return };
+    match why {
+        Missed::Late => schedule.head.missed_catchup_window += 1,
+        Missed::Overlap => schedule.head.overlap_skipped += 1,
+        Missed::BufferFull => schedule.head.buffer_dropped += 1,
+        // The API's description of a schedule has no place for it.
+        Missed::Refused => {}
+    }
+    draft.missed.push(why);
+}
+
 /// Everything that can be done now.
 pub(super) fn go_on(draft: &mut Draft<'_>) {
     let all_taken = take_times(draft);
@@ -69,9 +95,7 @@ fn take_times(draft: &mut Draft<'_>) -> bool {
             continue;
         }
         if now.saturating_sub(next.actual) > window {
-            if let Some(schedule) = draft.schedule_mut() {
-                schedule.head.missed_catchup_window += 1;
-            }
+            miss(draft, Missed::Late);
             continue;
         }
         buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false);
@@ -101,8 +125,7 @@ pub(super) fn buffer(draft: &mut Draft<'_>, at: Next, overlap_policy: ScheduleOv
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
     if head.buffered.len() >= BUFFER_MAX {
-        head.buffer_dropped += 1;
-        return;
+        return miss(draft, Missed::BufferFull);
     }
     head.buffered.push(record::ScheduleBuffered {
         nominal_time: Some(timestamp(at.nominal)),
@@ -184,8 +207,10 @@ fn work_off(draft: &mut Draft<'_>) {
         let later = plan.overlapping.split_off(plan.overlapping.len().min(room));
         drop(plan.kept.splice(0..0, later));
         if let Some(schedule) = draft.schedule_mut() {
-            schedule.head.overlap_skipped += plan.skipped;
             schedule.head.buffered = plan.kept;
+        }
+        for _ in 0..plan.skipped {
+            miss(draft, Missed::Overlap);
         }
         let overlapping = plan.overlapping.into_iter().map(|start| (start, true));
         let starts: Vec<_> = overlapping.chain(plan.alone.map(|start| (start, false))).collect();

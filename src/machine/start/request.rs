@@ -112,13 +112,14 @@ fn check_policies(request: &StartWorkflowExecutionRequest) -> Result<(), Rejecti
     Ok(())
 }
 
-/// Search attributes, priority, callbacks and links.
+/// Search attributes, priority, user metadata, callbacks and links.
 fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
     let at = draft.at();
     let invalid = |text: String| reply::invalid_argument(text);
     validate::search_attributes::check(request.search_attributes.as_ref(), at).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), at.limits).map_err(invalid)?;
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
+    validate::user_metadata(request.user_metadata.as_ref(), at.limits).map_err(invalid)?;
     check_callbacks(&mut request.completion_callbacks, at.limits)?;
     request.links = distinct_links(&request.links, &request.completion_callbacks);
     let from_callbacks = request.completion_callbacks.iter().flat_map(|callback| &callback.links);
@@ -150,7 +151,7 @@ fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Re
     Ok(())
 }
 
-/// Nothing but the cluster itself is called.
+/// The cluster itself, or a host that is allowed.
 fn check_callback_url(url: &str, limits: &Limits) -> Result<(), String> {
     const OWN: [&str; 2] = ["temporal://system", "temporal://internal"];
     let most = limits.callback_url_bytes_max;
@@ -165,10 +166,21 @@ fn check_callback_url(url: &str, limits: &Limits) -> Result<(), String> {
         return Err(format!("invalid url: unknown scheme: {url}"));
     }
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split(['/', '?', '#']).next());
-    if authority.and_then(|authority| authority.rsplit('@').next()).is_none_or(str::is_empty) {
-        return Err("invalid url: missing host".to_owned());
+    let host = authority.and_then(|authority| authority.rsplit('@').next()).filter(|host| !host.is_empty());
+    let host = host.ok_or_else(|| "invalid url: missing host".to_owned())?;
+    match limits.callback_addresses.iter().find(|allowed| is_like(host, &allowed.pattern)) {
+        Some(allowed) if allowed.insecure || scheme.eq_ignore_ascii_case("https") => Ok(()),
+        Some(_) => Err(format!("invalid url: callback address does not allow insecure connections: {url}")),
+        None => Err(format!("invalid url: url does not match any configured callback address: {url}")),
     }
-    Err(format!("invalid url: url does not match any configured callback address: {url}"))
+}
+
+/// Whether the whole text matches a pattern in which `*` stands for any text.
+fn is_like(text: &str, pattern: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else { return text == pattern };
+    let middle = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    middle.and_then(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1))).is_some()
 }
 
 /// Links that a Nexus callback carries already are not kept twice.

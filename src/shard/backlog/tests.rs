@@ -58,10 +58,14 @@ impl Shard {
 
     /// What is offered after one batch. Rows that are read now come with the next.
     fn step(&mut self) -> Vec<OfferedTask> {
-        std::mem::take(&mut self.under_way).into_iter().for_each(|refill| self.backlog.refilled(refill));
+        for refill in self.under_way.drain(..) {
+            self.backlog.refilled(refill);
+        }
         let (mut offers, refills) = self.backlog.pursue(1);
         self.under_way = refills;
-        self.under_way.iter_mut().for_each(|refill| refill.read(&self.store, 0..SLOTS).unwrap());
+        for refill in &mut self.under_way {
+            refill.read(&self.store, 0..SLOTS).unwrap();
+        }
         let Some(offer) = offers.pop() else { return Vec::new() };
         self.reported = offer.backlog;
         offer.tasks
@@ -143,7 +147,9 @@ fn a_key_does_not_wait_behind_the_flood_of_another() {
         while gone.len() < MANY as usize {
             let late: Vec<i64> = shard.numbers().into_iter().filter(|number| *number >= MANY).collect();
             assert!(!late.is_empty(), "after {} tasks", gone.len());
-            late.iter().for_each(|number| shard.write(3, *number, None));
+            for number in &late {
+                shard.write(3, *number, None);
+            }
             gone.extend(late);
         }
         assert_eq!(gone, Vec::from_iter(MANY..2 * MANY));
@@ -177,7 +183,9 @@ fn what_workers_hold_does_not_keep_others_waiting() {
     for first in (0..MANY).step_by(OFFERED_MAX) {
         let offered = shard.numbers();
         assert_eq!(offered, Vec::from_iter((first..).take(OFFERED_MAX)));
-        offered.iter().for_each(|number| shard.backlog.take("n", key(3, *number)));
+        for number in offered {
+            shard.backlog.take("n", key(3, number));
+        }
     }
     shard.backlog.give_back("r", 7);
     assert_eq!(shard.numbers(), [7]);

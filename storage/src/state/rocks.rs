@@ -72,7 +72,7 @@ impl RocksStore {
     }
 
     fn open_in(directory: &Path, env: Option<Env>, options: RocksOptions) -> Result<Self> {
-        let cache = Cache::new_lru_cache(options.cache_bytes);
+        let cache = tuning::cache(options.cache_bytes);
         let mut tuned = tuning::tuned(&options, &cache).map_err(classify)?;
         if let Some(env) = &env {
             tuned.set_env(env);

@@ -3,10 +3,10 @@
 //! ```text
 //! b1_durable.rs    what was acknowledged is there at the end      b2_histories.rs  contiguous, append-only
 //! b2_replicas.rs   equal states at equal indexes                  b3_wakes.rs      everything ends, once it can
-//! b2_listings.rs   rows behind listings follow from the runs
+//! b2_listings.rs   rows behind listings follow from the runs      b3_rows.rs       one row for whatever waits
 //! b4_once.rs       completions, starts, open runs                 b5_reads.rs      reads never go back
 //! b4_schedules.rs  each time of a schedule once
-//! b5_linear.rs     one order of all calls                         b6_timers.rs     never early
+//! b5_linear.rs     one order of all calls                         b6_timers.rs     never early, hardly late
 //! replay.rs        the past decides the same again
 //! ```
 
@@ -14,6 +14,7 @@ pub mod b1_durable;
 pub mod b2_histories;
 pub mod b2_listings;
 pub mod b2_replicas;
+pub mod b3_rows;
 pub mod b3_wakes;
 pub mod b4_once;
 pub mod b4_schedules;

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use bristlecone_machine::chain::ReceiptKey;
 use bristlecone_machine::load::{Loader, runs_needed};
 use bristlecone_machine::row::TaskKey;
+use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::stamp::NamespaceLookup;
 use bristlecone_machine::{Chain, Deadlines, Limits, Namespace, Row, Stamp, UpdateNews, check, deadline, step};
 use bristlecone_proto::chain::{Answer, ChainId, Forget, Input, Origin, Reply, RunHistory, Wake, input};
@@ -71,6 +72,7 @@ pub struct Outcome {
     pub reply: Reply,
     pub offers: Vec<(TaskKey, Option<record::Task>)>,
     pub news: Vec<UpdateNews>,
+    pub missed: Vec<Missed>,
     pub changed: bool,
     pub deadlines: Deadlines,
 }
@@ -138,6 +140,7 @@ impl Shell {
             reply: step.reply,
             offers: step.offers,
             news: step.news,
+            missed: step.missed,
             changed,
             deadlines: deadline(&held.chain),
         }

@@ -79,6 +79,9 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
         let sign = if task.is_some() { "+" } else { "-" };
         lines.push(format!("{sign}offer {} on {}", key.scheduled_event_id, key.queue));
     }
+    for alike in outcome.missed.chunk_by(PartialEq::eq) {
+        lines.extend(alike.first().map(|why| format!("missed {} {why:?}", alike.len())));
+    }
     for UpdateNews { update_id, news, .. } in &outcome.news {
         lines.push(match news {
             News::Accepted => format!("update {update_id} accepted"),

@@ -1,7 +1,8 @@
 //! How RocksDB is set up for rows that a Raft log protects: memory, files, levels, compression.
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, MergeOperands, Options, SliceTransform,
+    BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, LruCacheOptions, MergeOperands, Options,
+    SliceTransform,
 };
 
 use crate::state::{batch, keys, snapshot};
@@ -69,6 +70,16 @@ fn add(_key: &[u8], stored: Option<&[u8]>, operands: &MergeOperands) -> Option<V
 
 fn set_merges(options: &mut Options) {
     options.set_merge_operator_associative("bristlecone.add", add);
+}
+
+/// RocksDB would cut it into 64 shards. The filter of one file has megabytes: a few that fall into the same small shard
+/// push each other out, and are read again for every lookup.
+pub(super) fn cache(bytes: usize) -> Cache {
+    const SHARD_BYTES_MIN: usize = 16 << 20;
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(bytes);
+    options.set_num_shard_bits((bytes / SHARD_BYTES_MIN).clamp(1, 64).ilog2().cast_signed());
+    Cache::new_lru_cache_opts(&options)
 }
 
 pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Error> {

@@ -1,0 +1,25 @@
+//! Connections of clients outlast a node's bad moments.
+
+use std::time::Duration;
+
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::api::Api;
+use futures::future::join_all;
+
+/// Found by F-19: the connection was closed, and with it went the calls that still waited.
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_were_given_up_do_not_end_the_others() {
+    let mut cluster = Cluster::start("given-up", 1).await;
+    let patient = Api::once(&cluster.address(1)).with_times(Duration::from_secs(30), Duration::ZERO);
+    let hasty = patient.clone().with_times(Duration::from_millis(200), Duration::ZERO);
+    patient.namespace_id().await.expect("connected");
+    cluster.node(1).pause();
+    let (answer, ()) = tokio::join!(patient.start("w", "W", "nobody-polls-this", &(), "once"), async {
+        // When the second lot is over, the first has surely been taken back.
+        for _ in 0..2 {
+            join_all((0..100).map(|_| hasty.namespace_id())).await;
+        }
+        cluster.node(1).resume();
+    });
+    answer.expect("answered on the same connection");
+}

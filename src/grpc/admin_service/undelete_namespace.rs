@@ -1,0 +1,34 @@
+//! `UndeleteNamespace`: a namespace whose deletion is still delayed comes back.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceResponse};
+use bristlecone_proto::node::meta_call;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+
+pub(super) async fn undelete_namespace(
+    admin: &Admin,
+    request: UndeleteNamespaceRequest,
+    by: Instant,
+) -> Result<UndeleteNamespaceResponse> {
+    let name = request.namespace;
+    let view = admin.cluster.meta();
+    let meant: Vec<_> = view
+        .namespaces()
+        .map(|entry| &entry.record)
+        .filter(|record| record.deleted.is_some())
+        .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
+        .collect();
+    let id = match meant.as_slice() {
+        [] => return Err(reply::not_found(format!("there is no namespace {name} that can be undeleted"))),
+        [only] => only.id.clone(),
+        several => {
+            let names: Vec<&str> = several.iter().map(|record| record.name.as_str()).collect();
+            return Err(reply::invalid_argument(format!("several had that name, say which: {}", names.join(", "))));
+        }
+    };
+    let answer = admin.cluster.meta_call(meta_call::Kind::UndeleteNamespace(id), by).await?;
+    Ok(UndeleteNamespaceResponse { namespace: answer.namespace.unwrap_or_default().name })
+}

@@ -1,0 +1,66 @@
+//! Warnings of workflows that grow towards a limit.
+//!
+//! # Contract
+//! What grows is told of in the step that takes it over its threshold. A shard tells of each threshold once in ten
+//! seconds at most: where one workflow is large, thousands may be.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_machine::{Chain, Row, Run, Step};
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::dynamic::Thresholds;
+
+const QUIET: Duration = Duration::from_secs(10);
+
+/// When a shard warned last, by the key of the threshold.
+#[derive(Debug, Default)]
+pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
+
+impl SizeWarnings {
+    pub fn look(&mut self, chain: &Chain, step: &Step, most: &Thresholds) {
+        let Some(run) = step.next.as_ref().and_then(Chain::current) else { return };
+        let before = chain.runs.get(&run.id);
+        let mut grown = |key, threshold: i64, size: fn(&Run) -> i64| {
+            if size(run) > threshold && before.is_none_or(|before| size(before) <= threshold) {
+                self.warn(chain, key, size(run));
+            }
+        };
+        grown("limit.historySize.warn", most.history_bytes, |run| run.head.history_size);
+        grown("limit.historyCount.warn", most.history_events, |run| run.head.next_event_id - 1);
+        grown("limit.mutableStateSize.warn", most.state_bytes, |run| run.head.state_bytes);
+        grown("limit.memoSize.warn", most.memo_bytes, |run| largest(&run.fields.memo));
+        let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
+        for row in &step.rows {
+            let (key, threshold, size) = match row {
+                // An event stands for its payloads. Few steps write so much that it is worth measuring them.
+                Row::History { events, .. } if added > most.blob_bytes => {
+                    ("limit.blobSize.warn", most.blob_bytes, largest(events))
+                }
+                Row::Activity { activity: Some(activity), .. } => {
+                    let size = largest(&activity.last_failure);
+                    ("limit.mutableStateActivityFailureSize.warn", most.activity_failure_bytes, size)
+                }
+                _ => continue,
+            };
+            if size > threshold {
+                self.warn(chain, key, size);
+            }
+        }
+    }
+
+    fn warn(&mut self, chain: &Chain, threshold: &'static str, size: i64) {
+        if self.0.get(threshold).is_none_or(|last| last.elapsed() >= QUIET) {
+            self.0.insert(threshold, Instant::now());
+            let (namespace, workflow) = (&chain.id.namespace, &chain.id.workflow_id);
+            tracing::warn!(namespace, workflow, threshold, size, "a workflow grows large");
+        }
+    }
+}
+
+/// Encoded bytes.
+fn largest<'a, M: Message + 'a>(messages: impl IntoIterator<Item = &'a M>) -> i64 {
+    messages.into_iter().map(|message| message.encoded_len() as i64).max().unwrap_or(0)
+}

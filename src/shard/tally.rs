@@ -1,0 +1,67 @@
+//! What steps add to the counters of `/metrics`: how runs end, and what schedules leave out.
+//!
+//! # Contract
+//! The leader counts, once the batch is applied; so the sum over all nodes has nothing twice. What a leader had under
+//! way when it died is in no counter.
+
+use bristlecone_machine::schedule::Missed;
+use bristlecone_machine::{Row, Step};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use metrics::Counter;
+
+/// What the steps of one batch count: the counter's name, the namespace, and by how much.
+#[derive(Debug, Default)]
+pub struct Tally(Vec<(&'static str, String, u64)>);
+
+impl Tally {
+    pub fn note(&mut self, namespace: &str, step: &Step) {
+        let ends = step.rows.iter().filter_map(|row| match row {
+            Row::History { events, .. } => of_end(events.last()?.event_type()),
+            _ => None,
+        });
+        for name in ends.chain(step.missed.iter().copied().map(of_missed)) {
+            match self.0.last_mut() {
+                Some((last, of, count)) if *last == name && of == namespace => *count += 1,
+                _ => self.0.push((name, namespace.to_owned(), 1)),
+            }
+        }
+    }
+
+    pub fn publish(self) {
+        for (name, namespace, count) in self.0 {
+            counter(name, namespace).increment(count);
+        }
+    }
+}
+
+/// Shows the counters of missed actions before there is one: a series that begins with 1 has no increase to alert on.
+pub fn announce_counters(namespace: &str) {
+    for why in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Refused] {
+        counter(of_missed(why), namespace.to_owned()).increment(0);
+    }
+}
+
+fn counter(name: &'static str, namespace: String) -> Counter {
+    metrics::counter!(name, "namespace" => namespace)
+}
+
+fn of_missed(why: Missed) -> &'static str {
+    match why {
+        Missed::Late => "schedule_missed_catchup_window",
+        Missed::Overlap => "schedule_overlap_skipped",
+        Missed::BufferFull => "schedule_buffer_overruns",
+        Missed::Refused => "schedule_action_errors",
+    }
+}
+
+fn of_end(last: EventType) -> Option<&'static str> {
+    Some(match last {
+        EventType::WorkflowExecutionCompleted => "workflow_success",
+        EventType::WorkflowExecutionFailed => "workflow_failed",
+        EventType::WorkflowExecutionCanceled => "workflow_cancel",
+        EventType::WorkflowExecutionTimedOut => "workflow_timeout",
+        EventType::WorkflowExecutionTerminated => "workflow_terminate",
+        EventType::WorkflowExecutionContinuedAsNew => "workflow_continued_as_new",
+        _ => return None,
+    })
+}
