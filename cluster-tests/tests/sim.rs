@@ -12,7 +12,7 @@ use bristlecone_cluster_tests::sim::linear::{Answer, Ask, Op};
 use bristlecone_storage::planted::Bug;
 
 /// Seeds that once showed a bug of the product.
-const REGRESSIONS: [(u64, &str); 11] = [
+const REGRESSIONS: [(u64, &str); 12] = [
     (1, "the wall clock of a leader stepped, its shards followed, and timers fired early"),
     (9, "a signal between workflows came again when its receipt was forgotten: a copy had been on its way for long"),
     (15, "a node died while it joined, between its identity and its log, and could never start again"),
@@ -23,6 +23,7 @@ const REGRESSIONS: [(u64, &str); 11] = [
     (342, "a time came due while nobody led its schedule, and a pause that came before the wake dropped it"),
     (389, "a disk failed under a replica that waited for snapshots, and nobody said so; nor did its machine end"),
     (837, "a node died while it joined, before the first entry of its log, and could never start again"),
+    (941, "a node whose disk was full ended with \"channel closed\" for a reason"),
     (1378, "a trigger that may overlap waited for word of a run that nobody led, and went with its schedule"),
 ];
 

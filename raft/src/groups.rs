@@ -284,7 +284,7 @@ impl Node {
         };
         let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
         let (leads, leadership) = watch::channel(Leadership::default());
-        env.tasks.spawn(follow(core.clone(), env.node_id, leads, id, env.observer.clone()));
+        env.tasks.spawn(follow(core.clone(), env.node_id, leads, Arc::clone(&shared)));
         let inner = Inner {
             me: env.node_id,
             core,
@@ -345,7 +345,7 @@ async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done)) -> Result<
 }
 
 /// Tells who leads, until the core ends, and why it ended if nobody asked it to.
-async fn follow(core: Core, me: NodeId, leads: watch::Sender<Leadership>, group: GroupId, observer: Arc<dyn Observer>) {
+async fn follow(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>) {
     let mut metrics = core.server_metrics();
     loop {
         let now = {
@@ -362,7 +362,7 @@ async fn follow(core: Core, me: NodeId, leads: watch::Sender<Leadership>, group:
         }
     }
     if let Some(reason) = fatal_reason(&core) {
-        observer.fatal(Some(group), &reason);
+        shared.observer.fatal(Some(shared.group), shared.failure.get().unwrap_or(&reason));
     }
 }
 

@@ -4,8 +4,8 @@
 //! `state_machine.rs` (writes it), `group.rs`, `snapshot.rs`, `purge.rs` (read it).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bristlecone_proto::record;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, StateStore, keys};
@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     pub group: GroupId,
     pub store: Arc<dyn StateStore>,
     pub observer: Arc<dyn Observer>,
+    /// Why the state machine ended. openraft may notice first that it is gone, and then says only that.
+    pub failure: OnceLock<String>,
     applied: Mutex<AppliedState>,
     /// Index of the last applied entry, for those who wait.
     index: watch::Sender<u64>,
@@ -74,6 +76,7 @@ impl Shared {
             group,
             store,
             observer,
+            failure: OnceLock::new(),
             applied: Mutex::new(applied),
             index,
             kept: Mutex::new(BTreeMap::new()),

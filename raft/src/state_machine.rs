@@ -75,6 +75,11 @@ impl StateMachine {
         self.running.subscribe()
     }
 
+    /// Keeps the reason for the operator.
+    fn failed(&self, error: impl ToString) -> io::Error {
+        io::Error::other(self.shared.failure.get_or_init(|| error.to_string()).as_str())
+    }
+
     fn begin_work(&self) -> Work {
         Work {
             next: self.shared.applied(),
@@ -144,7 +149,7 @@ impl StateMachine {
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &work.next.to_row());
         work.batches.push(own.finish().map_err(io::Error::other)?);
-        self.shared.store.write(&work.batches).map_err(io::Error::other)?;
+        self.shared.store.write(&work.batches).map_err(|error| self.failed(error))?;
         // Observers first: whoever waits for an index finds what they made of it.
         for (index, batch) in &work.taken {
             self.shared.observer.applied(self.shared.group, *index, batch);
@@ -171,8 +176,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut work = self.begin_work();
         while let Some(item) = entries.next().await {
-            let (entry, answer) = item?;
-            self.take(&mut work, entry, answer)?;
+            let (entry, answer) = item.map_err(|error| self.failed(error))?;
+            self.take(&mut work, entry, answer).map_err(|error| self.failed(error))?;
             if work.entries >= self.entries_max || work.bytes >= self.bytes_max {
                 self.commit(work)?;
                 work = self.begin_work();
@@ -190,7 +195,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
-        self.snapshots.install(&self.shared, meta, snapshot).await.map_err(io::Error::other)?;
+        self.snapshots.install(&self.shared, meta, snapshot).await.map_err(|error| self.failed(error))?;
         self.writable = self.shared.with_applied(AppliedState::writable);
         Ok(())
     }

@@ -134,6 +134,8 @@ fn put_namespace(
 ) -> Result<record::Namespace, Rejection> {
     let known = view.namespace_by_id(&namespace.id);
     match known {
+        // A change that comes late must not bring back what was removed.
+        None if namespace.version != 0 => return Err(reply::namespace_not_found(&namespace.name)),
         None => {
             if view.namespace(&namespace.name).is_some() {
                 return Err(reply::with_detail(

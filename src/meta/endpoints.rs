@@ -280,6 +280,14 @@ mod tests {
     }
 
     #[test]
+    fn a_late_change_does_not_bring_a_namespace_back() {
+        let mut registry = Registry::new();
+        registry.delete_shop(false).expect("deleted");
+        registry.call(meta_call::Kind::RemoveNamespace("1".into())).expect("removed");
+        assert!(registry.call(meta_call::Kind::PutNamespace(shop(1, NamespaceState::Registered))).is_err());
+    }
+
+    #[test]
     fn a_namespace_without_endpoints_is_deleted() {
         let mut registry = Registry::new();
         registry.create("a", url("pay")).expect("created");
