@@ -1,7 +1,6 @@
 """The development server, started as SDKs start theirs."""
 
 import asyncio
-import os
 from datetime import timedelta
 
 import pytest
@@ -10,7 +9,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Worker
 
-from conftest import make_worker
+from conftest import PROGRAM, make_worker
 from test_updates import completed_tasks, reset
 from workflows import Account
 
@@ -32,7 +31,7 @@ class TwoAtOnce:
 
 
 async def start_server():
-    return await WorkflowEnvironment.start_local(dev_server_existing_path=os.environ["BRISTLECONE_BIN"])
+    return await WorkflowEnvironment.start_local(dev_server_existing_path=PROGRAM)
 
 
 async def test_the_largest_requests_pass(name):

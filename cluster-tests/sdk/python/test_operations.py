@@ -127,6 +127,24 @@ async def refused(call):
     return error.value.status, error.value.message
 
 
+async def register(client, namespace):
+    request = RegisterNamespaceRequest(namespace=namespace, workflow_execution_retention_period=Duration(seconds=86400))
+    await client.workflow_service.register_namespace(request)
+
+
+async def wait_gone(client, seconds, **which):
+    """Until the namespace with this `id`, or this name (`namespace`), is not known any more."""
+
+    async def is_gone():
+        try:
+            await client.workflow_service.describe_namespace(DescribeNamespaceRequest(**which))
+        except RPCError as error:
+            return error.status == RPCStatusCode.NOT_FOUND
+        return False
+
+    await until(is_gone, seconds)
+
+
 async def test_pause_and_unpause(client, clients, worker_client, name):
     request = DescribeNamespaceRequest(namespace=client.namespace)
     namespace = await client.workflow_service.describe_namespace(request)
@@ -477,10 +495,7 @@ async def test_deleting_workflows(client, worker_client, name):
 
 async def test_a_namespace_that_is_only_marked_as_deleted_stays(client, name):
     namespace = f"marked-{name}"
-    retention = Duration(seconds=24 * 3600)
-    await client.workflow_service.register_namespace(
-        RegisterNamespaceRequest(namespace=namespace, workflow_execution_retention_period=retention)
-    )
+    await register(client, namespace)
     theirs = await Client.connect(NODES[0], namespace=namespace)
     await theirs.start_workflow("Idle", id=name, task_queue=name)
     mark = UpdateNamespaceInfo(state=NamespaceState.NAMESPACE_STATE_DELETED)
@@ -499,24 +514,13 @@ async def test_a_namespace_that_is_only_marked_as_deleted_stays(client, name):
 
     await client.operator_service.delete_namespace(DeleteNamespaceRequest(namespace=namespace))
 
-    async def is_gone():
-        try:
-            await client.workflow_service.describe_namespace(by_id)
-        except RPCError as error:
-            return error.status == RPCStatusCode.NOT_FOUND
-        return False
-
     # Nobody waits for what its workflow had to say, so it goes at once.
-    await until(is_gone, 20)
+    await wait_gone(client, 20, id=by_id.id)
 
 
 async def test_a_deleted_namespace_leaves_nothing(client, clients, name):
     namespace = f"deleted-{name}"
-    await client.workflow_service.register_namespace(
-        RegisterNamespaceRequest(
-            namespace=namespace, workflow_execution_retention_period=Duration(seconds=24 * 3600)
-        )
-    )
+    await register(client, namespace)
     theirs = [await Client.connect(node, namespace=namespace) for node in NODES]
     described = await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
     namespace_id = described.namespace_info.id
@@ -536,16 +540,8 @@ async def test_a_deleted_namespace_leaves_nothing(client, clients, name):
     assert (await refused(theirs[0].count_workflows("")))[0] == RPCStatusCode.NOT_FOUND
     # While one node is gone the others go on.
     await asyncio.to_thread(cluster, "kill", "1")
-
-    async def is_gone():
-        try:
-            await clients[1].workflow_service.describe_namespace(DescribeNamespaceRequest(id=namespace_id))
-        except RPCError as error:
-            return error.status == RPCStatusCode.NOT_FOUND
-        return False
-
     try:
-        await until(is_gone, 60)
+        await wait_gone(clients[1], 60, id=namespace_id)
     finally:
         await asyncio.to_thread(cluster, "start", "1")
 

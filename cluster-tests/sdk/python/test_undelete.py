@@ -5,18 +5,12 @@ import subprocess
 
 from google.protobuf.duration_pb2 import Duration
 from temporalio.api.operatorservice.v1 import DeleteNamespaceRequest
-from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, RegisterNamespaceRequest
 from temporalio.client import Client
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCStatusCode
 
-from conftest import NODES, PROGRAM, make_worker, until
-from test_operations import refused
+from conftest import NODES, PROGRAM, make_worker
+from test_operations import refused, register, wait_gone
 from workflows import Greeting
-
-
-async def register(client, namespace):
-    request = RegisterNamespaceRequest(namespace=namespace, workflow_execution_retention_period=Duration(seconds=86400))
-    await client.workflow_service.register_namespace(request)
 
 
 async def delete(client, namespace, seconds):
@@ -32,17 +26,6 @@ async def undelete(namespace):
     return done.stderr
 
 
-async def wait_gone(client, namespace):
-    async def is_gone():
-        try:
-            await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
-        except RPCError as error:
-            return error.status == RPCStatusCode.NOT_FOUND
-        return False
-
-    await until(is_gone, 30)
-
-
 async def test_a_namespace_comes_back_with_its_workflows(client, name):
     await register(client, name)
     theirs = await Client.connect(NODES[1], namespace=name)
@@ -56,7 +39,7 @@ async def test_a_namespace_comes_back_with_its_workflows(client, name):
     assert second in await undelete(name)
     # While this one goes, there is time for the first to be removed by mistake.
     assert await delete(client, second, 1) == second
-    await wait_gone(client, second)
+    await wait_gone(client, 30, namespace=second)
 
     assert not await undelete(name)
     async with make_worker(theirs, name):
@@ -67,4 +50,4 @@ async def test_without_a_delay_there_is_no_way_back(client, name):
     await register(client, name)
     deleted = await delete(client, name, 0)
     assert await undelete(deleted)
-    await wait_gone(client, deleted)
+    await wait_gone(client, 30, namespace=deleted)
