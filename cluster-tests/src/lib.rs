@@ -5,7 +5,7 @@
 //! wait.rs     waiting for conditions, with a bound                           network.rs  nodes in network namespaces, to cut
 //! api.rs      the API without an SDK: histories as bytes, single calls       worker.rs   SDK workers and clients
 //! load.rs     work under way, and the record of what was acknowledged        probe.rs    how long shards do not answer
-//! relay.rs    requests that come twice, or late                              skew.rs     wall clocks of nodes that are off
+//! relay.rs    requests that come twice, or late                              preload/    clocks that are off, syncs that fail
 //! limits.rs   processor time and disks that are short                        work/       workflows and activities
 //! disk.rs     file systems whose power goes, and that fill up                flood.rs    as many writes as a cluster takes
 //! ```
@@ -29,10 +29,10 @@ pub mod limits;
 pub mod load;
 pub mod network;
 pub mod node;
+pub mod preload;
 pub mod probe;
 pub mod relay;
 pub mod sim;
-pub mod skew;
 pub mod wait;
 pub mod work;
 pub mod worker;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::skew::{Skew, Skews};
+use bristlecone_cluster_tests::preload::Skew;
 use bristlecone_cluster_tests::wait::pass;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds, three_nodes};
+use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const HOUR: i64 = 3_600;
 const SAYS: &str = "away from the others'";
@@ -20,26 +20,6 @@ const LATE_MAX: Duration = Duration::from_secs(10);
 /// Strobes, and how long each lasts.
 const STROBES: u32 = 20;
 const STROBE: Duration = Duration::from_millis(200);
-
-/// Three nodes whose wall clocks can be set; `None` where no such library can be built.
-async fn set(name: &str) -> Option<(Vec<Skew>, Stage)> {
-    let mut cluster = three_nodes(name);
-    let mut skews = Vec::new();
-    for number in cluster.numbers() {
-        let node = cluster.node(number);
-        let made = Skews::new(&node.dir).and_then(|skews| skews.clock(node.dir.join("skew")));
-        let skew = match made {
-            Ok(skew) => skew,
-            Err(error) => {
-                println!("skipped: no clocks that can be set: {error:#}");
-                return None;
-            }
-        };
-        node.environment = skew.environment();
-        skews.push(skew);
-    }
-    Some((skews, Stage::at_work(name, cluster).await))
-}
 
 /// Workflows that time out: how much later than they had to, by a clock that nobody changes.
 async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
@@ -61,7 +41,7 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f13_a_clock_is_wrong() {
-    let Some((skews, mut stage)) = set("clocks").await else { return };
+    let Some((mut stage, skews)) = Stage::preloaded("clocks", Skew::install).await else { return };
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;

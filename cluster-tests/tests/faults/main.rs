@@ -30,7 +30,7 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::load::Load;
-use bristlecone_cluster_tests::node::program;
+use bristlecone_cluster_tests::node::{Node, program};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::pass;
@@ -70,6 +70,17 @@ impl Stage {
     async fn on_machines(name: &str) -> Option<Self> {
         let cluster = Cluster::on_machines(name, 3).inspect_err(|error| println!("skipped: {error:#}")).ok()?;
         Some(Self::at_work(name, cluster).await)
+    }
+
+    /// The same with a library in each node; `None` where programs take none.
+    async fn preloaded<T>(name: &str, install: fn(&mut Node) -> T) -> Option<(Self, [T; 3])> {
+        if !cfg!(target_os = "linux") {
+            println!("skipped: libraries are preloaded on Linux only");
+            return None;
+        }
+        let mut cluster = three_nodes(name);
+        let installed = [1, 2, 3].map(|number| install(cluster.node(number)));
+        Some((Self::at_work(name, cluster).await, installed))
     }
 
     /// Starts the nodes, and the work.

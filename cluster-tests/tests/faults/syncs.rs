@@ -1,58 +1,36 @@
 //! A sync that fails: the node must not go on, because nobody can know what the disk still holds.
 
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use bristlecone_cluster_tests::preload::SyncFault;
 use bristlecone_cluster_tests::until;
 use tokio::time::Instant;
 
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
-/// How soon a node must be gone.
-const GONE_WITHIN: Duration = Duration::from_secs(3);
+/// Whose sync fails, round by round: a segment of the log, or a table of the rows, which the short form does not wait for.
+const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
+/// Rows are flushed once a minute.
+const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f10_a_sync_fails_once() {
-    if Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_err() {
-        println!("skipped: strace is missing");
-        return;
-    }
     let rounds = rounds(2);
-    let mut stage = Stage::set("sync").await;
-    for round in 0..rounds {
+    let Some((mut stage, faults)) = Stage::preloaded("sync", SyncFault::install).await else { return };
+    for (round, file) in (0..rounds).zip(FILES.iter().cycle()) {
         let victim = 3 - round % 3;
         let led = stage.led_by(victim).await;
-        let pid = stage.cluster.node(victim).pid().expect("it runs").to_string();
         stage.measure();
-        let mut injector = Command::new("strace")
-            .args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync"])
-            .args(["-e", "inject=fdatasync:error=EIO:when=1", "-p", &pid])
-            .stdin(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("strace was found");
-        let begun = Instant::now();
-        let node = stage.cluster.node(victim);
-        let mut forbidden = false;
-        until("the end of a node whose disk failed", WELL_AGAIN, || {
-            let ended = node.ended();
-            forbidden = ended.is_none() && injector.try_wait().is_ok_and(|end| end.is_some_and(|end| !end.success()));
-            let is_over = forbidden || ended.is_some_and(|status| !status.success());
-            async move { if is_over { Ok(()) } else { Err("it still runs") } }
-        })
-        .await;
-        if forbidden && stage.cluster.node(victim).is_running() {
-            let said = injector.wait_with_output().expect("it has ended").stderr;
-            let said = String::from_utf8_lossy(&said);
-            assert!(said.contains("not permitted"), "strace ended, and the node did not: {said}");
-            println!("skipped: strace may not follow other processes here");
-            return;
-        }
-        let gone_after = begun.elapsed();
-        assert!(gone_after < GONE_WITHIN, "gone after {gone_after:?}");
-        stage.times.add("gone, with the time that strace takes to begin, after", gone_after);
-        injector.wait().expect("it ends with the process that it follows");
-        assert!(stage.cluster.node(victim).log().contains("the log cannot be written"), "the node says why");
+        let (node, fault) = (stage.cluster.node(victim), &faults[victim - 1]);
+        fault.fail_next(file);
+        until("a sync", SYNCED_WITHIN, || async { if fault.is_pending() { Err(file) } else { Ok(()) } }).await;
+        let failed = Instant::now();
+        assert!(!node.wait_end(WELL_AGAIN).await.success(), "the node ends as if all were well");
+        stage.times.add("gone after", failed.elapsed());
+        let log = node.log();
+        let why = log.lines().rfind(|line| line.contains("it stops")).expect("the node says that it stops");
+        assert!(why.contains(file) && why.contains("Input/output error"), "the node does not say why: {why}");
+        assert!(!log.contains(SyncFault::RETRIED), "a failed sync was tried again");
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;

@@ -330,7 +330,7 @@ impl Log {
     }
 
     /// Registers what to do when the log stops after an error of the disk; at once when it has. Called before
-    /// any callback gets the error.
+    /// any callback gets the error. It must not call the log.
     pub fn on_poisoned(&self, hook: Box<dyn FnOnce(&LogError) + Send>) {
         let state = self.owner.shared.state.lock();
         match &state.phase {

@@ -126,13 +126,13 @@ impl Shared {
     pub(super) fn stop(&self, error: &LogError, first: Vec<super::Done>) {
         let waiting = {
             let mut state = self.state.lock();
+            // Under the lock: whoever finds the log stopped is answered at once, and would be ahead of them.
+            for hook in std::mem::take(&mut *self.hooks.lock()) {
+                hook(error);
+            }
             if let Phase::Stopped(_) = state.phase { Vec::new() } else { state.stop(error.clone()) }
         };
         tracing::error!(%error, "the log stopped");
-        let hooks = std::mem::take(&mut *self.hooks.lock());
-        for hook in hooks {
-            hook(error);
-        }
         for done in first.into_iter().chain(waiting) {
             done(Err(error.clone()));
         }

@@ -143,3 +143,25 @@ fn threads_stop_too() {
     });
     stopped_by(&|_, log| log.flush(Box::new(|_| panic!("a callback panics"))));
 }
+
+#[test]
+fn no_call_overtakes_the_hook() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
+    let log = runtime.block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)).unwrap();
+    let (hook, order) = std::sync::mpsc::channel();
+    let call = hook.clone();
+    log.on_poisoned(Box::new(move |_| {
+        hook.send("hook begins").unwrap();
+        // As if its thread had lost the processor.
+        std::thread::sleep(std::time::Duration::from_millis(50));
+        hook.send("hook ends").unwrap();
+    }));
+    vfs.fail_next_sync();
+    log.append(1, entries(1, 1..2, 10), ignore());
+    let next = || order.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    assert_eq!(next(), "hook begins");
+    log.save_vote(1, Bytes::new(), Box::new(move |_| call.send("call").unwrap()));
+    assert_eq!([next(), next()], ["hook ends", "call"]);
+    runtime.block_on(log.close());
+}
