@@ -141,15 +141,19 @@ impl StateMachine {
     }
 
     /// Writes what was taken, then tells who waits. Runs on the caller's thread: without a log of its
-    /// own a write is a copy into memory, far cheaper than a change of threads.
-    fn commit(&self, mut work: Work) -> Result<(), io::Error> {
+    /// own a write is a copy into memory, far cheaper than a change of threads. Unless the store stalls: a few groups
+    /// that wait for it would take all threads of the runtime, and the node would fall silent.
+    async fn commit(&self, mut work: Work) -> Result<(), io::Error> {
         if work.entries == 0 {
             return Ok(());
         }
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &work.next.to_row());
         work.batches.push(own.finish().map_err(io::Error::other)?);
-        self.shared.store.write(&work.batches).map_err(|error| self.failed(error))?;
+        if !self.shared.store.try_write(&work.batches).map_err(|error| self.failed(error))? {
+            let store = self.shared.store.clone();
+            self.tasks.blocking(move || store.write(&work.batches)).await.map_err(|error| self.failed(error))?;
+        }
         // Observers first: whoever waits for an index finds what they made of it.
         for (index, batch) in &work.taken {
             self.shared.observer.applied(self.shared.group, *index, batch);
@@ -179,11 +183,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entry, answer) = item.map_err(|error| self.failed(error))?;
             self.take(&mut work, entry, answer).map_err(|error| self.failed(error))?;
             if work.entries >= self.entries_max || work.bytes >= self.bytes_max {
-                self.commit(work)?;
+                self.commit(work).await?;
                 work = self.begin_work();
             }
         }
-        self.commit(work)
+        self.commit(work).await
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MarkBuilder> {

@@ -132,18 +132,15 @@ fn put_namespace(
     rows: &mut BatchBuilder,
     namespace: record::Namespace,
 ) -> Result<record::Namespace, Rejection> {
+    if namespace.version == 0 && view.namespace(&namespace.name).is_some() {
+        let detail = NamespaceAlreadyExistsFailure {};
+        return Err(reply::with_detail(reply::code::ALREADY_EXISTS, "Namespace already exists.", &detail));
+    }
     let known = view.namespace_by_id(&namespace.id);
     match known {
         // A change that comes late must not bring back what was removed.
         None if namespace.version != 0 => return Err(reply::namespace_not_found(&namespace.name)),
         None => {
-            if view.namespace(&namespace.name).is_some() {
-                return Err(reply::with_detail(
-                    reply::code::ALREADY_EXISTS,
-                    "Namespace already exists.",
-                    &NamespaceAlreadyExistsFailure {},
-                ));
-            }
             if view.namespaces().count() >= NAMESPACES_MAX {
                 return Err(reply::plain(
                     reply::code::RESOURCE_EXHAUSTED,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_machine::reply::code;
 use bristlecone_machine::stamp::{duration, timestamp};
 use bristlecone_proto::node::{JoinRequest, Request, StatusRequest, meta_call, request, response};
 use bristlecone_proto::record::{Cluster as ClusterRecord, Extent, Member, Namespace, NodeIdentity, Shard, member};
@@ -269,7 +270,10 @@ pub async fn create_namespaces(config: &NodeConfig, cluster: &Cluster) {
             ..namespace
         };
         let deadline = Instant::now() + Duration::from_secs(10);
-        if let Err(rejection) = cluster.meta_call(meta_call::Kind::PutNamespace(namespace), deadline).await {
+        if let Err(rejection) = cluster.meta_call(meta_call::Kind::PutNamespace(namespace), deadline).await
+            // The view of a node that has just joined is behind.
+            && rejection.code != code::ALREADY_EXISTS
+        {
             tracing::warn!(namespace = name, reason = rejection.message, "the namespace was not created");
         }
     }

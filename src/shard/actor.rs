@@ -11,8 +11,8 @@ use bristlecone_proto::node::QueueKey;
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
-use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::{self, Slot};
+use bristlecone_storage::state::{Probe, StateStore};
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -259,18 +259,26 @@ impl Actor {
         for (lane, max) in TAKE.into_iter().filter(|(lane, _)| has_room || *lane != Lane::Starts) {
             self.mailbox.take(lane, max, &mut taken);
         }
+        // Only a chain that is in memory can get rows meanwhile.
+        let store = Arc::clone(&self.around.store);
+        let mut probe = store.probe();
         for mail in taken {
             // Nothing is fetched for a caller who is gone.
             if mail.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 refuse(mail, CallError::Busy);
             } else {
-                self.admit(mail);
+                self.admit_with(mail, &mut probe);
             }
         }
     }
 
     /// Puts a message where it belongs: among the ready ones, or behind the loading of its chain.
     pub fn admit(&mut self, mail: Mail) {
+        let store = Arc::clone(&self.around.store);
+        self.admit_with(mail, &mut store.probe());
+    }
+
+    fn admit_with(&mut self, mail: Mail, probe: &mut Probe<'_>) {
         if let Body::Mend { slot, mend, respond } = mail.body {
             return self.mends.push_back((slot, mend, respond));
         }
@@ -287,27 +295,21 @@ impl Actor {
                 live.awaited = true;
                 self.ready.push_back(mail);
             }
-            Some(Entry { live: None, waiting: None }) | None => self.admit_first(key, mail),
+            Some(Entry { live: None, waiting: None }) | None => self.admit_first(key, mail, probe),
         }
     }
 
-    fn admit_first(&mut self, key: ChainKey, mail: Mail) {
-        if self.is_surely_new(&key, &mail) {
+    fn admit_first(&mut self, key: ChainKey, mail: Mail, is_surely_empty: &mut Probe<'_>) {
+        let also = explicit_run(&mail.body);
+        // Most starts are of workflows that nobody has heard of: they need no reader task.
+        if also.is_none() && is_surely_empty(&keys::chain_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
             let live = Some(Box::new(Live::new(Chain::new(mail.chain.clone()))));
             self.chains.insert(key, Entry { live, waiting: None });
             self.ready.push_back(mail);
         } else {
-            let also = explicit_run(&mail.body);
             self.fetches.push(Fetch { key: key.clone(), chain: mail.chain.clone(), runs: None, also });
             self.chains.insert(key, Entry { live: None, waiting: Some(VecDeque::from([mail])) });
         }
-    }
-
-    /// Whether a chain that is not in memory has no rows either, as far as that can be told without waiting: most
-    /// starts are of workflows that nobody has heard of.
-    fn is_surely_new(&self, key: &ChainKey, mail: &Mail) -> bool {
-        let rows = keys::chain_rows(key.slot(), key.namespace_id(), key.workflow_id());
-        explicit_run(&mail.body).is_none() && self.around.store.is_surely_empty(&rows)
     }
 
     /// Has reader tasks fetch what is wanted, several chains each: a task costs more than to read a chain that lies

@@ -168,6 +168,17 @@ async fn a_failed_sync_is_fatal_and_acknowledges_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn what_a_stalled_store_did_not_take_at_once_is_written_before_it_is_acknowledged() {
+    let cluster = Cluster::of_three(26).await;
+    let mut shard = cluster.lead(1).await;
+    let leader = shard.group.status().leader;
+    cluster.node(leader).store.set_stalled(true);
+    shard.put(1, "a", b"1").await.expect("a decision");
+    assert_eq!(cluster.value(leader, 1, "a"), Some(b"1".to_vec()));
+    cluster.converge(1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_rows_are_gone_does_not_begin_anew_with_its_old_votes() {
     let mut cluster = Cluster::of_three(26).await;
     let mut shard = cluster.lead(1).await;

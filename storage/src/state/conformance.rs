@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{Batch, BatchBuilder, Direction, Error, KeyRange, Limit, Read, SnapshotFile, StateStore, state_hash};
+use super::{Batch, BatchBuilder, Direction, Error, KeyRange, Limit, Read, SnapshotFile, StateStore, keys, state_hash};
 
 /// A store, and what can be done to it from outside.
 pub(super) trait Subject {
@@ -40,6 +40,7 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     for check in [
         writes_are_read_back,
         scans_keep_to_their_range,
+        a_probe_never_denies_a_chain_that_has_rows,
         cursors_stay_within_their_bounds_and_as_they_were,
         pages_keep_to_their_limits,
         views_stay_as_they_were,
@@ -147,9 +148,29 @@ fn scans_keep_to_their_range(subject: &mut dyn Subject) {
     assert_eq!(scan(&range("aa", "b"), Direction::Forward, 9), [""; 0]);
     assert_eq!(scan(&range("d", "a"), Direction::Forward, 9), [""; 0], "an empty range has no rows");
     assert_eq!(scan(&KeyRange::one(&b"b"[..]), Direction::Forward, 9), ["b"]);
-    assert!(!store.is_surely_empty(&range("b", "d")), "rows of before and after the flush");
-    assert!(!store.is_surely_empty(&range("c", "d")), "a row that is on disk only");
-    assert!(store.is_surely_empty(&range("e", "f")), "beyond all rows");
+}
+
+fn a_probe_never_denies_a_chain_that_has_rows(subject: &mut dyn Subject) {
+    let store = subject.store();
+    let chain = |number: u16| keys::chain_rows(number % 3, "n", &format!("w{number}"));
+    // Every other chain has a row: in one of three files, or in memory.
+    for part in 0..4 {
+        store.flush().expect("it is flushed");
+        let mut rows = BatchBuilder::new();
+        for number in (2 * part..2_000).step_by(8) {
+            rows.put(&[&chain(number).start[..], b"row"].concat(), &[7; 100]);
+        }
+        store.write(&[rows.finish().expect("it is well formed")]).expect("it is written");
+    }
+    // Before and after the rows were read into memory.
+    for _ in 0..2 {
+        let mut is_empty = store.probe();
+        let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&chain(*number))).collect();
+        assert!(empty.iter().all(|number| number % 2 == 1), "{empty:?}");
+        assert!(empty.len() > 900, "it is sure of only {} of 1,000", empty.len());
+        assert!(!is_empty(&KeyRange::new(chain(3).start, chain(2).end)), "of several owners");
+        store.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(())).expect("it is read");
+    }
 }
 
 fn cursors_stay_within_their_bounds_and_as_they_were(subject: &mut dyn Subject) {

@@ -24,7 +24,7 @@ use super::batch::{Batch, BatchBuilder, Op};
 use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::snapshot::{self, Sink, damaged};
-use super::store::{Cursor, Direction, Limit, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use super::store::{Cursor, Direction, Limit, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
 use crate::planted::{self, Bug};
 use crate::vfs::{Open, Vfs};
 
@@ -57,6 +57,7 @@ struct State {
     unflushed: Vec<Vec<Batch>>,
     unflushed_bytes: usize,
     full: bool,
+    stalled: bool,
     poisoned: Option<String>,
 }
 
@@ -111,6 +112,11 @@ impl ModelStore {
     /// Whether the disk is full: whatever needs it fails and, unless it is an export, stops the store.
     pub fn set_full(&self, full: bool) {
         self.state.write().full = full;
+    }
+
+    /// Whether writes would have to wait: [`StateStore::try_write`] takes none.
+    pub fn set_stalled(&self, stalled: bool) {
+        self.state.write().stalled = stalled;
     }
 
     /// Flips a bit of a row's value on the disk, and in memory; false when there is no such bit.
@@ -207,6 +213,17 @@ impl State {
 impl StateStore for ModelStore {
     fn view(&self) -> Box<dyn View + '_> {
         Box::new(self.model_view())
+    }
+
+    fn probe(&self) -> Probe<'_> {
+        Box::new(|range| self.page(range, Direction::Forward, Limit { rows: 0, bytes: 0 }).is_ok_and(|page| !page.more))
+    }
+
+    fn try_write(&self, batches: &[Batch]) -> Result<bool> {
+        if self.state.read().stalled {
+            return Ok(false);
+        }
+        self.write(batches).map(|()| true)
     }
 
     fn write(&self, batches: &[Batch]) -> Result<()> {

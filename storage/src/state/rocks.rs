@@ -12,6 +12,7 @@
 //! Any error but a damaged block met by a read, or a snapshot that cannot be written, stops the store. RocksDB's own
 //! repair of background errors is switched off: what failed once is not tried again.
 
+mod pacer;
 mod sst;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -36,19 +37,20 @@ use super::error::{Error, Result};
 use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
-use super::store::{Cursor, Direction, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use super::store::{Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use pacer::Pacer;
 use sst::SstSink;
 
 pub use tuning::RocksOptions;
 
 pub struct RocksStore {
-    db: DB,
+    _pacer: Pacer,
+    db: Arc<DB>,
     /// How snapshot files are written.
     sst: Options,
     cache: Cache,
     reads: ReadOptions,
     persisted_reads: ReadOptions,
-    writes: WriteOptions,
     /// Held shared by writes, alone by what must come between two of them.
     order: RwLock<()>,
     /// Why the store does nothing more.
@@ -80,15 +82,14 @@ impl RocksStore {
         let db = DB::open_cf_with_opts(&tuned, directory, [(FAMILY, tuned.clone())]).map_err(classify)?;
         let mut persisted_reads = ReadOptions::default();
         persisted_reads.set_read_tier(ReadTier::Persisted);
-        let mut writes = WriteOptions::default();
-        writes.disable_wal(true);
+        let db = Arc::new(db);
         Ok(Self {
+            _pacer: Pacer::start(Arc::clone(&db)).map_err(|error| io_error(directory, &error))?,
             db,
             sst: tuned,
             cache,
             reads: ReadOptions::default(),
             persisted_reads,
-            writes,
             order: RwLock::new(()),
             poisoned: OnceLock::new(),
             options,
@@ -168,18 +169,6 @@ impl RocksStore {
         Ok(Box::new(RocksCursor { store: self, rows, bounds: bounds.clone() }))
     }
 
-    fn is_surely_empty_with(&self, mut options: ReadOptions, range: &KeyRange) -> bool {
-        if self.check_running().is_err() {
-            return false;
-        }
-        options.set_read_tier(ReadTier::BlockCache);
-        bound(&mut options, range, Direction::Forward);
-        let mut rows = self.db.raw_iterator_opt(options);
-        rows.seek_to_first();
-        // What is not in memory ends the iteration with a status of its own.
-        !rows.valid() && rows.status().is_ok()
-    }
-
     fn flush_now(&self) -> Result<()> {
         self.db.flush().map_err(|error| self.write_failed(error))?;
         let failures = self.property(properties::BACKGROUND_ERRORS)?;
@@ -195,6 +184,10 @@ impl RocksStore {
     }
 
     fn write_now(&self, batches: &[Batch]) -> Result<()> {
+        self.write_with(WriteOptions::default(), batches).map_err(|error| self.write_failed(error))
+    }
+
+    fn write_with(&self, mut options: WriteOptions, batches: &[Batch]) -> std::result::Result<(), rocksdb::Error> {
         let bytes = batches.iter().map(|batch| batch.bytes().len() + 2 * batch.len()).sum::<usize>();
         if bytes == 0 {
             return Ok(());
@@ -209,7 +202,8 @@ impl RocksStore {
                 Op::Add { key, amount } => joined.merge(key, amount.to_le_bytes()),
             }
         }
-        self.db.write_opt(joined, &self.writes).map_err(|error| self.write_failed(error))
+        options.disable_wal(true);
+        self.db.write_opt(joined, &options)
     }
 
     fn reclaim_alone(&self, range: &KeyRange, tombstone: Batch) -> Result<()> {
@@ -254,10 +248,6 @@ impl Read for RocksStore {
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
         self.cursor_with(ReadOptions::default(), bounds)
     }
-
-    fn is_surely_empty(&self, range: &KeyRange) -> bool {
-        self.is_surely_empty_with(ReadOptions::default(), range)
-    }
 }
 
 impl StateStore for RocksStore {
@@ -268,10 +258,40 @@ impl StateStore for RocksStore {
         Box::new(RocksView { store: self, snapshot, reads })
     }
 
+    fn probe(&self) -> Probe<'_> {
+        let mut rows = None;
+        Box::new(move |range| {
+            if self.check_running().is_err() || !has_one_owner(range) {
+                return false;
+            }
+            let rows = rows.get_or_insert_with(|| {
+                let mut options = ReadOptions::default();
+                options.set_read_tier(ReadTier::BlockCache);
+                options.set_prefix_same_as_start(true);
+                self.db.raw_iterator_opt(options)
+            });
+            rows.seek(&range.start);
+            // What is not in memory ends the iteration with a status of its own.
+            !rows.valid() && rows.status().is_ok()
+        })
+    }
+
     fn write(&self, batches: &[Batch]) -> Result<()> {
         self.check_running()?;
         let _shared = self.order.read();
         self.write_now(batches)
+    }
+
+    fn try_write(&self, batches: &[Batch]) -> Result<bool> {
+        self.check_running()?;
+        let Some(_shared) = self.order.try_read() else { return Ok(false) };
+        let mut options = WriteOptions::default();
+        options.set_no_slowdown(true);
+        match self.write_with(options, batches) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+            Err(error) => Err(self.write_failed(error)),
+        }
     }
 
     fn flush(&self) -> Result<()> {
@@ -387,12 +407,6 @@ impl Read for RocksView<'_> {
         options.set_snapshot(&self.snapshot);
         self.store.cursor_with(options, bounds)
     }
-
-    fn is_surely_empty(&self, range: &KeyRange) -> bool {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.store.is_surely_empty_with(options, range)
-    }
 }
 
 impl View for RocksView<'_> {
@@ -444,12 +458,15 @@ fn verify_files(directory: &Path, open_files_max: i32, part: &KeyRange) -> std::
 fn bound(options: &mut ReadOptions, range: &KeyRange, direction: Direction) {
     options.set_iterate_lower_bound(&range.start[..]);
     options.set_iterate_upper_bound(&range.end[..]);
-    let owner = keys::owner(&range.start).filter(|_| direction == Direction::Forward);
-    if owner.is_some_and(|owner| KeyRange::prefix(owner.to_vec()).covers(range)) {
+    if direction == Direction::Forward && has_one_owner(range) {
         options.set_prefix_same_as_start(true);
     } else {
         options.set_total_order_seek(true);
     }
+}
+
+fn has_one_owner(range: &KeyRange) -> bool {
+    keys::owner(&range.start).is_some_and(|owner| KeyRange::prefix(owner.to_vec()).covers(range))
 }
 
 /// Shows the rows from where the iterator stands.

@@ -39,17 +39,6 @@ pub trait Read: Debug + Send {
     /// rows alive: hold it for seconds.
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>>;
 
-    /// Whether the range surely holds no rows, told from memory alone: `false` when that takes the disk, or when a
-    /// read fails (which the next one tells).
-    fn is_surely_empty(&self, range: &KeyRange) -> bool {
-        let mut empty = true;
-        let scanned = self.scan(range, Direction::Forward, &mut |_, _| {
-            empty = false;
-            ControlFlow::Break(())
-        });
-        scanned.is_ok() && empty
-    }
-
     /// Collects rows of the range in order, up to a limit.
     fn page(&self, range: &KeyRange, direction: Direction, limit: Limit) -> Result<Page> {
         let mut page = Page::default();
@@ -72,6 +61,10 @@ pub trait Cursor {
     /// Shows the rows of the range in order until the visitor breaks; rows outside of the cursor's bounds are not shown.
     fn scan(&mut self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()>;
 }
+
+/// Whether the rows of one [`owner`](super::keys::owner) are surely none, told from memory alone: `false` when that takes
+/// the disk, or when a read fails (which the next one tells).
+pub type Probe<'s> = Box<dyn FnMut(&KeyRange) -> bool + 's>;
 
 /// Takes a key and its value; both are gone when it returns.
 pub type Visitor<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
@@ -119,8 +112,14 @@ pub trait StateStore: Read + Sync + 'static {
     /// The rows as they are now.
     fn view(&self) -> Box<dyn View + '_>;
 
+    /// For questions in a row, of which the first costs most. It need not see what is written after the first.
+    fn probe(&self) -> Probe<'_>;
+
     /// Applies the batches in order, as one. Visible when it returns; durable after the next flush.
     fn write(&self, batches: &[Batch]) -> Result<()>;
+
+    /// The same, unless that would wait for a flush, a compaction or an ingest: then `false`, and nothing is written.
+    fn try_write(&self, batches: &[Batch]) -> Result<bool>;
 
     /// When it returns, everything written before it was called is durable.
     ///

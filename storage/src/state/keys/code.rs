@@ -207,6 +207,20 @@ pub fn write_text_start(text: &str, key: &mut Vec<u8>) {
     }
 }
 
+/// What follows the [`Text`] at the front.
+pub fn skip_text(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(bytes.iter().position(|byte| *byte == END)? + 1..)
+}
+
+/// What follows the [`Id`] at the front.
+pub fn skip_id(bytes: &[u8]) -> Option<&[u8]> {
+    match bytes.split_first()? {
+        (1, uuid) => uuid.get(16..),
+        (2, text) => skip_text(text),
+        _ => None,
+    }
+}
+
 impl<'a> Part<'a> for Id<'a> {
     fn write(&self, key: &mut Vec<u8>) {
         match self {

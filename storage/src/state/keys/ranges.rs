@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::code::{Part, write_text_start};
+use super::code::{Part, skip_id, skip_text, write_text_start};
 use super::{Attribute, GROUP_SLOT, Id, IndexValue, OPEN, Slot, Text};
 use crate::state::KeyRange;
 
@@ -28,16 +28,19 @@ pub fn chain_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange
 
 /// The beginning of a key that names the run, or the chain, whose row it is: what is read for a run or a chain at one
 /// time begins with the same. `None` for keys of other tables.
+///
+/// The store asks this of every row that it writes or compacts, so nothing is decoded.
 pub fn owner(key: &[u8]) -> Option<&[u8]> {
-    let (table, mut rest) = (*key.get(2)?, key.get(3..)?);
-    Id::take(&mut rest)?;
-    match table {
+    let (table, parts) = (*key.get(2)?, key.get(3..)?);
+    let rest = match table {
         // Run, History
-        0x10 | 0x11 => {}
+        0x10 | 0x11 => skip_id(parts)?,
         // Chain, Outbox
-        0x01 | 0x23 => drop(Text::take(&mut rest)?),
+        0x01 | 0x23 => skip_text(skip_id(parts)?)?,
+        // Visibility
+        0x30 => skip_id(skip_id(parts)?)?,
         _ => return None,
-    }
+    };
     key.get(..key.len() - rest.len())
 }
 

@@ -198,7 +198,9 @@ proptest! {
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
         prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "it is its own");
         let listed = Key::Visibility { namespace: a.0, run: b.0 }.encode(3);
-        prop_assert_eq!(owner(&listed), None);
+        prop_assert_eq!(owner(&listed), Some(&listed[..]));
+        let tasks = tasks(3);
+        prop_assert_eq!(owner(&tasks.start), None);
     }
 
     #[test]

@@ -467,7 +467,7 @@ fn filters_of_files_tell_what_chains_and_runs_there_are() {
     }
     for number in 0..500 {
         let chain = keys::chain_rows(7, &namespace, &format!("w{number}"));
-        assert!(!store.is_surely_empty(&chain));
+        assert!(!store.probe()(&chain));
         let count = |range: &KeyRange| {
             let mut rows = 0;
             let mut counted = |_: &[u8], _: &[u8]| {
@@ -480,9 +480,24 @@ fn filters_of_files_tell_what_chains_and_runs_there_are() {
         assert_eq!((count(&chain), count(&keys::run_rows(7, &id(number)))), (1, 2));
         assert_eq!(count(&keys::outbox_of(7, &namespace, &format!("w{number}"))), 0);
     }
-    let unknown = |number: &u32| store.is_surely_empty(&keys::chain_rows(7, &namespace, &format!("x{number}")));
-    // Filters are wrong once in a hundred times, and there are five files.
-    assert!((0..500).filter(unknown).count() > 400);
+}
+
+#[test]
+fn a_write_that_would_wait_is_left_to_a_caller_who_can() {
+    let subject = DiskSubject::new();
+    let store = subject.rocks();
+    let row = |key: &[u8]| [batch(|batch| batch.put(key, &vec![0; 3 << 20]))];
+    let ingesting = store.order.write();
+    assert!(!store.try_write(&row(b"a")).expect("the store runs"));
+    drop(ingesting);
+    assert_eq!(store.get(b"a").expect("the store runs"), None);
+    assert!(store.try_write(&row(b"a")).expect("the store runs"));
+    // Each fills a memtable, sooner than the one before is flushed.
+    let mut keys = (0..2_000u16).map(u16::to_be_bytes);
+    let refused = keys.find(|key| !store.try_write(&row(key)).expect("the store runs")).expect("writes stall");
+    assert_eq!(store.get(&refused).expect("the store runs"), None);
+    store.write(&row(&refused)).expect("it waits");
+    assert!(store.get(&refused).expect("the store runs").is_some());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use rocksdb::{
     SliceTransform,
 };
 
+use super::pacer;
 use crate::state::{batch, keys, snapshot};
 
 /// Memory and files that a store may use. All sizes in bytes.
@@ -53,11 +54,8 @@ const BLOB_GARBAGE_MAX: f64 = 0.5;
 /// come and end leave many: of tasks, deadlines, index rows of open runs. At 0.5 compactions took a fifth of the
 /// processor time under such a load, at 0.8 a thirteenth.
 const DELETES_MAX: f64 = 0.8;
-/// Files of level 0 that are compacted together. Each has rows of all slots, so a compaction writes the whole of the
-/// next level anew, however little comes: with four files that was ten times as much as came.
-const LEVEL_0_FILES: i32 = 8;
-/// The next level, and one file, at most: more memory makes no larger files of level 0, because the store is flushed
-/// whenever the log has grown by so much (`flush_log_bytes` in `raft`).
+/// The level after level 0, and one file, at most: more memory makes no larger files of level 0, because the store is
+/// flushed whenever the log has grown by so much (`flush_log_bytes` in `raft`).
 const LEVEL_BASE_BYTES_MAX: u64 = 256 << 20;
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
@@ -93,7 +91,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.create_if_missing(true);
     set_merges(&mut tuned);
     tuned.set_paranoid_checks(true);
-    // Filters know owners of rows, too: most files have nothing of a chain that is fetched.
+    // Filters know the owners of rows: most files have nothing of a chain that is fetched.
     let is_owned = |key: &[u8]| keys::owner(key).is_some();
     tuned.set_prefix_extractor(SliceTransform::create(
         "bristlecone.owner",
@@ -105,9 +103,11 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     // Two memtables, so that writes go on while one is being flushed.
     tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
-    tuned.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES);
+    tuned.set_level_zero_file_num_compaction_trigger(pacer::FILES_CALM);
+    // As many again may come while the most that are collected are compacted.
+    tuned.set_level_zero_slowdown_writes_trigger(2 * pacer::FILES_BUSY);
+    tuned.set_level_zero_stop_writes_trigger(3 * pacer::FILES_BUSY);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
-    tuned.set_memtable_whole_key_filtering(true);
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);
     tuned.set_target_file_size_base((options.memtable_bytes as u64 / 2).clamp(1 << 20, FILE_BYTES_MAX));
@@ -147,7 +147,10 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_block_cache(cache);
     table.set_block_size(8 << 10);
     table.set_format_version(6);
-    table.set_bloom_filter(10.0, false);
+    // Owners are a third of all keys, and the other rows are scanned. So each can have the bits that make a filter wrong
+    // once in a thousand times: every start asks those of all files of level 0.
+    table.set_whole_key_filtering(false);
+    table.set_bloom_filter(16.0, false);
     table.set_optimize_filters_for_memory(true);
     // Within the budget of the cache, and not the first to be thrown out of it.
     table.set_cache_index_and_filter_blocks(true);
