@@ -1,5 +1,8 @@
 //! After an error of the disk nothing is written, retried or acknowledged.
 
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
 use super::*;
 
 /// A log with one entry, a failure ordered for its next batch, and what became of the calls after it.
@@ -116,13 +119,13 @@ fn threads_stop_too() {
         let opened = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions);
         let log = runtime.block_on(opened).unwrap();
         runtime.block_on(done(|done| log.append(1, entries(1, 1..2, 10), done))).unwrap();
-        let (sender, receiver) = std::sync::mpsc::channel();
+        let (sender, receiver) = channel();
         let send = |number| {
             let sender = sender.clone();
             move |result: Result<(), LogError>| sender.send((number, result)).unwrap()
         };
         let expect = |number| {
-            let answer = receiver.recv_timeout(std::time::Duration::from_secs(30)).expect("an answer in time");
+            let answer = receiver.recv_timeout(Duration::from_secs(30)).expect("an answer in time");
             assert!(matches!(&answer, (who, Err(LogError::Poisoned(_))) if *who == number), "{answer:?}");
         };
         let hook = send(0);
@@ -149,19 +152,15 @@ fn no_call_overtakes_the_hook() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
     let log = runtime.block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)).unwrap();
-    let (hook, order) = std::sync::mpsc::channel();
-    let call = hook.clone();
+    let ((begins, begun), (answers, answered), (tells, told)) = (channel(), channel(), channel());
     log.on_poisoned(Box::new(move |_| {
-        hook.send("hook begins").unwrap();
-        // As if its thread had lost the processor.
-        std::thread::sleep(std::time::Duration::from_millis(50));
-        hook.send("hook ends").unwrap();
+        begins.send(()).unwrap();
+        tells.send(answered.recv_timeout(Duration::from_millis(50)).is_ok()).unwrap();
     }));
     vfs.fail_next_sync();
     log.append(1, entries(1, 1..2, 10), ignore());
-    let next = || order.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
-    assert_eq!(next(), "hook begins");
-    log.save_vote(1, Bytes::new(), Box::new(move |_| call.send("call").unwrap()));
-    assert_eq!([next(), next()], ["hook ends", "call"]);
+    begun.recv_timeout(Duration::from_secs(30)).expect("the hook is called");
+    log.save_vote(1, Bytes::new(), Box::new(move |result| drop(answers.send(result))));
+    assert!(!told.recv().unwrap(), "a call was answered before the hook had ended");
     runtime.block_on(log.close());
 }
