@@ -197,10 +197,10 @@ proptest! {
         let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), chain_rows(3, &b.0.to_string(), &b.1));
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
         prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "it is its own");
+        let fence = Key::Fence { namespace: a.0.clone() }.encode(3);
+        prop_assert_eq!(owner(&fence), None);
         let listed = Key::Visibility { namespace: a.0, run: b.0 }.encode(3);
         prop_assert_eq!(owner(&listed), Some(&listed[..]));
-        let tasks = tasks(3);
-        prop_assert_eq!(owner(&tasks.start), None);
     }
 
     #[test]
