@@ -1,5 +1,4 @@
-//! Generates the messages and stubs of Temporal's API from the descriptor set that the crate
-//! `temporalio-protos` compiled, and the project's own messages from the `.proto` files beside this one.
+//! Generates the project's own messages from the `.proto` files in `bristlecone/`.
 
 use std::env;
 use std::error::Error;
@@ -7,16 +6,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use prost::Message;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
-use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use prost_types::FileDescriptorSet;
 use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
 use tonic_prost_build::Config;
-
-/// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
-/// packages, the cloud API) is left out of the generated code and of reflection.
-const PACKAGES: [&str; 4] = ["temporal.api.", "google.api", "google.rpc", "google.protobuf"];
-const LEFT_OUT: [&str; 2] = ["temporal.api.cloud.", "temporal.api.testservice."];
 
 const OWN_FILES: [&str; 4] =
     ["bristlecone/record.proto", "bristlecone/chain.proto", "bristlecone/node.proto", "bristlecone/admin.proto"];
@@ -52,92 +45,27 @@ const BOXED: [&str; 25] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let path = env::var("DEP_TEMPORALIO_PROTOS_DESCRIPTOR_PATH")?;
-    println!("cargo:rerun-if-changed={path}");
-    println!("cargo:rerun-if-changed=bristlecone");
+    let api = env::var("DEP_BRISTLECONE_API_DESCRIPTOR_PATH")?;
+    println!("cargo::rerun-if-changed={api}");
+    println!("cargo::rerun-if-changed=bristlecone");
+    println!("cargo::rerun-if-changed=raft/bristlecone");
 
-    let raw = served_files(&fs::read(path)?)?;
-    fs::write(out.join("api_descriptors.bin"), without_comments(&raw)?)?;
-    let api = FileDescriptorSet::decode(raw.as_slice())?;
-
-    let own = compile_own(&raw)?;
+    let own = compile_own(&fs::read(api)?)?;
     let mut own_files = own.clone();
     own_files.file.retain(|file| file.package().starts_with("bristlecone."));
     own_files.file.iter_mut().for_each(|file| file.source_code_info = None);
     fs::write(out.join("own_descriptors.bin"), own_files.encode_to_vec())?;
 
-    let mut config = config();
-    config.include_file("api.rs");
-    tonic_prost_build::configure().build_server(true).build_client(true).compile_fds_with_config(api, config)?;
-
-    let mut config = self::config();
+    // Payloads are never copied, and ordered maps give equal messages equal encodings.
+    let mut config = Config::new();
+    config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("own.rs");
     config.extern_path(".temporal.api", "crate::temporal::api");
+    config.extern_path(".bristlecone.raft.v1", "crate::raft");
     for path in BOXED {
         config.boxed(path);
     }
-    config.include_file("own.rs");
-    tonic_prost_build::configure().build_server(true).build_client(true).compile_fds_with_config(own, config)?;
+    tonic_prost_build::configure().compile_fds_with_config(own, config)?;
     Ok(())
-}
-
-/// Settings common to both sets: payload data is never copied (`bytes::Bytes`), and maps are ordered,
-/// so that equal messages have equal encodings.
-fn config() -> Config {
-    let mut config = Config::new();
-    config.bytes(["."]);
-    config.btree_map(["."]);
-    config.enable_type_names();
-    config
-}
-
-/// The encoded files of the set that this project serves. They are kept as bytes because decoding
-/// drops extensions, among them the `google.api.http` routes.
-fn served_files(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
-    const FILE: u32 = 1;
-    let mut rest = set;
-    let mut kept = Vec::with_capacity(set.len());
-    while !rest.is_empty() {
-        let (field, _) = decode_key(&mut rest)?;
-        let len = usize::try_from(decode_varint(&mut rest)?)?;
-        let (file, after) = rest.split_at_checked(len).ok_or("truncated descriptor set")?;
-        rest = after;
-        let descriptor = FileDescriptorProto::decode(file)?;
-        let package = descriptor.package();
-        let served =
-            PACKAGES.iter().any(|p| package.starts_with(p)) && !LEFT_OUT.iter().any(|p| package.starts_with(p));
-        if field == FILE && served {
-            encode_key(FILE, WireType::LengthDelimited, &mut kept);
-            encode_varint(len as u64, &mut kept);
-            kept.extend_from_slice(file);
-        }
-    }
-    Ok(kept)
-}
-
-/// The same set without the source information of its files: half of its bytes, which reflection would keep in memory.
-fn without_comments(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
-    const SOURCE_CODE_INFO: u32 = 9;
-    let mut rest = set;
-    let mut kept = Vec::with_capacity(set.len());
-    while !rest.is_empty() {
-        let (field, wire_type) = decode_key(&mut rest)?;
-        let len = usize::try_from(decode_varint(&mut rest)?)?;
-        let (mut file, after) = rest.split_at_checked(len).ok_or("truncated descriptor set")?;
-        rest = after;
-        let mut bare = Vec::with_capacity(len);
-        while !file.is_empty() {
-            let start = file;
-            let (field, wire_type) = decode_key(&mut file)?;
-            skip_field(wire_type, field, &mut file, DecodeContext::default())?;
-            if field != SOURCE_CODE_INFO {
-                bare.extend_from_slice(start.strip_suffix(file).ok_or("a field runs on")?);
-            }
-        }
-        encode_key(field, wire_type, &mut kept);
-        encode_varint(bare.len() as u64, &mut kept);
-        kept.extend(bare);
-    }
-    Ok(kept)
 }
 
 /// The project's own files together with what they import: the generator looks into imported
@@ -145,6 +73,7 @@ fn without_comments(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
 fn compile_own(api: &[u8]) -> Result<FileDescriptorSet, Box<dyn Error>> {
     let mut resolver = ChainFileResolver::new();
     resolver.add(IncludeFileResolver::new(".".into()));
+    resolver.add(IncludeFileResolver::new("raft".into()));
     resolver.add(DescriptorSetFileResolver::decode(api)?);
     resolver.add(GoogleFileResolver::new());
     let mut compiler = Compiler::with_file_resolver(resolver);

@@ -319,7 +319,7 @@ pub async fn connect(address: &str) -> anyhow::Result<Channel> {
 pub fn leader_of(
     status: &ClusterStatusResponse,
     group_id: u64,
-) -> Option<(u64, &bristlecone_proto::node::GroupStatus)> {
+) -> Option<(u64, &bristlecone_proto::raft::GroupStatus)> {
     let reports = status.nodes.iter().flat_map(|(node, reply)| reply.groups.iter().map(move |group| (*node, group)));
     let leaders = reports.filter(|(node, group)| group.group_id == group_id && group.leader == *node);
     leaders.max_by_key(|(_, group)| group.term)

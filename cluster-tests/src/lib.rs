@@ -32,7 +32,6 @@ pub mod node;
 pub mod preload;
 pub mod probe;
 pub mod relay;
-pub mod sim;
 pub mod wait;
 pub mod work;
 pub mod worker;

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 800;
 
 /// What may stand at the top, apart from dot files.
-const TOP: [&str; 14] = [
+const TOP: [&str; 16] = [
     "ARCHITECTURE.md",
+    "CHANGELOG.md",
     "Cargo.lock",
     "Cargo.toml",
     "LICENSE-APACHE",
@@ -17,6 +18,7 @@ const TOP: [&str; 14] = [
     "README.md",
     "cluster-tests",
     "clippy.toml",
+    "docs",
     "proto",
     "raft",
     "rustfmt.toml",
@@ -26,15 +28,19 @@ const TOP: [&str; 14] = [
 ];
 
 /// Our crates, and which of the others each may depend on.
-const CRATES: [(&str, &str, &[&str]); 6] = [
-    ("proto", "bristlecone-proto", &[]),
-    ("storage", "bristlecone-storage", &["bristlecone-proto"]),
-    ("raft", "bristlecone-raft", &["bristlecone-proto", "bristlecone-storage"]),
+const CRATES: [(&str, &str, &[&str]); 9] = [
+    ("proto/api", "bristlecone-api", &[]),
+    ("proto/raft", "bristlecone-raft-proto", &[]),
+    ("proto", "bristlecone-proto", &["bristlecone-api", "bristlecone-raft-proto"]),
+    ("storage", "bristlecone-storage", &["bristlecone-raft-proto"]),
+    ("raft", "bristlecone-raft", &["bristlecone-raft-proto", "bristlecone-storage"]),
     ("src/machine", "bristlecone-machine", &["bristlecone-proto"]),
     ("", "bristlecone", &["bristlecone-machine", "bristlecone-proto", "bristlecone-raft", "bristlecone-storage"]),
+    // Not the server: the harness runs its binary, so an edit there does not recompile the harness.
+    ("cluster-tests", "bristlecone-cluster-tests", &["bristlecone-proto", "bristlecone-storage"]),
     (
-        "cluster-tests",
-        "bristlecone-cluster-tests",
+        "cluster-tests/sim",
+        "bristlecone-sim",
         &["bristlecone", "bristlecone-machine", "bristlecone-proto", "bristlecone-raft", "bristlecone-storage"],
     ),
 ];
@@ -44,7 +50,7 @@ const TECHNOLOGIES: [(&str, &[&str]); 3] = [
     ("rocksdb", &["storage"]),
     ("openraft", &["raft"]),
     // The generated stubs are proto's.
-    ("tonic", &["proto", "", "cluster-tests"]),
+    ("tonic", &["proto", "proto/api", "", "cluster-tests", "cluster-tests/sim"]),
 ];
 
 /// All that the pure core may depend on: nothing here has a clock, a file, a thread or randomness.

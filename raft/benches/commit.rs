@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bristlecone_proto::record::Extent;
 use bristlecone_raft::{
     Decision, Env, Group, GroupId, Groups, Lane, Members, NodeId, Observer, RaftConfig, Transport, TransportError,
 };
+use bristlecone_raft_proto::record::Extent;
 use bristlecone_storage::log::{Log, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, RocksOptions, RocksStore};

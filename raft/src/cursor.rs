@@ -17,7 +17,7 @@
 
 use std::fmt;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

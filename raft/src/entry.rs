@@ -26,7 +26,7 @@
 
 use std::fmt;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::entry::{RaftEntry, RaftPayload};
 use prost::Message;

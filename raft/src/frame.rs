@@ -22,7 +22,7 @@
 //! # Used by
 //! `network.rs` (the calling side), `inbound.rs` (the answering side).
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 

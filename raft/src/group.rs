@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::{node, record};
+use bristlecone_raft_proto::record;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::Batch;
@@ -236,7 +236,7 @@ impl Group {
     }
 
     /// What is known of the group here; on its leader, also how far each replica has come.
-    pub fn status(&self) -> node::GroupStatus {
+    pub fn status(&self) -> record::GroupStatus {
         let metrics = self.inner.core.metrics().borrow_watched().clone();
         let applied = self.inner.shared.applied();
         let membership = metrics.membership_config.membership();
@@ -250,7 +250,7 @@ impl Group {
         // The link also remembers those that were taken out since.
         let mut quarantined = self.inner.link.quarantined();
         quarantined.retain(|node| membership.get_node(node).is_some());
-        node::GroupStatus {
+        record::GroupStatus {
             group_id: self.id(),
             term: metrics.current_term,
             leader: metrics.current_leader.unwrap_or(0),

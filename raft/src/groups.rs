@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Entropy, Tasks};

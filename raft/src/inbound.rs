@@ -170,7 +170,7 @@ fn quarantine(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status>
     Ok(frame::answer(&Quarantine { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
 }
 
-fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_proto::record::LogId>) {
+fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::record::LogId>) {
     let state = group.inner.log.state(group.id());
     (state.vote.and_then(|bytes| decode_vote(bytes).ok()), state.last)
 }

@@ -13,7 +13,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{GroupLog, Log, LogEntry, LogError};
 use bristlecone_storage::planted::{self, Bug};
 use bytes::Bytes;

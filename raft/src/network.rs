@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

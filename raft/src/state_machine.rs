@@ -16,7 +16,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, keys};

@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{
-    GroupStatus, MetaCall, Notice, Request, StatusRequest, meta_call, notice, request, response,
-};
+use bristlecone_proto::node::{MetaCall, Notice, Request, StatusRequest, meta_call, notice, request, response};
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
 use bristlecone_raft::Group;

@@ -29,6 +29,7 @@ pub mod frame;
 mod hello;
 mod lane;
 mod link;
+#[cfg(any(test, feature = "simulation"))]
 mod model;
 mod network;
 mod outbox;
@@ -41,6 +42,7 @@ mod stream;
 pub use error::PeerError;
 pub use hello::{Identity, PeerIdentity, Policy};
 pub use lane::Lane;
+#[cfg(any(test, feature = "simulation"))]
 pub use model::{Model, ModelNetwork};
 pub use network::{ByteStream, Listener, Network, TcpNetwork};
 pub use peers::{Change, Peers};

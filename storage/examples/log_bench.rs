@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 use bristlecone_storage::log::{Log, LogEntry, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::RealVfs;

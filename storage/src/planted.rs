@@ -1,9 +1,10 @@
-//! Bugs that the simulation plants, to see whether it finds them. In every other program none is planted.
+//! Bugs that the simulation plants to prove that its invariants detect them.
 //!
 //! # Contract
-//! One relaxed load of a byte where a bug could be; only the program `sim` ever writes it. Each bug is what an honest
-//! mistake in that place would do.
+//! Without the `simulation` feature, [`has`] is the constant `false` and there is no way to plant a bug, so a release
+//! contains none of the faulty branches. Each bug is what an honest mistake in that place would do.
 
+#[cfg(feature = "simulation")]
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// A bug that can be planted.
@@ -54,8 +55,9 @@ pub enum Bug {
     ReceiptsLost,
 }
 
+#[cfg(feature = "simulation")]
 impl Bug {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: &[Self] = &[
         Self::AckBeforeSync,
         Self::VoteNotKept,
         Self::ReadWithoutBarrier,
@@ -84,24 +86,42 @@ impl Bug {
     }
 
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|bug| bug.name() == name)
+        Self::ALL.iter().copied().find(|bug| bug.name() == name)
     }
 }
 
+/// Whether this build can plant bugs.
+pub const ENABLED: bool = cfg!(feature = "simulation");
+
+#[cfg(feature = "simulation")]
 static PLANTED: AtomicU8 = AtomicU8::new(0);
 
-/// Plants a bug, for the rest of the process's life.
+/// Plants a bug for the rest of the process's life.
+#[cfg(feature = "simulation")]
 pub fn plant(bug: Bug) {
     PLANTED.store(bug as u8, Ordering::Relaxed);
 }
 
-/// Whether a bug is planted.
-#[inline]
+/// Whether `bug` is planted.
+#[inline(always)]
 pub fn has(bug: Bug) -> bool {
-    PLANTED.load(Ordering::Relaxed) == bug as u8
+    planted() == bug as u8
 }
 
-/// Whether any is.
+/// Whether any bug is planted.
+#[inline(always)]
 pub fn any() -> bool {
-    PLANTED.load(Ordering::Relaxed) != 0
+    planted() != 0
+}
+
+#[cfg(feature = "simulation")]
+#[inline(always)]
+fn planted() -> u8 {
+    PLANTED.load(Ordering::Relaxed)
+}
+
+#[cfg(not(feature = "simulation"))]
+#[inline(always)]
+const fn planted() -> u8 {
+    0
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogOptions};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
@@ -276,7 +276,7 @@ impl Cluster {
         xxh3_64(&bytes)
     }
 
-    pub fn statuses(&self, group: GroupId) -> Vec<bristlecone_proto::node::GroupStatus> {
+    pub fn statuses(&self, group: GroupId) -> Vec<record::GroupStatus> {
         self.replicas(group).iter().map(Group::status).collect()
     }
 

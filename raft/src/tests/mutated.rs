@@ -1,7 +1,7 @@
 //! Bytes from other nodes and from the log, with something wrong in them: nothing panics, and no decision comes out
 //! that was not put in.
 
-use bristlecone_proto::record;
+use bristlecone_raft_proto::record;
 use bytes::Bytes;
 use openraft::entry::RaftEntry;
 use proptest::collection::vec;

@@ -76,7 +76,8 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
 pub(super) mod tests {
     use super::*;
     use bristlecone_proto::admin::ClusterStatusResponse;
-    use bristlecone_proto::node::{GroupStatus, NodeStatus, StatusReply};
+    use bristlecone_proto::node::{NodeStatus, StatusReply};
+    use bristlecone_proto::raft::GroupStatus;
     use bristlecone_proto::record::{Cluster, Member, Shard, member::State};
 
     use crate::meta::META_GROUP;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bristlecone_proto::admin::ClusterStatusResponse;
-use bristlecone_proto::node::{GroupStatus, StatusReply};
+use bristlecone_proto::node::StatusReply;
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
 use comfy_table::Table;

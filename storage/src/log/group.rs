@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 use super::index::Index;

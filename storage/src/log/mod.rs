@@ -68,7 +68,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 pub use error::{Corruption, LogError};

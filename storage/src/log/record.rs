@@ -29,7 +29,7 @@
 //! A log id is term, node id, index; an optional one has a byte in front that says whether it is there. An
 //! optional byte string has its length + 1 in front, or 0.
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 
 /// Format of the records behind a Begin.
 pub(super) const FORMAT: u32 = 1;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 use super::batch::{Batch, Move};

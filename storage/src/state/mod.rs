@@ -21,6 +21,7 @@ mod conformance;
 mod error;
 mod hash;
 pub mod keys;
+#[cfg(any(test, feature = "simulation"))]
 pub mod model;
 mod range;
 pub mod rocks;
@@ -30,6 +31,7 @@ mod store;
 pub use batch::{Batch, BatchBuilder, Malformed, Op};
 pub use error::{Error, Result};
 pub use hash::state_hash;
+#[cfg(any(test, feature = "simulation"))]
 pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
 pub use rocks::{RocksOptions, RocksStore};

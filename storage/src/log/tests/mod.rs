@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bristlecone_proto::record::LogId;
+use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 use parking_lot::Mutex;
 

@@ -140,7 +140,7 @@ fn keys_are_checked_against_ranges() {
 #[test]
 fn rows_are_encoded_in_place() {
     use crate::state::keys::{GROUP_SLOT, GroupRow, group_state};
-    use bristlecone_proto::record::{Cursor, GroupState};
+    use bristlecone_raft_proto::record::{Cursor, GroupState};
 
     let state = GroupState { cursor: Some(Cursor { number: 7, ..Cursor::default() }), ..GroupState::default() };
     let key = Key::Group { group: 9, row: GroupRow::State };

@@ -1,0 +1,87 @@
+//! B-3 while the run goes on: whatever waits has exactly one row that wakes it, and no such row is left over.
+//!
+//! Rows are what the next leader would go by. That memory follows them shows in `b3_wakes.rs`.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use anyhow::{Context, anyhow, ensure};
+use bristlecone::shard::load;
+use bristlecone_machine::Run;
+use bristlecone_proto::chain::ChainId;
+use bristlecone_raft::Group;
+use bristlecone_storage::state::keys::{self, ChainRow, Key, Slot};
+use bristlecone_storage::state::{Direction, Limit, ModelStore, Read};
+
+use crate::world::World;
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Wake {
+    Deadline { workflow_id: String, due: i64 },
+    Task { run_id: String, event: i64 },
+}
+
+/// Looks at the rows of every leader.
+pub fn check(world: &World) {
+    for node in world.nodes() {
+        let Some(up) = node.up() else { continue };
+        let groups = up.cluster.parts().groups.0.list();
+        for status in groups.iter().map(Group::status).filter(|status| status.role == "leader") {
+            match compare(&node.store(), status.first_slot..status.end_slot) {
+                Ok(wakes) => world.tally.add("row that wakes checked", wakes as u64),
+                Err(error) => world.violated(format!("B-3 of rows: group {}: {error:#}", status.group_id)),
+            }
+        }
+    }
+}
+
+/// How many rows there are that wake something.
+fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
+    let range = keys::slot_range(Slot::try_from(slots.start)?, Slot::try_from(slots.end)?);
+    // The disk has failed, and the node is about to end.
+    let Ok(page) = store.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX }) else {
+        return Ok(0);
+    };
+    let (mut found, mut wanted) = (Vec::new(), Vec::new());
+    for (key, _) in &page.rows {
+        match Key::parse(key)? {
+            (_, Key::Deadline { due, workflow, .. }) => {
+                found.push(Wake::Deadline { workflow_id: workflow.into(), due });
+            }
+            (_, Key::Task { run, event, .. }) => found.push(Wake::Task { run_id: run.to_string(), event }),
+            (slot, Key::Chain { namespace, workflow, row: ChainRow::Record }) => {
+                let id =
+                    ChainId { namespace_id: namespace.to_string(), workflow_id: workflow.into(), ..ChainId::default() };
+                wanted.extend(demanded(store, slot, &id).context(id.workflow_id)?);
+            }
+            _ => {}
+        }
+    }
+    found.sort();
+    wanted.sort();
+    ensure!(found == wanted, "there are {found:?} where {wanted:?} belong");
+    Ok(found.len())
+}
+
+fn demanded(store: &ModelStore, slot: Slot, id: &ChainId) -> anyhow::Result<Vec<Wake>> {
+    let mut chain = load::chain(store, slot, id)?;
+    let record = chain.record.clone().unwrap_or_default();
+    let mut wakes = Vec::new();
+    if let Some((run, _)) = load::run(store, slot, id, &record.current_run_id)? {
+        wakes.extend(waiting_tasks(&run).map(|event| Wake::Task { run_id: run.id.clone(), event }));
+        chain.runs.insert(run.id.clone(), Arc::new(run));
+    }
+    // Among others: no timer or timeout is due before the deadline row, and children and signals are in the outbox.
+    bristlecone_machine::check(&chain).map_err(|violation| anyhow!(violation.0))?;
+    if record.deadline_row != 0 {
+        wakes.push(Wake::Deadline { workflow_id: id.workflow_id.clone(), due: record.deadline_row });
+    }
+    Ok(wakes)
+}
+
+/// Scheduled events of the tasks that no worker is known to have.
+fn waiting_tasks(run: &Run) -> impl Iterator<Item = i64> {
+    let workflow = run.head.workflow_task.iter().filter(|task| run.is_running() && task.started_event_id == 0);
+    let activities = run.activities.iter().filter(|(_, activity)| activity.offered);
+    workflow.map(|task| task.scheduled_event_id).chain(activities.map(|(event, _)| *event))
+}

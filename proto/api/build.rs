@@ -1,0 +1,85 @@
+//! Generates the messages and client stubs of Temporal's API from the descriptor set that the crate
+//! `temporalio-protos` compiled. The server needs no stubs: it routes calls by its own table of RPCs.
+
+use std::env;
+use std::error::Error;
+use std::fs;
+use std::path::PathBuf;
+
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+use tonic_prost_build::Config;
+
+/// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
+/// packages, the cloud API) is left out of the generated code and of reflection.
+const PACKAGES: [&str; 4] = ["temporal.api.", "google.api", "google.rpc", "google.protobuf"];
+const LEFT_OUT: [&str; 2] = ["temporal.api.cloud.", "temporal.api.testservice."];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let path = env::var("DEP_TEMPORALIO_PROTOS_DESCRIPTOR_PATH")?;
+    println!("cargo::rerun-if-changed={path}");
+
+    let raw = served_files(&fs::read(path)?)?;
+    let descriptors = out.join("api_descriptors.bin");
+    fs::write(&descriptors, without_comments(&raw)?)?;
+    println!("cargo::metadata=descriptor_path={}", descriptors.display());
+
+    // Payloads are never copied, and ordered maps give equal messages equal encodings.
+    let mut config = Config::new();
+    config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("api.rs");
+    let files = FileDescriptorSet::decode(raw.as_slice())?;
+    tonic_prost_build::configure().build_server(false).compile_fds_with_config(files, config)?;
+    Ok(())
+}
+
+/// The encoded files of the set that this project serves. They are kept as bytes because decoding
+/// drops extensions, among them the `google.api.http` routes.
+fn served_files(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
+    const FILE: u32 = 1;
+    let mut rest = set;
+    let mut kept = Vec::with_capacity(set.len());
+    while !rest.is_empty() {
+        let (field, _) = decode_key(&mut rest)?;
+        let len = usize::try_from(decode_varint(&mut rest)?)?;
+        let (file, after) = rest.split_at_checked(len).ok_or("truncated descriptor set")?;
+        rest = after;
+        let descriptor = FileDescriptorProto::decode(file)?;
+        let package = descriptor.package();
+        let served =
+            PACKAGES.iter().any(|p| package.starts_with(p)) && !LEFT_OUT.iter().any(|p| package.starts_with(p));
+        if field == FILE && served {
+            encode_key(FILE, WireType::LengthDelimited, &mut kept);
+            encode_varint(len as u64, &mut kept);
+            kept.extend_from_slice(file);
+        }
+    }
+    Ok(kept)
+}
+
+/// The same set without the source information of its files: half of its bytes, which reflection would keep in memory.
+fn without_comments(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
+    const SOURCE_CODE_INFO: u32 = 9;
+    let mut rest = set;
+    let mut kept = Vec::with_capacity(set.len());
+    while !rest.is_empty() {
+        let (field, wire_type) = decode_key(&mut rest)?;
+        let len = usize::try_from(decode_varint(&mut rest)?)?;
+        let (mut file, after) = rest.split_at_checked(len).ok_or("truncated descriptor set")?;
+        rest = after;
+        let mut bare = Vec::with_capacity(len);
+        while !file.is_empty() {
+            let start = file;
+            let (field, wire_type) = decode_key(&mut file)?;
+            skip_field(wire_type, field, &mut file, DecodeContext::default())?;
+            if field != SOURCE_CODE_INFO {
+                bare.extend_from_slice(start.strip_suffix(file).ok_or("a field runs on")?);
+            }
+        }
+        encode_key(field, wire_type, &mut kept);
+        encode_varint(bare.len() as u64, &mut kept);
+        kept.extend(bare);
+    }
+    Ok(kept)
+}

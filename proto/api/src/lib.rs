@@ -1,0 +1,18 @@
+//! Messages, client stubs and descriptors of Temporal's public API, generated at build time.
+//!
+//! This is the largest generated crate. It is separate from `bristlecone-proto`, which re-exports it, so that a
+//! change to one of our own messages does not recompile it.
+
+// `cargo test --lib` ignores `test = false`.
+#![cfg(not(test))]
+#![forbid(unsafe_code)]
+
+mod api {
+    #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all, deprecated)]
+    include!(concat!(env!("OUT_DIR"), "/api.rs"));
+}
+
+pub use api::{google, temporal};
+
+/// Encoded `FileDescriptorSet` of the API that is served, with its `google.api.http` routes.
+pub const API_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/api_descriptors.bin"));

@@ -1,0 +1,14 @@
+//! Protobuf records of the Raft log and state machine, generated from `bristlecone/raft.proto`.
+//!
+//! They have their own crate so that `storage` and `raft` do not wait for Temporal's API to compile, and are not
+//! rebuilt when another message changes.
+
+// `cargo test --lib` ignores `test = false`.
+#![cfg(not(test))]
+#![forbid(unsafe_code)]
+
+/// The generated messages.
+pub mod record {
+    #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
+    include!(concat!(env!("OUT_DIR"), "/bristlecone.raft.v1.rs"));
+}
