@@ -1,23 +1,15 @@
 //! The table of RPCs: which of the API's methods this server has, and the handler of each.
 
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::task::{Context, Poll};
 
 use bristlecone_proto::API_DESCRIPTORS;
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
-use tonic::server::Grpc;
-use tonic_prost::ProstCodec;
 
 use super::call::Call;
-use super::observe::REQUEST_BYTES_MAX;
-use super::{Edge, Result, off, operator_service, status, workflow_service};
+use super::{Edge, codec, off, operator_service, workflow_service};
 
 /// Whether this server has an RPC of the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +76,7 @@ macro_rules! rpcs {
             name: stringify!($name),
             status: rpcs!(@status $($missing)? $($off)?),
             serve: |edge, call, request| {
-                Box::pin(serve(request, move |message| $handlers::$handler::handle(edge, call, message)))
+                codec::serve(request, move |message| $handlers::$handler::handle(edge, call, message))
             },
         },)*)*]
     };
@@ -196,52 +188,6 @@ pub(super) static RPCS: &[Rpc] = rpcs! {
         ListNexusEndpoints: list_nexus_endpoints,
     }
 };
-
-/// One unary call, from its encoded request to its encoded response.
-pub(super) async fn serve<Q, A, F, W>(request: http::Request<Body>, handle: F) -> http::Response<Body>
-where
-    Q: Message + Default + Send + 'static,
-    A: Message + Send + 'static,
-    F: FnOnce(Q) -> W + Send + 'static,
-    W: Future<Output = Result<A>> + Send + 'static,
-{
-    // Responses go out as they are: most are small, and compressing large ones costs more than it saves.
-    let mut grpc = Grpc::new(ProstCodec::<A, Q>::default())
-        .accept_compressed(CompressionEncoding::Gzip)
-        .accept_compressed(CompressionEncoding::Zstd)
-        .max_decoding_message_size(REQUEST_BYTES_MAX)
-        .max_encoding_message_size(usize::MAX);
-    grpc.unary(Handler(Some(handle)), request).await
-}
-
-/// A handler as tonic calls it: once.
-struct Handler<F>(Option<F>);
-
-impl<Q, A, F, W> tower::Service<tonic::Request<Q>> for Handler<F>
-where
-    F: FnOnce(Q) -> W,
-    W: Future<Output = Result<A>> + Send + 'static,
-    A: Send + 'static,
-{
-    type Response = tonic::Response<A>;
-    type Error = Status;
-    type Future = BoxFuture<'static, std::result::Result<tonic::Response<A>, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: tonic::Request<Q>) -> Self::Future {
-        match self.0.take() {
-            Some(handle) => handle(request.into_inner()).map(to_tonic).boxed(),
-            None => std::future::ready(Err(Status::internal("a call has one request"))).boxed(),
-        }
-    }
-}
-
-fn to_tonic<A>(answer: Result<A>) -> std::result::Result<tonic::Response<A>, Status> {
-    answer.map(tonic::Response::new).map_err(status::of)
-}
 
 #[cfg(test)]
 mod tests {

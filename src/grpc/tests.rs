@@ -25,8 +25,8 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Status};
 
 use super::call::Call;
+use super::codec::serve;
 use super::observe::{Meter, REQUEST_BYTES_MAX};
-use super::rpcs::serve;
 use super::{Result, errors};
 
 /// One handler, called whatever the path is.

@@ -1,0 +1,219 @@
+//! Checks the shape of an encoded request before it is decoded.
+//!
+//! # Contract
+//! The size of a request on the wire says little about its cost: two bytes decode to a command of about 1 KiB. Nor does
+//! a request that decodes stay decodable: stored and forwarded forms nest it deeper, and the decoder stops at 100
+//! levels. One pass over the bytes, driven by the API's descriptors, therefore
+//! - estimates the memory that the decoded request takes, and rejects it above [`DECODED_BYTES_MAX`];
+//! - replaces the tail of a long chain of failure causes by a note (Temporal accepts any depth, so rejecting it would
+//!   fail a worker's completion for good);
+//! - rejects any other nesting deeper than [`DEPTH_MAX`].
+//!
+//! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
+//! covered without a change here.
+
+mod schema;
+#[cfg(test)]
+mod tests;
+
+use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
+use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
+use bytes::Bytes;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+use prost::{DecodeError, Message, Name};
+
+use self::schema::{Content, Field, Role, SCHEMA, Shape};
+use super::Result;
+
+/// Largest estimated size of a decoded request. Enough for more commands than a history may have events.
+pub const DECODED_BYTES_MAX: usize = 64 << 20;
+/// Causes below a failure. The last is replaced by a note.
+const CAUSES_MAX: usize = 64;
+/// Levels of nested messages. Leaves 20 of the decoder's 100 levels for events, rows and calls between nodes.
+const DEPTH_MAX: usize = 80;
+const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were dropped.";
+
+/// A request that is safe to decode.
+#[derive(Debug)]
+pub struct Checked {
+    /// The encoded request; the original bytes unless causes were dropped.
+    pub bytes: Bytes,
+    /// Estimate of what the decoded request takes on the heap, including the encoded bytes that it points into.
+    #[cfg_attr(not(test), expect(dead_code, reason = "for the memory budget"))]
+    pub decoded_bytes: usize,
+}
+
+/// Checks the encoding of a message of type `M`. Takes time linear in its length, and allocates only if it cuts.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`: the encoding is malformed, nests too deeply, or would take too much memory.
+pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
+    check_named(M::PACKAGE, M::NAME, bytes)
+}
+
+fn check_named(package: &str, name: &str, bytes: Bytes) -> Result<Checked> {
+    let mut scan = Scan { decoded_bytes: bytes.len() };
+    let shape = SCHEMA.named(package, name).unwrap_or(&SCHEMA.opaque);
+    match scan.message(shape, &bytes, Nesting::default()) {
+        Ok(cut) => Ok(Checked { bytes: cut.map_or(bytes, Bytes::from), decoded_bytes: scan.decoded_bytes }),
+        Err(fault) => {
+            metrics::counter!("service_requests_malformed", "reason" => fault.label()).increment(1);
+            Err(invalid_argument(format!("invalid {name}: {fault}")))
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("the protobuf encoding is malformed")]
+    Malformed,
+    #[error("messages are nested more than {DEPTH_MAX} levels deep")]
+    TooDeep,
+    #[error("too many elements: the decoded request would take more than {} MiB", DECODED_BYTES_MAX >> 20)]
+    TooLarge,
+}
+
+impl Fault {
+    fn label(&self) -> &'static str {
+        match self {
+            Self::Malformed => "encoding",
+            Self::TooDeep => "depth",
+            Self::TooLarge => "elements",
+        }
+    }
+}
+
+impl From<DecodeError> for Fault {
+    fn from(_: DecodeError) -> Self {
+        Self::Malformed
+    }
+}
+
+/// The replacement for a message's encoding; `None` if it stays as it is.
+type Outcome = std::result::Result<Option<Vec<u8>>, Fault>;
+
+/// What encloses a message.
+#[derive(Debug, Clone, Copy, Default)]
+struct Nesting {
+    messages: usize,
+    failures: usize,
+}
+
+struct Scan {
+    decoded_bytes: usize,
+}
+
+impl Scan {
+    fn message(&mut self, shape: &Shape, bytes: &[u8], mut nesting: Nesting) -> Outcome {
+        if let Some(note) = note_in_place_of(shape, nesting) {
+            return Ok(Some(note));
+        }
+        if nesting.messages == DEPTH_MAX {
+            return Err(Fault::TooDeep);
+        }
+        nesting.messages += 1;
+        nesting.failures += usize::from(matches!(shape.role, Role::Failure | Role::NexusFailure));
+
+        let packed_type = if shape.role == Role::Any { packed_type(bytes)? } else { None };
+        let mut rewritten: Option<Vec<u8>> = None;
+        let (mut rest, mut uncopied, mut previous, mut has_any) = (bytes, bytes, 0, false);
+        while !rest.is_empty() {
+            let start = rest;
+            let (number, content) = next_field(&mut rest)?;
+            let Some(field) = shape.field(number) else { continue };
+            self.charge(field, content.unwrap_or_default().len(), number != previous)?;
+            previous = number;
+            let replacement = match (field.content, content, packed_type) {
+                (Content::Message(inner), Some(content), _) => {
+                    let inner = SCHEMA.shape(inner);
+                    // The decoder would merge the two, and could pair a value with a type that it was not checked for.
+                    if inner.role == Role::Any && !field.repeated && std::mem::replace(&mut has_any, true) {
+                        return Err(Fault::Malformed);
+                    }
+                    self.message(inner, content, nesting)?
+                }
+                (_, Some(content), Some(packed)) if number == ANY_VALUE => self.packed(packed, content, nesting)?,
+                _ => None,
+            };
+            if let Some(replacement) = replacement {
+                let out = rewritten.get_or_insert_default();
+                out.extend_from_slice(uncopied.get(..uncopied.len() - start.len()).unwrap_or_default());
+                encode_key(number, WireType::LengthDelimited, out);
+                encode_varint(replacement.len() as u64, out);
+                out.extend(replacement);
+                uncopied = rest;
+            }
+        }
+        if let Some(out) = &mut rewritten {
+            out.extend_from_slice(uncopied);
+        }
+        Ok(rewritten)
+    }
+
+    /// The value of an `Any`. If it is malformed, the state machine fails the workflow task with the proper cause.
+    fn packed(&mut self, shape: &Shape, bytes: &[u8], nesting: Nesting) -> Outcome {
+        self.decoded_bytes += bytes.len();
+        match self.message(shape, bytes, nesting) {
+            Err(Fault::Malformed) => Ok(None),
+            outcome => outcome,
+        }
+    }
+
+    fn charge(&mut self, field: &Field, length: usize, is_first: bool) -> std::result::Result<(), Fault> {
+        let element = if is_first { field.first_bytes } else { field.next_bytes };
+        let content = match field.content {
+            Content::Text => length,
+            // A packed number takes at least one byte on the wire.
+            Content::Number if field.repeated => length * size_of::<u64>(),
+            // Byte strings point into the request.
+            Content::Number | Content::Bytes | Content::Message(_) => 0,
+        };
+        self.decoded_bytes += element + content;
+        if self.decoded_bytes > DECODED_BYTES_MAX { Err(Fault::TooLarge) } else { Ok(()) }
+    }
+}
+
+const ANY_TYPE_URL: u32 = 1;
+const ANY_VALUE: u32 = 2;
+
+/// The type that an encoded `Any` names, if the API has it.
+fn packed_type(mut rest: &[u8]) -> std::result::Result<Option<&'static Shape>, Fault> {
+    let mut url = None;
+    while !rest.is_empty() {
+        if let (ANY_TYPE_URL, Some(text)) = next_field(&mut rest)? {
+            url = str::from_utf8(text).ok();
+        }
+    }
+    let name = url.and_then(|url| url.rsplit('/').next()?.rsplit_once('.'));
+    Ok(name.and_then(|(package, name)| SCHEMA.named(package, name)))
+}
+
+/// Consumes one field. Returns its number and, if it is length-delimited, its content.
+fn next_field<'a>(rest: &mut &'a [u8]) -> std::result::Result<(u32, Option<&'a [u8]>), Fault> {
+    let (number, wire_type) = decode_key(rest)?;
+    if wire_type != WireType::LengthDelimited {
+        skip_field(wire_type, number, rest, DecodeContext::default())?;
+        return Ok((number, None));
+    }
+    let length = usize::try_from(decode_varint(rest)?).map_err(|_| Fault::Malformed)?;
+    let (content, after) = rest.split_at_checked(length).ok_or(Fault::Malformed)?;
+    *rest = after;
+    Ok((number, Some(content)))
+}
+
+/// The encoded note that replaces a failure which is too far down a chain of causes.
+fn note_in_place_of(shape: &Shape, nesting: Nesting) -> Option<Vec<u8>> {
+    if nesting.failures < CAUSES_MAX {
+        return None;
+    }
+    let message = CAUSES_DROPPED.to_owned();
+    match shape.role {
+        Role::Failure => {
+            let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo::default()));
+            Some(Failure { message, failure_info, ..Failure::default() }.encode_to_vec())
+        }
+        Role::NexusFailure => Some(NexusFailure { message, ..NexusFailure::default() }.encode_to_vec()),
+        Role::Any | Role::Plain => None,
+    }
+}

@@ -1,0 +1,199 @@
+//! The API's message types as the request check needs them: field numbers, and the heap bytes that a field costs.
+//!
+//! # Contract
+//! Sizes are computed from the descriptors and follow the layout of the generated structs closely; tests compare them.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use bristlecone_proto::API_DESCRIPTORS;
+use bytes::Bytes;
+use prost::Message;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+
+/// Elements that a `Vec` allocates at its first push.
+const VEC_FIRST_CAPACITY: usize = 4;
+/// Entries in a node of a `BTreeMap`. Nodes are at least half full.
+const MAP_NODE_CAPACITY: usize = 11;
+
+pub static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::of_api);
+
+/// Every message type of the API.
+#[derive(Debug)]
+pub struct Schema {
+    /// Sorted by package and name.
+    shapes: Vec<Shape>,
+    /// A type without known fields.
+    pub opaque: Shape,
+}
+
+/// One message type.
+#[derive(Debug, Default)]
+pub struct Shape {
+    /// For a nested type this includes the enclosing types.
+    package: String,
+    name: String,
+    pub role: Role,
+    /// Sorted by number.
+    fields: Vec<Field>,
+}
+
+/// Types that the check treats specially.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    #[default]
+    Plain,
+    Any,
+    Failure,
+    NexusFailure,
+}
+
+#[derive(Debug)]
+pub struct Field {
+    number: u32,
+    pub content: Content,
+    pub repeated: bool,
+    /// Heap bytes that the first occurrence allocates, apart from its content.
+    pub first_bytes: usize,
+    /// Heap bytes that each further occurrence allocates, apart from its content.
+    pub next_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Content {
+    Number,
+    Text,
+    Bytes,
+    /// The index for [`Schema::shape`].
+    Message(usize),
+}
+
+impl Schema {
+    pub fn named(&self, package: &str, name: &str) -> Option<&Shape> {
+        let found = self.shapes.binary_search_by(|shape| (&*shape.package, &*shape.name).cmp(&(package, name)));
+        found.ok().map(|index| self.shape(index))
+    }
+
+    pub fn shape(&self, index: usize) -> &Shape {
+        self.shapes.get(index).unwrap_or(&self.opaque)
+    }
+
+    fn of_api() -> Self {
+        let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("the descriptors are generated with this program");
+        let mut types = Types::default();
+        for file in &set.file {
+            types.add(file.package(), &file.message_type);
+        }
+        let messages = types.messages.clone();
+        let indexes: BTreeMap<&Key, usize> = messages.keys().zip(0..).collect();
+        let shapes = messages.iter().map(|((package, name), message)| {
+            let mut fields: Vec<Field> =
+                message.field.iter().map(|field| types.field(message, field, &indexes)).collect();
+            fields.sort_by_key(|field| field.number);
+            Shape { package: package.clone(), name: name.clone(), role: role_of(package, name), fields }
+        });
+        Self { shapes: shapes.collect(), opaque: Shape::default() }
+    }
+}
+
+impl Shape {
+    pub fn field(&self, number: u32) -> Option<&Field> {
+        self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?)
+    }
+}
+
+fn role_of(package: &str, name: &str) -> Role {
+    match (package, name) {
+        ("google.protobuf", "Any") => Role::Any,
+        ("temporal.api.failure.v1", "Failure") => Role::Failure,
+        ("temporal.api.nexus.v1", "Failure") => Role::NexusFailure,
+        _ => Role::Plain,
+    }
+}
+
+/// Package and name.
+type Key = (String, String);
+
+#[derive(Default)]
+struct Types<'a> {
+    messages: BTreeMap<Key, &'a DescriptorProto>,
+    /// Size of each generated struct, once it is known.
+    sizes: BTreeMap<Key, usize>,
+}
+
+impl<'a> Types<'a> {
+    fn add(&mut self, package: &str, messages: &'a [DescriptorProto]) {
+        for message in messages {
+            self.messages.insert((package.to_owned(), message.name().to_owned()), message);
+            self.add(&format!("{package}.{}", message.name()), &message.nested_type);
+        }
+    }
+
+    fn field(
+        &mut self,
+        owner: &DescriptorProto,
+        field: &FieldDescriptorProto,
+        indexes: &BTreeMap<&Key, usize>,
+    ) -> Field {
+        let key = key_of(field);
+        let content = match (field.r#type(), indexes.get(&key)) {
+            (Type::Message, Some(index)) => Content::Message(*index),
+            (Type::String, _) => Content::Text,
+            (Type::Bytes, _) => Content::Bytes,
+            _ => Content::Number,
+        };
+        let message = self.messages.get(&key).copied();
+        let is_map = message.and_then(|message| message.options.as_ref()).is_some_and(|options| options.map_entry());
+        let is_boxed = message.is_some_and(|message| std::ptr::eq(message, owner));
+        let (repeated, size) = (field.label() == Label::Repeated, self.element_size(field));
+        let (first_bytes, next_bytes) = match (repeated, is_map) {
+            (true, true) => (MAP_NODE_CAPACITY * size, 2 * size),
+            (true, false) => (VEC_FIRST_CAPACITY * size, size),
+            (false, _) if is_boxed => (size, 0),
+            (false, _) => (0, 0),
+        };
+        Field { number: field.number().cast_unsigned(), content, repeated, first_bytes, next_bytes }
+    }
+
+    /// Bytes of one value of the field's type.
+    fn element_size(&mut self, field: &FieldDescriptorProto) -> usize {
+        match field.r#type() {
+            Type::Message => self.struct_size(key_of(field)),
+            Type::String => size_of::<String>(),
+            Type::Bytes => size_of::<Bytes>(),
+            _ => size_of::<u64>(),
+        }
+    }
+
+    fn struct_size(&mut self, key: Key) -> usize {
+        if let Some(size) = self.sizes.get(&key) {
+            return *size;
+        }
+        let Some(message) = self.messages.get(&key).copied() else { return 0 };
+        // A type that contains itself does so through a pointer.
+        self.sizes.insert(key.clone(), size_of::<usize>());
+        let mut size = 0;
+        let mut oneofs = BTreeMap::<i32, usize>::new();
+        for field in &message.field {
+            let inline = match (field.label(), field.r#type()) {
+                (Label::Repeated, _) => size_of::<Vec<u8>>(),
+                // With the tag of its `Option`.
+                (_, Type::Message) => self.element_size(field) + size_of::<usize>(),
+                _ => self.element_size(field),
+            };
+            match field.oneof_index {
+                Some(oneof) => drop(oneofs.entry(oneof).and_modify(|size| *size = inline.max(*size)).or_insert(inline)),
+                None => size += inline,
+            }
+        }
+        size += oneofs.values().sum::<usize>();
+        self.sizes.insert(key, size);
+        size
+    }
+}
+
+fn key_of(field: &FieldDescriptorProto) -> Key {
+    let (package, name) = field.type_name().trim_start_matches('.').rsplit_once('.').unwrap_or_default();
+    (package.to_owned(), name.to_owned())
+}
