@@ -213,8 +213,17 @@ impl Node {
 
     /// What the process has in memory, in MiB.
     pub fn memory(&self) -> Option<u64> {
+        self.status_mib("VmRSS:")
+    }
+
+    /// The most that the process has had in memory, in MiB.
+    pub fn peak_memory(&self) -> Option<u64> {
+        self.status_mib("VmHWM:")
+    }
+
+    fn status_mib(&self, field: &str) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()?)).ok()?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+        let resident = status.lines().find_map(|line| line.strip_prefix(field))?;
         Some(resident.trim().trim_end_matches(" kB").parse::<u64>().ok()? >> 10)
     }
 
@@ -256,7 +265,9 @@ pub fn program() -> PathBuf {
     }
     let test = std::env::current_exe().expect("a test is a program");
     let built = test.parent().and_then(Path::parent).map(|dir| dir.join("bristlecone"));
-    built.filter(|path| path.exists()).expect("build the program first: cargo build --release")
+    built
+        .filter(|path| path.exists())
+        .expect("build the program first: scripts/cargo build --workspace --bin bristlecone")
 }
 
 /// A port that nobody listens on. Each is given once by this process; others begin elsewhere.

@@ -1,0 +1,306 @@
+//! The entities that generated requests refer to, and reading them back through every node.
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, IndexedValueType};
+use bristlecone_proto::temporal::api::namespace::v1::NamespaceFilter;
+use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, DeleteNamespaceRequest};
+use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, ScheduleSpec, schedule_action};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bytes::Bytes;
+use prost_reflect::MethodDescriptor;
+use tonic::{Code, Status};
+
+use super::client::Client;
+use super::value::Names;
+
+const TENANT_PREFIX: &str = "fuzz-";
+const TYPE: &str = "fuzzed";
+const DAY: prost_types::Duration = prost_types::Duration { seconds: 86_400, nanos: 0 };
+/// Of the workflows in a namespace, so many are read back at the end.
+const LISTED_MAX: i32 = 20;
+
+/// The namespace that one RPC is fuzzed in.
+#[derive(Debug)]
+pub struct Tenant {
+    name: String,
+}
+
+impl Tenant {
+    pub async fn register(client: &Client, method: &MethodDescriptor) -> anyhow::Result<Self> {
+        // A generated deletion may have a delay, so its namespace is not expected to disappear.
+        let prefix = if method.name() == "DeleteNamespace" { "delayed-" } else { TENANT_PREFIX };
+        let name = format!("{prefix}{}", unique());
+        let namespace = || name.clone();
+        let register = RegisterNamespaceRequest {
+            namespace: namespace(),
+            workflow_execution_retention_period: Some(DAY),
+            ..Default::default()
+        };
+        client.call::<_, ()>(0, &register).await?;
+        let attributes = [("Note", IndexedValueType::Text), ("Tag", IndexedValueType::Keyword)];
+        let attributes = attributes.into_iter().chain([("Tags", IndexedValueType::KeywordList)]);
+        let search_attributes = attributes.map(|(name, kind)| (name.to_owned(), kind.into())).collect();
+        client.call::<_, ()>(0, &AddSearchAttributesRequest { search_attributes, namespace: namespace() }).await?;
+        Ok(Self { name })
+    }
+
+    /// Reads the listings of the namespace, and some of its workflows, through every node. Then deletes it.
+    pub async fn verify_and_delete(&self, client: &Client) -> anyhow::Result<()> {
+        let namespace = || self.name.clone();
+        for node in client.nodes() {
+            let describe = DescribeNamespaceRequest { namespace: namespace(), ..Default::default() };
+            readable::<DescribeNamespaceResponse>(client.call(node, &describe).await)?;
+            let schedules = ListSchedulesRequest { namespace: namespace(), ..Default::default() };
+            readable::<ListSchedulesResponse>(client.call(node, &schedules).await)?;
+            let activities = ListActivityExecutionsRequest { namespace: namespace(), ..Default::default() };
+            readable::<ListActivityExecutionsResponse>(client.call(node, &activities).await)?;
+            let list =
+                ListWorkflowExecutionsRequest { namespace: namespace(), page_size: LISTED_MAX, ..Default::default() };
+            let listed = readable::<ListWorkflowExecutionsResponse>(client.call(node, &list).await)?;
+            for execution in listed.unwrap_or_default().executions.into_iter().filter_map(|info| info.execution) {
+                read_workflow(client, node, &self.name, execution).await?;
+            }
+        }
+        let delete = DeleteNamespaceRequest { namespace: namespace(), ..Default::default() };
+        readable::<()>(client.call(0, &delete).await)?;
+        Ok(())
+    }
+}
+
+/// Names of the fuzzed namespaces that still exist, deleted or not.
+pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
+    let namespace_filter = Some(NamespaceFilter { include_deleted: true });
+    let mut request = ListNamespacesRequest { namespace_filter, ..Default::default() };
+    let mut names = Vec::new();
+    loop {
+        let page: ListNamespacesResponse = client.call(0, &request).await?;
+        names.extend(page.namespaces.into_iter().filter_map(|namespace| Some(namespace.namespace_info?.name)));
+        if page.next_page_token.is_empty() {
+            names.retain(|name| name.starts_with(TENANT_PREFIX));
+            return Ok(names);
+        }
+        request.next_page_token = page.next_page_token;
+    }
+}
+
+/// A workflow past its first task with a started activity; for RPCs that need them also a schedule, a standalone
+/// activity or a started workflow task. All have the same id.
+#[derive(Debug)]
+pub struct Fixture {
+    namespace: String,
+    id: String,
+    /// An id that nothing has yet.
+    new_id: String,
+    has_schedule: bool,
+    has_standalone: bool,
+    pub names: Names,
+}
+
+impl Fixture {
+    /// Replaces the namespace if the RPC can make it unusable: by deprecating it, or by pausing its activities.
+    pub async fn create(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
+        let changes_namespace = ["Namespace", "Rule", "Batch"].iter().any(|noun| method.name().contains(noun));
+        if changes_namespace {
+            std::mem::replace(tenant, Tenant::register(client, method).await?).verify_and_delete(client).await?;
+        }
+        Self::create_in(client, &tenant.name, method).await.context("cannot create a fixture")
+    }
+
+    async fn create_in(client: &Client, namespace: &str, method: &MethodDescriptor) -> anyhow::Result<Self> {
+        let rpc = method.name();
+        let (id, new_id) = (unique(), unique());
+        let names = [("namespace", namespace), ("id", &id), ("task queue", &id), ("new id", &new_id)];
+        let mut fixture = Self {
+            names: names.into_iter().map(|(key, name)| (key, Bytes::from(name.to_owned()))).collect(),
+            namespace: namespace.to_owned(),
+            id,
+            new_id,
+            has_schedule: rpc.contains("Schedule"),
+            has_standalone: rpc.contains("ActivityExecution"),
+        };
+        let activity_token = fixture.start_workflow(client).await?;
+        if method.input().get_field_by_name("task_token").is_some() {
+            let token = if rpc.contains("Activity") { activity_token } else { fixture.next_task(client).await? };
+            fixture.names.insert("task token", token);
+        }
+        if fixture.has_schedule {
+            fixture.create_schedule(client).await?;
+        }
+        if fixture.has_standalone {
+            fixture.start_standalone(client).await?;
+        }
+        Ok(fixture)
+    }
+
+    pub fn has_token(&self) -> bool {
+        self.names.contains_key("task token")
+    }
+
+    /// Whatever the last request did, everything that it could reach is readable through every node.
+    pub async fn verify(&self, client: &Client) -> anyhow::Result<()> {
+        let namespace = || self.namespace.clone();
+        for node in client.nodes() {
+            for id in [&self.id, &self.new_id] {
+                let execution = WorkflowExecution { workflow_id: id.clone(), run_id: String::new() };
+                read_workflow(client, node, &self.namespace, execution).await?;
+                if self.has_schedule {
+                    let describe = DescribeScheduleRequest { namespace: namespace(), schedule_id: id.clone() };
+                    readable::<DescribeScheduleResponse>(client.call(node, &describe).await)?;
+                }
+                if self.has_standalone {
+                    let describe = DescribeActivityExecutionRequest {
+                        namespace: namespace(),
+                        activity_id: id.clone(),
+                        include_input: true,
+                        include_outcome: true,
+                        ..Default::default()
+                    };
+                    readable::<DescribeActivityExecutionResponse>(client.call(node, &describe).await)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the token of the activity.
+    async fn start_workflow(&self, client: &Client) -> anyhow::Result<Bytes> {
+        let start = StartWorkflowExecutionRequest {
+            namespace: self.namespace.clone(),
+            workflow_id: self.id.clone(),
+            workflow_type: Some(WorkflowType { name: TYPE.to_owned() }),
+            workflow_task_timeout: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
+            task_queue: self.queue(),
+            request_id: unique(),
+            ..Default::default()
+        };
+        client.call::<_, ()>(0, &start).await?;
+        let activity = ScheduleActivityTaskCommandAttributes {
+            activity_id: self.id.clone(),
+            activity_type: Some(ActivityType { name: TYPE.to_owned() }),
+            task_queue: self.queue(),
+            start_to_close_timeout: Some(DAY),
+            ..Default::default()
+        };
+        let command = Command {
+            command_type: CommandType::ScheduleActivityTask.into(),
+            attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(activity)),
+            ..Default::default()
+        };
+        let complete = RespondWorkflowTaskCompletedRequest {
+            namespace: self.namespace.clone(),
+            task_token: self.poll_workflow_task(client).await?,
+            commands: vec![command],
+            ..Default::default()
+        };
+        client.call::<_, ()>(1, &complete).await?;
+        let poll = PollActivityTaskQueueRequest {
+            namespace: self.namespace.clone(),
+            task_queue: self.queue(),
+            ..Default::default()
+        };
+        let task: PollActivityTaskQueueResponse = client.call(2, &poll).await?;
+        ensure!(!task.task_token.is_empty(), "the activity was not delivered");
+        Ok(task.task_token)
+    }
+
+    /// Signals the workflow. Returns the token of the task that follows.
+    async fn next_task(&self, client: &Client) -> anyhow::Result<Bytes> {
+        let signal = SignalWorkflowExecutionRequest {
+            namespace: self.namespace.clone(),
+            workflow_execution: Some(WorkflowExecution { workflow_id: self.id.clone(), run_id: String::new() }),
+            signal_name: TYPE.to_owned(),
+            request_id: unique(),
+            ..Default::default()
+        };
+        client.call::<_, ()>(0, &signal).await?;
+        self.poll_workflow_task(client).await
+    }
+
+    async fn poll_workflow_task(&self, client: &Client) -> anyhow::Result<Bytes> {
+        let poll = PollWorkflowTaskQueueRequest {
+            namespace: self.namespace.clone(),
+            task_queue: self.queue(),
+            ..Default::default()
+        };
+        let task: PollWorkflowTaskQueueResponse = client.call(1, &poll).await?;
+        ensure!(!task.task_token.is_empty(), "the workflow task was not delivered");
+        Ok(task.task_token)
+    }
+
+    async fn create_schedule(&self, client: &Client) -> Result<(), Status> {
+        let workflow = NewWorkflowExecutionInfo {
+            workflow_id: self.id.clone(),
+            workflow_type: Some(WorkflowType { name: TYPE.to_owned() }),
+            task_queue: self.queue(),
+            ..Default::default()
+        };
+        let schedule = Schedule {
+            spec: Some(ScheduleSpec { cron_string: vec!["0 * * * *".to_owned()], ..Default::default() }),
+            action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+            ..Default::default()
+        };
+        let create = CreateScheduleRequest {
+            namespace: self.namespace.clone(),
+            schedule_id: self.id.clone(),
+            schedule: Some(schedule),
+            request_id: unique(),
+            ..Default::default()
+        };
+        client.call(0, &create).await
+    }
+
+    async fn start_standalone(&self, client: &Client) -> Result<(), Status> {
+        let start = StartActivityExecutionRequest {
+            namespace: self.namespace.clone(),
+            activity_id: self.id.clone(),
+            activity_type: Some(ActivityType { name: TYPE.to_owned() }),
+            task_queue: self.queue(),
+            start_to_close_timeout: Some(DAY),
+            request_id: unique(),
+            ..Default::default()
+        };
+        client.call(0, &start).await
+    }
+
+    fn queue(&self) -> Option<TaskQueue> {
+        Some(TaskQueue { name: self.id.clone(), ..Default::default() })
+    }
+}
+
+/// Describes a workflow and reads all of its history.
+async fn read_workflow(
+    client: &Client,
+    node: usize,
+    namespace: &str,
+    execution: WorkflowExecution,
+) -> anyhow::Result<()> {
+    let (namespace, execution) = (namespace.to_owned(), Some(execution));
+    let describe = DescribeWorkflowExecutionRequest { namespace: namespace.clone(), execution: execution.clone() };
+    if readable::<DescribeWorkflowExecutionResponse>(client.call(node, &describe).await)?.is_none() {
+        return Ok(());
+    }
+    let mut request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+    while let Some(page) = readable::<GetWorkflowExecutionHistoryResponse>(client.call(node, &request).await)?
+        && !page.next_page_token.is_empty()
+    {
+        request.next_page_token = page.next_page_token;
+    }
+    Ok(())
+}
+
+/// `None` if it does not exist. Any other failure to read it is a finding.
+fn readable<A>(outcome: Result<A, Status>) -> anyhow::Result<Option<A>> {
+    match outcome {
+        Ok(response) => Ok(Some(response)),
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        Err(status) => Err(status).context("unreadable"),
+    }
+}
+
+fn unique() -> String {
+    uuid::Uuid::new_v4().to_string()
+}

@@ -1,0 +1,242 @@
+//! Structure-aware fuzzing of every public RPC, against three real nodes.
+//!
+//! Requests are generated from the API's descriptors (`generate.rs`), so a new RPC or field joins without a change
+//! here. A request that gets a new kind of response is kept and mutated further, which leads past validation. Each RPC
+//! works in a namespace of its own, on entities that exist (`fixture.rs`).
+//!
+//! The test fails if a call ends with INTERNAL or stays UNAVAILABLE, if a response or anything stored cannot be read
+//! through some node, if a call of a bystander in another namespace fails, if a namespace cannot be deleted afterwards,
+//! or if a node panics or exceeds its memory limit.
+//!
+//! `BRISTLECONE_FUZZ_INPUTS` is the number of requests for each RPC, `BRISTLECONE_FUZZ_SEED` the seed, and
+//! `BRISTLECONE_FUZZ_RPC` selects the RPCs whose name contains it.
+
+mod client;
+mod fixture;
+mod generate;
+mod value;
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::cluster::{HEAL_TIME, shard_of};
+use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::API_DESCRIPTORS;
+use futures::{StreamExt, stream};
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::Instant;
+use tonic::Code;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::client::{Client, is_defect};
+use self::fixture::{Fixture, Tenant};
+use self::generate::Generator;
+use self::value::Fields;
+
+const MEMORY_LIMIT_MIB: u64 = 512;
+/// RPCs that are fuzzed at the same time. Many calls only wait.
+const CONCURRENCY: usize = 12;
+const BYSTANDER_PAUSE: Duration = Duration::from_millis(50);
+const BYSTANDER_DEADLINE: Duration = Duration::from_secs(30);
+const SETTINGS: [&str; 3] = [
+    "frontend.WorkflowPauseEnabled=true",
+    "frontend.workflowRulesAPIsEnabled=true",
+    "system.enableCrossNamespaceCommands=true",
+];
+/// The share of the served RPCs that must accept a request. Below it, the fuzzer would test little but validation.
+const ACCEPTING_PERCENT_MIN: usize = 70;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_harms_the_cluster() {
+    let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
+    let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 40 });
+    let mut cluster = start_cluster().await;
+    let client = Client::new(&cluster.addresses());
+
+    let done = AtomicBool::new(false);
+    let fuzz = async {
+        let runs = stream::iter(methods()).map(|method| tokio::spawn(fuzz(client.clone(), method, seed, inputs)));
+        let reports: Vec<Report> =
+            runs.buffer_unordered(CONCURRENCY).map(|report| report.expect("the fuzzer does not panic")).collect().await;
+        done.store(true, Ordering::Relaxed);
+        reports
+    };
+    let (reports, (mut findings, slowest)) = tokio::join!(fuzz, bystander(&cluster, &done));
+
+    findings.extend(reports.iter().flat_map(|report| report.findings.clone()));
+    let mut peak = 0;
+    for node in cluster.running_nodes() {
+        peak = peak.max(node.peak_memory().expect("it runs"));
+        let log = node.log();
+        let alarming = log.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked"));
+        findings.extend(alarming.take(5).map(|line| format!("{} logged: {line:.400}", node.name)));
+    }
+    let served: Vec<&Report> = reports.iter().filter(|report| report.is_served).collect();
+    let rejecting: Vec<&str> = served.iter().filter(|report| report.accepted == 0).map(|report| &*report.rpc).collect();
+    println!(
+        "seed {seed}: {} RPCs, {} requests, {} accepted, {} kinds of responses; peak memory {peak} MiB; \
+         slowest bystander call {slowest:.0?}\nserved RPCs that accepted nothing: {rejecting:?}",
+        reports.len(),
+        reports.iter().map(|report| report.sent).sum::<usize>(),
+        reports.iter().map(|report| report.accepted).sum::<usize>(),
+        reports.iter().map(|report| report.kinds.len()).sum::<usize>(),
+    );
+    assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
+    cluster.fail_on_ended_node();
+    assert!(peak < MEMORY_LIMIT_MIB, "a node took {peak} MiB");
+    assert!(rejecting.len() * 100 <= served.len() * (100 - ACCEPTING_PERCENT_MIN), "too few RPCs accepted a request");
+
+    until("the removal of all fuzzed namespaces", 4 * HEAL_TIME, || async {
+        let left = fixture::tenants_left(&client).await?;
+        ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })
+    .await;
+    for (command, arguments) in [("cluster", ["health"]), ("visibility", ["verify"])] {
+        until(command, HEAL_TIME, || async {
+            let output = cluster.command(1, command, &arguments);
+            if output.status.success() { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+}
+
+fn setting<T: FromStr>(variable: &str, default: T) -> T {
+    let parse = |text: String| text.parse().ok().unwrap_or_else(|| panic!("{variable} is invalid"));
+    std::env::var(variable).map_or(default, parse)
+}
+
+async fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::unstarted("api-fuzz", 3);
+    for number in cluster.numbers() {
+        let flags = &mut cluster.node(number).flags;
+        flags.push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
+        flags.extend(SETTINGS.map(|setting| format!("--set={setting}")));
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    cluster
+}
+
+fn methods() -> Vec<MethodDescriptor> {
+    let wanted = setting("BRISTLECONE_FUZZ_RPC", String::new());
+    let pool = DescriptorPool::decode(API_DESCRIPTORS).expect("the descriptors are valid");
+    let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    methods.filter(|method| method.name().contains(&wanted)).collect()
+}
+
+/// What came of fuzzing one RPC.
+#[derive(Debug, Default)]
+struct Report {
+    rpc: String,
+    is_served: bool,
+    sent: usize,
+    accepted: usize,
+    /// Codes and messages, without the parts that vary.
+    kinds: BTreeSet<String>,
+    findings: Vec<String>,
+}
+
+async fn fuzz(client: Client, method: MethodDescriptor, seed: u64, inputs: usize) -> Report {
+    let mut report = Report { rpc: method.name().to_owned(), ..Report::default() };
+    let rng = StdRng::seed_from_u64(xxh3_64_with_seed(method.name().as_bytes(), seed));
+    let mut last = Fields::default();
+    if let Err(error) = send_requests(&client, &method, rng, inputs, &mut report, &mut last).await {
+        report.findings.push(format!("{}: {:.600}\n    last request: {last:?}", report.rpc, format!("{error:#}")));
+    }
+    report
+}
+
+/// Ends at the first finding. `request` is the last one that was sent.
+async fn send_requests(
+    client: &Client,
+    method: &MethodDescriptor,
+    mut rng: StdRng,
+    inputs: usize,
+    report: &mut Report,
+    request: &mut Fields,
+) -> anyhow::Result<()> {
+    if client.call_encoded(0, method, Vec::new()).await.is_err_and(|status| status.code() == Code::Unimplemented) {
+        return Ok(());
+    }
+    report.is_served = true;
+    let mut tenant = Tenant::register(client, method).await?;
+    let mut fixture = Fixture::create(client, &mut tenant, method).await?;
+    let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
+    for _ in 0..inputs {
+        let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
+        let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(0.9)).cloned();
+        *request = Generator::new(&mut rng).request(&method.input(), parent);
+        report.sent += 1;
+        let encoded = request.encode(&fixture.names);
+        match client.call_encoded(rng.random_range(0..3), method, encoded).await {
+            Ok(()) => {
+                report.accepted += 1;
+                report.kinds.insert("OK".to_owned());
+                if request.is_small() {
+                    accepted.push(request.clone());
+                }
+                if !is_read_only(method) {
+                    fixture.verify(client).await?;
+                    fixture = Fixture::create(client, &mut tenant, method).await?;
+                }
+            }
+            Err(status) => {
+                ensure!(!is_defect(&status), "{status}");
+                let words: String = status.message().chars().filter(|c| !c.is_ascii_hexdigit()).take(32).collect();
+                if report.kinds.insert(format!("{:?} {words}", status.code())) && request.is_small() {
+                    rejected.push(request.clone());
+                }
+                // A completion that is rejected still uses up its task.
+                if fixture.has_token() {
+                    fixture.verify(client).await?;
+                    fixture = Fixture::create(client, &mut tenant, method).await?;
+                }
+            }
+        }
+    }
+    fixture.verify(client).await?;
+    tenant.verify_and_delete(client).await
+}
+
+/// Only saves time: what such a call changes after all is still read back at the end.
+fn is_read_only(method: &MethodDescriptor) -> bool {
+    ["Get", "List", "Describe", "Count", "Scan"].iter().any(|verb| method.name().starts_with(verb))
+}
+
+/// Signals and describes a workflow on each shard, through each node and without retries, until `done`. Returns the
+/// failures and the longest wait.
+async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Duration) {
+    let once = |address: &String| Api::once(address).with_times(BYSTANDER_DEADLINE, Duration::ZERO);
+    let nodes: Vec<Api> = cluster.addresses().iter().map(once).collect();
+    let status = cluster.status().await.expect("a healthy cluster responds");
+    let namespace = nodes[0].namespace_id().await.expect("it exists");
+    let (mut failures, mut slowest) = (Vec::new(), Duration::ZERO);
+    for round in (0..).take_while(|_| !done.load(Ordering::Relaxed)) {
+        let shard = status.shards[round / nodes.len() % status.shards.len()].group_id;
+        let mut ids = (0..).map(|number| format!("bystander-{round}-{number}"));
+        let id = ids.find(|id| shard_of(&status, &namespace, id) == shard).expect("there is no end of ids");
+        let (api, begun) = (&nodes[round % nodes.len()], Instant::now());
+        let calls = async {
+            api.start(&id, "W", "unpolled", &(), &id).await?;
+            api.signal(&id, "s", &round, &id).await?;
+            api.history(&id, "").await
+        };
+        if let Err(status) = calls.await {
+            failures.push(format!("a bystander's call failed: {status}"));
+        }
+        slowest = slowest.max(begun.elapsed());
+        pass(BYSTANDER_PAUSE).await;
+    }
+    failures.truncate(5);
+    (failures, slowest)
+}
