@@ -24,7 +24,7 @@ has() { command -v "$1" >/dev/null 2>&1; }
 install_packages() {
   if has apt-get && [ "$(id -u)" = 0 ]; then
     say "installing $*"
-    apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >/dev/null
+    apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -y -qq "$@" >/dev/null
   else
     return 1
   fi
@@ -79,37 +79,41 @@ source_of() {
     grep -oE "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"/]*/Cargo.toml\"" | cut -d '"' -f 4 | sed -n 1p | xargs -r dirname
 }
 
-# The storage engine is C++ in 340 files, and most of the work on each are the headers that all of them include. Compiled
-# in eight pieces (its own makefile knows that as "unity") it takes a sixth of the time, once for all cargo profiles. Where
-# that does not work, or whoever builds has flags of their own, cargo compiles it file by file.
+# The definitions that the build script of librocksdb-sys uses on Linux.
+rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -include cstdint -DLZ4 -DZSTD -DNDEBUG
+  -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
+  -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
+  -DROCKSDB_RANGESYNC_PRESENT)
+
+# RocksDB has 340 C++ files, and most of the work on each is the headers that all of them include. A unity build in eight
+# pieces takes a sixth of the time, and serves all cargo profiles. If it fails, or the user has set flags, cargo compiles
+# RocksDB file by file.
 need_rocksdb() {
   [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
-  local source out
+  local source key out
   source=$(source_of librocksdb-sys)
   [ -n "$source" ] || return 0
-  out=$tools/$(basename "$source")
+  key=$({ "${CXX:-c++}" --version && echo "${rocksdb_flags[*]}"; } | cksum | cut -d ' ' -f 1)
+  out=$tools/$(basename "$source")-$key
   if [ ! -e "$out/librocksdb.a" ]; then
-    say "compiling the storage engine into $out"
-    compile_rocksdb "$source" "$out" || { say "that failed: cargo compiles it" && return 0; }
+    say "compiling RocksDB, once (about four minutes on two cores)"
+    compile_rocksdb "$source" "$out" || { say "the unity build failed; cargo will compile RocksDB" && return 0; }
   fi
   export ROCKSDB_LIB_DIR=$out ROCKSDB_STATIC=1
 }
 
-# With the definitions that the crate's build.rs has for Linux.
 compile_rocksdb() {
   local source=$1 out=$2 piece
   rm -rf "$out" && mkdir -p "$out/pieces"
   sed -n 's|^ *\([a-z].*\.cc\) *$|#include "rocksdb/\1"|p' "$source/rocksdb_lib_sources.txt" |
     grep -v util/build_version.cc >"$out/pieces/all"
   echo '#include "build_version.cc"' >>"$out/pieces/all"
-  split -n l/8 --additional-suffix=.cc "$out/pieces/all" "$out/pieces/"
+  split -n l/8 -a 1 --numeric-suffixes=1 --additional-suffix=.cc "$out/pieces/all" "$out/pieces/"
+  # shellcheck disable=SC2016 # expanded by the inner shell
   for piece in "$out"/pieces/*.cc; do printf '%s\0' "$piece"; done |
-    xargs -0 -P "$(nproc)" -I '{}' "${CXX:-c++}" -std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w \
-      -include cstdint -I "$source" -I "$source/rocksdb" -I "$source/rocksdb/include" \
-      -I "$(source_of lz4-sys)/liblz4/lib" -I "$(source_of zstd-sys)/zstd/lib" -DLZ4 -DZSTD -DNDEBUG \
-      -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX \
-      -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT \
-      -DROCKSDB_RANGESYNC_PRESENT -c '{}' -o '{}.o' &&
+    xargs -0 -P "$(nproc)" -I '{}' sh -c 'echo "   Compiling RocksDB, piece $(basename "$0" .cc) of 8" >&2 && "$@"' '{}' \
+      "${CXX:-c++}" "${rocksdb_flags[@]}" -I "$source" -I "$source/rocksdb" -I "$source/rocksdb/include" \
+      -I "$(source_of lz4-sys)/liblz4/lib" -I "$(source_of zstd-sys)/zstd/lib" -c '{}' -o '{}.o' &&
     ar crs "$out/pieces/lib.a" "$out"/pieces/*.o && mv "$out/pieces/lib.a" "$out/librocksdb.a" && rm -rf "$out/pieces"
 }
 
@@ -142,10 +146,25 @@ build_bristlecone() {
     return
   fi
   need_build_tools
-  [ -x "$target/release/bristlecone" ] || say "building (the first time that takes some twenty minutes on two cores)"
-  # The whole workspace decides about features, as in scripts/test: then the storage engine is built once.
-  (cd "$root" && cargo build --quiet --release --workspace --bins)
+  [ -x "$target/release/bristlecone" ] || say "building the server (about ten minutes on two cores, the first time)"
+  # Only this package: with --workspace, the simulation's features would be enabled in the server.
+  (cd "$root" && cargo build --release --package bristlecone --bin bristlecone)
   bristlecone=$target/release/bristlecone
+}
+
+# Name and path of each test program, one a line; written by build_tests.
+test_programs=$target/test-programs
+
+# Builds all programs and tests in the dev profile. Always for the whole workspace: with fewer packages, dependencies
+# would have other features and be built again.
+build_tests() {
+  (cd "$root" && cargo build --workspace --bins --tests --message-format json-render-diagnostics) |
+    sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
+  mv "$test_programs.new" "$test_programs"
+}
+
+test_program() {
+  sed -n "s/^$1 //p" "$test_programs" | grep . || die "there is no test program $1"
 }
 
 # Runs a command in a network namespace of its own, where this user may make one. Tests that make networks would else
@@ -158,10 +177,10 @@ without_network() {
   fi
 }
 
-# The fault tests, one after the other; arguments select them.
-run_faults() {
+# What the fault tests use beside the server. A test that lacks something skips itself and says so.
+need_fault_tools() {
+  { has ip && has tc && has mkfs.ext4; } || install_packages iproute2 e2fsprogs || true
   if has python3; then need_python_sdk; fi
-  without_network cargo test --quiet --release --workspace --test faults -- --test-threads=1 --nocapture "$@"
 }
 
 # ---------------------------------------------------------------- nodes

@@ -151,6 +151,11 @@ impl Cluster {
         number.checked_sub(1).and_then(|index| self.nodes.get_mut(index)).expect("nodes are numbered from 1")
     }
 
+    /// The nodes whose process lives.
+    pub fn running_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
+        self.nodes.iter_mut().filter_map(|node| node.is_running().then_some(node))
+    }
+
     /// Numbers of the nodes that still belong to it.
     pub fn numbers(&self) -> Vec<usize> {
         (1..=self.nodes.len()).filter(|number| !self.gone.contains(number)).collect()
@@ -200,8 +205,7 @@ impl Cluster {
 
     /// Waits until every node is a member that answers, every shard has its replicas, and leaders are spread.
     pub async fn wait_healthy(&mut self) {
-        let running: Vec<String> =
-            self.nodes.iter_mut().filter_map(|node| node.is_running().then(|| node.place.api.clone())).collect();
+        let running: Vec<String> = self.running_nodes().map(|node| node.place.api.clone()).collect();
         self.fail_on_ended_node();
         until("a healthy cluster", HEAL_TIME, || self.check_health(&running)).await;
     }

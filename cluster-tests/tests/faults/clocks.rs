@@ -41,7 +41,7 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f13_a_clock_is_wrong() {
-    let Some((mut stage, skews)) = Stage::preloaded("clocks", Skew::install).await else { return };
+    let (mut stage, skews) = Stage::preloaded("clocks", Skew::install).await;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;

@@ -1,22 +1,26 @@
 //! Nodes that are cut off from the rest, in both directions or in one, again and again or in part, while clients still
 //! reach them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::shard_of;
+use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::pass;
 use bristlecone_cluster_tests::{until, within};
 use rand::RngExt;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{BASELINE, PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{BASELINE, FAILOVER_TARGET, PROGRESS, Stage, WELL_AGAIN, rounds};
 
 /// How soon whoever asks the minority must be told that it cannot help.
 const REFUSED_WITHIN: Duration = Duration::from_secs(5);
 /// How long a node is mute.
 const MUTE: Duration = Duration::from_secs(6);
+/// Terms that a group may go through for one such fault.
+const LEADER_CHANGES_MAX: u64 = 2;
 
 /// How long a connection holds, and is cut, in turn.
 const FLAP_MS: std::ops::RangeInclusive<u64> = 1_000..=5_000;
@@ -31,7 +35,7 @@ const ROUGH_FOR: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f6_a_leader_is_cut_off() {
-    let Some(mut stage) = Stage::on_machines("cut").await else { return };
+    let mut stage = Stage::on_machines("cut").await;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
@@ -86,7 +90,7 @@ async fn f6_a_leader_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f5_a_leader_is_heard_by_nobody() {
-    let Some(mut stage) = Stage::on_machines("mute").await else { return };
+    let mut stage = Stage::on_machines("mute").await;
     let mut changes = 0;
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -97,14 +101,22 @@ async fn f5_a_leader_is_heard_by_nobody() {
         stage.cluster.network().mute(victim);
         stage.probes.wait_answering(WELL_AGAIN).await;
         stage.note(&led);
+        let elected = stage.terms_by_group().await;
         // The length of the fault: a node that hears others and is not heard must not disturb them.
         pass(MUTE).await;
         stage.load.wait_for(PROGRESS).await;
+        let muted = stage.terms_by_group().await;
         stage.cluster.network().unmute(victim);
         stage.recover().await;
-        changes = stage.terms_by_group().await.iter().map(|(group, term)| term - before[group]).fold(changes, u64::max);
+        let most = |from: &BTreeMap<u64, u64>, to: &BTreeMap<u64, u64>| {
+            to.iter().map(|(group, term)| term - from[group]).max().unwrap_or_default()
+        };
+        assert!(most(&elected, &muted) <= LEADER_CHANGES_MAX, "the mute node causes elections: {elected:?}, {muted:?}");
+        changes = changes.max(most(&before, &muted));
     }
-    stage.remarks.push(format!("at most {changes} terms of a group in a round, with the return of the leadership"));
+    stage.remarks.push(format!("at most {changes} terms of a group while a node was mute"));
+    stage.target("at most two leader changes of a group in a round", changes <= LEADER_CHANGES_MAX);
+    stage.target_unavailable(FAILOVER_TARGET);
     stage.clear("F-5 a leader is heard by nobody", rounds).await;
 }
 
@@ -118,7 +130,7 @@ fn of_offered(before: f64, during: f64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f7_a_connection_flaps() {
-    let Some(mut stage) = Stage::on_machines("flaps").await else { return };
+    let mut stage = Stage::on_machines("flaps").await;
     let rounds = rounds(3);
     let offer = stage.load.offer(OFFERED);
     let before = stage.flow(BASELINE).await;
@@ -154,24 +166,21 @@ async fn f7_a_connection_flaps() {
         during / before.workflows * 100.0
     ));
     stage.remarks.push(of_offered(offered_before, offered));
+    assert!(during > 0.0, "no workflow completed");
+    stage.target("progress in every connected spell", idle == 0);
+    stage.target("half of the throughput", offered * 2.0 >= offered_before);
     stage.clear("F-7 a flapping cut", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f14_packets_are_lost_doubled_and_late() {
-    let Some(mut stage) = Stage::on_machines("rough").await else { return };
+    let mut stage = Stage::on_machines("rough").await;
     let rounds = rounds(1);
     let offer = stage.load.offer(OFFERED);
     let before = stage.flow(BASELINE).await;
     let offered_before = offer.end();
     let terms = stage.terms().await;
-    let rough = match stage.cluster.network().rough(LOST, DOUBLED, LATE_MS) {
-        Ok(rough) => rough,
-        Err(error) => {
-            println!("skipped: {error:#}");
-            return;
-        }
-    };
+    let rough = stage.cluster.network().rough(LOST, DOUBLED, LATE_MS).unwrap_or_else(|error| skip(error));
     stage.measure();
     let offer = stage.load.offer(OFFERED);
     let during = stage.flow(ROUGH_FOR * rounds as u32).await;
@@ -185,5 +194,7 @@ async fn f14_packets_are_lost_doubled_and_late() {
     stage.remarks.push(format!("under it: {during}, {elections} elections; {passed}"));
     stage.remarks.push(of_offered(offered_before, offered));
     assert!(during.workflows > 0.0, "nothing goes through");
+    stage.target("at most one election", elections <= 1);
+    stage.target("half of the throughput", offered * 2.0 >= offered_before);
     stage.clear("F-14 5 % lost, 1 % twice, up to 20 ms late", rounds).await;
 }

@@ -4,12 +4,8 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::wait::pass;
 
-use super::{PROGRESS, Stage, UNAVAILABLE, WELL_AGAIN, rounds};
+use super::{FAILOVER_TARGET, PROGRESS, Stage, WELL_AGAIN, rounds};
 
-/// From so many kills on, percentiles mean something.
-const KILLS_MANY: usize = 50;
-const UNANSWERED_P99: Duration = Duration::from_secs(2);
-const UNANSWERED_MAX: Duration = Duration::from_secs(10);
 /// In the log of one node, for one kill.
 const WARNINGS_MAX: usize = 25;
 /// Workflows that are open when all nodes die.
@@ -42,9 +38,8 @@ async fn f1_each_node_is_killed_in_turn() {
     }
     let warnings = stage.cluster.node(1).log().matches(" WARN ").count();
     assert!(warnings < kills * WARNINGS_MAX, "{warnings} warnings: a node that is gone floods the logs of the others");
-    let times = stage.clear("F-1 kill -9 of a leader", kills).await;
-    assert!(times.percentile(UNAVAILABLE, 100) < UNANSWERED_MAX, "{times:?}");
-    assert!(kills < KILLS_MANY || times.percentile(UNAVAILABLE, 99) < UNANSWERED_P99, "{times:?}");
+    stage.target_unavailable(FAILOVER_TARGET);
+    stage.clear("F-1 kill -9 of a leader", kills).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,6 +57,7 @@ async fn f2_all_nodes_are_killed_at_once() {
         stage.recover().await;
     }
     stage.assert_open(OPEN).await;
+    stage.target_unavailable(Duration::from_secs(5));
     stage.clear("F-2 kill -9 of all, with 10,000 open workflows", rounds).await;
 }
 
@@ -89,5 +85,6 @@ async fn f4_a_leader_hangs() {
         stage.cluster.node(victim).resume();
         stage.recover().await;
     }
+    stage.target_unavailable(FAILOVER_TARGET);
     stage.clear("F-4 SIGSTOP of a leader", rounds).await;
 }

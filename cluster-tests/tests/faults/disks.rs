@@ -15,7 +15,7 @@ const BACK_WITHIN: Duration = Duration::from_secs(10);
 /// One disk, and all three, in turn.
 #[tokio::test(flavor = "multi_thread")]
 async fn f9_disks_fill_up() {
-    let Some(mut stage) = Stage::on_machines("full").await else { return };
+    let mut stage = Stage::on_machines("full").await;
     Api::new(&stage.cluster.addresses()).start("before", "W", "q", &(), "before").await.expect("there is room");
     let rounds = rounds(2);
     for round in 0..rounds {

@@ -20,16 +20,16 @@ mod snapshots;
 mod soak;
 mod syncs;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::load::Load;
+use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::{Node, program};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
@@ -43,6 +43,8 @@ const PYTHON_QUEUE: &str = "load-python";
 /// How long is measured before a fault.
 const BASELINE: Duration = Duration::from_secs(6);
 const UNAVAILABLE: &str = "unavailable";
+/// The target for how long a shard is unavailable when it loses its leader.
+const FAILOVER_TARGET: Duration = Duration::from_secs(2);
 /// Workflows that must complete before a fault, and again after it.
 const PROGRESS: u32 = 6;
 /// How long the shards may take to answer steadily again, whatever happened: far beyond what is expected.
@@ -53,6 +55,8 @@ struct Stage {
     times: Times,
     /// What else the row prints.
     remarks: Vec<String>,
+    /// Latency and throughput targets, and whether each was met.
+    targets: Vec<(String, bool)>,
     workers: Vec<Worker>,
     python: Option<PythonWorker>,
     load: Load,
@@ -66,21 +70,19 @@ impl Stage {
         Self::at_work(name, three_nodes(name)).await
     }
 
-    /// The same for a fault of the network or of a disk; `None` where nodes cannot have machines of their own.
-    async fn on_machines(name: &str) -> Option<Self> {
-        let cluster = Cluster::on_machines(name, 3).inspect_err(|error| println!("skipped: {error:#}")).ok()?;
-        Some(Self::at_work(name, cluster).await)
+    /// The same for a fault of the network or of a disk. Skips the test where nodes cannot have machines of their own.
+    async fn on_machines(name: &str) -> Self {
+        Self::at_work(name, Cluster::on_machines(name, 3).unwrap_or_else(|error| skip(error))).await
     }
 
-    /// The same with a library in each node; `None` where programs take none.
-    async fn preloaded<T>(name: &str, install: fn(&mut Node) -> T) -> Option<(Self, [T; 3])> {
+    /// The same with a library preloaded into each node. Skips the test where that is not possible.
+    async fn preloaded<T>(name: &str, install: fn(&mut Node) -> T) -> (Self, [T; 3]) {
         if !cfg!(target_os = "linux") {
-            println!("skipped: libraries are preloaded on Linux only");
-            return None;
+            skip("libraries are preloaded on Linux only");
         }
         let mut cluster = three_nodes(name);
         let installed = [1, 2, 3].map(|number| install(cluster.node(number)));
-        Some((Self::at_work(name, cluster).await, installed))
+        (Self::at_work(name, cluster).await, installed)
     }
 
     /// Starts the nodes, and the work.
@@ -108,7 +110,16 @@ impl Stage {
         let status = cluster.status().await.expect("a healthy cluster answers");
         let probes = Probes::start(name, clients, &status).await;
         load.wait_for(PROGRESS).await;
-        Self { times: Times::default(), remarks: Vec::new(), workers: at_work, python, load, probes, cluster }
+        Self {
+            times: Times::default(),
+            remarks: Vec::new(),
+            targets: Vec::new(),
+            workers: at_work,
+            python,
+            load,
+            probes,
+            cluster,
+        }
     }
 
     /// The cluster is healthy again, and work goes on.
@@ -116,6 +127,18 @@ impl Stage {
         self.cluster.wait_healthy().await;
         self.probes.wait_answering(WELL_AGAIN).await;
         self.load.wait_for(PROGRESS).await;
+    }
+
+    /// Notes whether a latency or throughput target was met. The short form only prints that, because it has too few
+    /// samples, an unoptimized server and a shared machine. In the long form a missed target fails the test.
+    fn target(&mut self, target: &str, is_met: bool) {
+        self.targets.push((target.to_owned(), is_met));
+    }
+
+    /// The target that shards are unavailable for less than `limit` at the 99th percentile.
+    fn target_unavailable(&mut self, limit: Duration) {
+        let p99 = self.times.percentile(UNAVAILABLE, 99);
+        self.target(&format!("p99 of unavailability under {limit:?}"), p99 < limit);
     }
 
     /// Begins to measure how long shards do not answer.
@@ -178,13 +201,13 @@ impl Stage {
 
     /// Stops everything, checks all that was acknowledged, and prints the figures of the row. What was lost, twice
     /// there, stuck or stale has ended the test before, with its name.
-    async fn clear(self, row: &str, rounds: usize) -> Times {
+    async fn clear(mut self, row: &str, rounds: usize) -> Times {
         let addresses = self.cluster.addresses();
         let ((signals, reads), workflows) = tokio::join!(self.probes.finish(&addresses), self.load.finish(&addresses));
         for worker in self.workers {
             worker.stop().await;
         }
-        wait_for_equal_replicas(&self.cluster).await;
+        self.cluster.assert_equal_replicas().await;
         let sdks = if self.python.is_some() { "Rust and Python" } else { "Rust alone" };
         println!(
             "{row}: {rounds} rounds; acknowledged {workflows} workflows ({sdks}), {signals} further signals, {reads} \
@@ -197,6 +220,10 @@ impl Stage {
         for remark in self.remarks {
             println!("    {remark}");
         }
+        for (target, is_met) in &self.targets {
+            println!("    target: {target}: {}", if *is_met { "met" } else { "missed" });
+        }
+        assert!(!is_full() || self.targets.iter().all(|(_, is_met)| *is_met), "a target was missed");
         self.times
     }
 
@@ -253,23 +280,6 @@ fn three_nodes(name: &str) -> Cluster {
         println!("the nodes share one network and one file system: {error:#}");
         Cluster::unstarted(name, 3)
     })
-}
-
-/// Of each shard all replicas have applied the same entries, by the hash over all of them.
-async fn wait_for_equal_replicas(cluster: &Cluster) {
-    until("equal replicas", WELL_AGAIN, || async {
-        let status = cluster.status().await?;
-        for shard in &status.shards {
-            let state_of = |node| {
-                let replica = status.nodes.get(node)?.groups.iter().find(|group| group.group_id == shard.group_id)?;
-                Some((replica.applied_index, replica.state_hash))
-            };
-            let states: BTreeSet<_> = shard.replicas.iter().map(state_of).collect();
-            ensure!(states.len() == 1 && !states.contains(&None), "shard {}: {states:?}", shard.group_id);
-        }
-        Ok(())
-    })
-    .await;
 }
 
 /// How long things took, by what they are; the shortest first.

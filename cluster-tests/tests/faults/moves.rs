@@ -1,12 +1,11 @@
 //! Shards move, to nodes that join and from nodes that leave: in peace, and while those die who direct it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::cluster::{HEAL_TIME, META_GROUP, leader_of};
 use bristlecone_cluster_tests::until;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::member::State;
-use bristlecone_storage::state::keys::SLOTS;
 use tokio::time::Instant;
 
 use super::{BASELINE, Stage, WELL_AGAIN, percentile, rounds};
@@ -32,6 +31,7 @@ async fn f18_two_nodes_join_and_two_leave() {
     }
     let p99 = percentile(&stage.probes.take_times(), 99);
     stage.remarks.push(format!("before: {before}; p99 all the while {p99:.1?}"));
+    stage.target("p99 under three times that before", p99 < 3 * before.p99);
     stage.clear("F-18 from three nodes to five, and back", rounds).await;
 }
 
@@ -56,6 +56,11 @@ async fn f26_leaders_die_while_shards_move() {
         kill_in_a_move(&mut stage, round % 2 == 1).await;
         leave(&mut stage, guest, id).await;
     }
+    until("the removal of former replicas", HEAL_TIME, || async {
+        let status = stage.status().await;
+        if replicas_follow_map(&status) { Ok(()) } else { Err(status) }
+    })
+    .await;
     stage.clear("F-26 the leader of the metadata, or of a shard, dies while the shard moves", rounds).await;
 }
 
@@ -96,15 +101,21 @@ async fn wait_at_rest(stage: &mut Stage) {
     stage.recover().await;
 }
 
-/// A shard whose voters are not those that the map names. Fails the test when a slot has two owners, or none.
+/// Whether a node holds a replica of a shard exactly if the shard map says so.
+fn replicas_follow_map(status: &ClusterStatusResponse) -> bool {
+    status.shards.iter().all(|shard| {
+        status.nodes.iter().all(|(node, reply)| {
+            reply.groups.iter().any(|group| group.group_id == shard.group_id) == shard.replicas.contains(node)
+        })
+    })
+}
+
+/// A shard whose voters are not those that the map names. Fails the test if two nodes lead a group in one term.
 fn moving(status: &ClusterStatusResponse) -> Option<u64> {
-    for slot in 0..u32::from(SLOTS) {
-        let mapped = status.shards.iter().map(|shard| (shard.first_slot..shard.end_slot, shard.group_id));
-        let replicas = status.nodes.values().flat_map(|reply| &reply.groups).filter(|of| of.group_id != META_GROUP);
-        let held = replicas.map(|replica| (replica.first_slot..replica.end_slot, replica.group_id));
-        let owners: BTreeSet<u64> =
-            mapped.chain(held).filter(|(slots, _)| slots.contains(&slot)).map(|(_, id)| id).collect();
-        assert_eq!(owners.len(), 1, "owners of slot {slot}: {status:?}");
+    let mut leaders = BTreeMap::new();
+    for replica in status.nodes.values().flat_map(|reply| &reply.groups).filter(|replica| replica.leader != 0) {
+        let first = *leaders.entry((replica.group_id, replica.term)).or_insert(replica.leader);
+        assert_eq!(first, replica.leader, "group {} has two leaders in one term: {status:?}", replica.group_id);
     }
     let mut shards = status.shards.iter();
     let moves =

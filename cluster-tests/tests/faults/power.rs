@@ -9,7 +9,7 @@ const FLOOD: usize = 20_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f3_the_power_of_all_nodes_goes() {
-    let Some(mut stage) = Stage::on_machines("power").await else { return };
+    let mut stage = Stage::on_machines("power").await;
     let rounds = rounds(3);
     let flood = Flood::start(&stage.cluster.addresses());
     for round in 1..=rounds {
@@ -29,7 +29,7 @@ async fn f3_the_power_of_all_nodes_goes() {
 /// It may have sent entries that its own disk has lost: in its old term it would give their ids to others.
 #[tokio::test(flavor = "multi_thread")]
 async fn f27_a_leader_loses_its_power_and_is_back_at_once() {
-    let Some(mut stage) = Stage::on_machines("blink").await else { return };
+    let mut stage = Stage::on_machines("blink").await;
     let rounds = rounds(3);
     for round in 0..rounds {
         let victim = 3 - round % 3;

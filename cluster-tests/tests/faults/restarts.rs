@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::until;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Stage, rounds};
 
-const OPEN: usize = 100_000;
+/// Open workflows in the long and in the short form.
+const OPEN_FULL: usize = 100_000;
+const OPEN_SHORT: usize = 10_000;
+const MEMORY_MIB_MAX: u64 = 2 << 10;
 /// So many more are due while no node runs, this long after the first of them is started.
 const DUE: usize = 10_000;
 const LEAD: Duration = Duration::from_secs(6);
@@ -39,7 +43,8 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
 async fn f22_a_restart_with_many_open_workflows() {
     let rounds = rounds(1);
     let mut stage = Stage::set("restart").await;
-    stage.open_workflows(OPEN).await;
+    let open = if is_full() { OPEN_FULL } else { OPEN_SHORT };
+    stage.open_workflows(open).await;
     let api = Api::new(&stage.cluster.addresses());
     let (mut due_meanwhile, mut memory) = (0, 0);
     for round in 1..=rounds {
@@ -63,7 +68,11 @@ async fn f22_a_restart_with_many_open_workflows() {
         assert_eq!(api.count(FIRED).await.expect("counted"), all, "more fired than was due");
         memory = memory.max(stage.memory());
     }
-    stage.assert_open(OPEN).await;
+    stage.assert_open(open).await;
+    assert!(memory < MEMORY_MIB_MAX, "a node took {memory} MiB");
+    let longest = |what| stage.times.percentile(what, 100).as_secs();
+    let (serving, fired) = (longest("serving after"), longest("all due ones fired after"));
+    stage.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
     stage.remarks.push(format!("{due_meanwhile} came due while no node ran; {memory} MiB a node at most"));
-    stage.clear("F-22 a restart with 100,000 open workflows", rounds).await;
+    stage.clear(&format!("F-22 a restart with {open} open workflows"), rounds).await;
 }

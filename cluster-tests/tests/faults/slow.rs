@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Node;
 use bristlecone_cluster_tests::limits::Limit;
+use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::pass;
 
 use super::{Stage, rounds};
@@ -20,7 +21,7 @@ const CPU_PERCENT: u32 = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f8_a_disk_is_slow() {
-    let Some(stage) = Stage::on_machines("slow-disk").await else { return };
+    let stage = Stage::on_machines("slow-disk").await;
     let limit = |node: &Node| Limit::writes(&node.disk().dir, WRITES_PER_SECOND, BYTES_PER_SECOND);
     slowed(stage, "F-8 a slow disk", limit, DISK_SETTLES).await;
 }
@@ -36,10 +37,7 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let limit = match limit(stage.cluster.node(victim)) {
-            Ok(limit) => limit,
-            Err(error) => return println!("skipped: {error:#}"),
-        };
+        let limit = limit(stage.cluster.node(victim)).unwrap_or_else(|error| skip(error));
         let led = stage.led_by(victim).await;
         let before = stage.flow(SPELL).await;
         stage.times.add("p99 of signals before", before.p99);
@@ -52,7 +50,8 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
         let what = if victim == 1 { "p99 of signals through the slow node" } else { "p99 of signals through another" };
         stage.times.add(what, during.p99);
         assert!(during.signals > 0.0, "nothing goes through");
-        assert!(stage.led_by(victim).await.is_empty(), "a slow node ({}) goes on leading", limit.felt());
+        stage.wait_leads_nothing(victim).await;
+        stage.remarks.push(format!("the limit of node {victim}: {}", limit.felt()));
         drop(limit);
         // It is spared for a minute, and for twice as long each further time: that is waited for once, in the second
         // round. A new process forgets it.
@@ -62,5 +61,8 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
         }
         stage.recover().await;
     }
+    let p99 = |what| stage.times.percentile(what, 50);
+    let is_met = p99("p99 of signals through another") < 2 * p99("p99 of signals before");
+    stage.target("p99 through other nodes under twice that before", is_met);
     stage.clear(row, rounds).await;
 }

@@ -39,15 +39,15 @@ fn received(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// A cluster at work whose snapshots are large.
-async fn set(name: &str) -> Option<Stage> {
-    let stage = Stage::on_machines(name).await?;
+async fn set(name: &str) -> Stage {
+    let stage = Stage::on_machines(name).await;
     let api = Api::new(&stage.cluster.addresses());
     for number in 0..WORKFLOWS {
         let bytes: Vec<u8> = (0..BYTES).map(|_| rand::rng().random_range(b'!'..=b'~')).collect();
         let id = format!("large-{number}");
         api.start(&id, "W", "nobody-polls-this", &String::from_utf8_lossy(&bytes), &id).await.expect("started");
     }
-    Some(stage)
+    stage
 }
 
 /// A node is replaced, behind a narrow link; a file that is on its way there.
@@ -72,7 +72,7 @@ async fn end_snapshots(stage: &mut Stage, victim: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f20_a_snapshot_is_cut_off_twice() {
-    let Some(mut stage) = set("snapshot").await else { return };
+    let mut stage = set("snapshot").await;
     let rounds = rounds(1);
     for round in 0..rounds {
         // Not the node that the probes talk to: they are to tell of the leaders.
@@ -96,13 +96,16 @@ async fn f20_a_snapshot_is_cut_off_twice() {
         end_snapshots(&mut stage, victim).await;
         stage.note(&led);
     }
+    let p99 = |what| stage.times.percentile(what, 50);
+    let is_met = p99("p99 of signals meanwhile") < p99("p99 of signals before").mul_f64(1.5);
+    stage.target("p99 under 1.5 times that before", is_met);
     stage.clear("F-20 a snapshot cut off twice", rounds).await;
 }
 
 /// On the receiver's disk, when the checksums of the way there have been passed.
 #[tokio::test(flavor = "multi_thread")]
 async fn f12_a_bit_of_a_snapshot_flips() {
-    let Some(mut stage) = set("snapshot-flips").await else { return };
+    let mut stage = set("snapshot-flips").await;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;

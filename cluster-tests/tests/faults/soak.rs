@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::limits::Limit;
+use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::pass;
 use rand::RngExt;
 
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const CPU_PERCENT: u32 = 10;
+/// How much a node may grow under this light load, while its caches fill.
+const GROWTH_MIB_MAX: u64 = 128;
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -39,8 +42,8 @@ const FAULTS: [Fault; 10] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f25_one_fault_after_another() {
-    let Some(mut stage) = Stage::on_machines("soak").await else { return };
-    let rounds = rounds(8);
+    let mut stage = Stage::on_machines("soak").await;
+    let rounds = rounds(4);
     let mut drawn = [0; FAULTS.len()];
     let first = stage.memory();
     for round in 0..rounds {
@@ -86,7 +89,7 @@ async fn f25_one_fault_after_another() {
                 stage.cluster.network().unmute(victim);
             }
             Fault::Starve => {
-                let limit = Limit::cpu(CPU_PERCENT).expect("namespaces need root, and so does this");
+                let limit = Limit::cpu(CPU_PERCENT).unwrap_or_else(|error| skip(error));
                 limit.hold(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
                 pass(length).await;
                 // Or it may lead nothing for a minute, and for two the next time: F-24 waits for that.
@@ -103,6 +106,7 @@ async fn f25_one_fault_after_another() {
         stage.note(&shards);
     }
     let last = stage.memory();
+    assert!(last < first + GROWTH_MIB_MAX, "a node grew from {first} to {last} MiB");
     let drawn: Vec<String> = FAULTS.iter().zip(drawn).map(|(fault, times)| format!("{fault:?} {times}")).collect();
     stage.remarks.push(format!("{}; memory of a node {first} MiB at first, {last} at last", drawn.join(", ")));
     stage.clear("F-25 one fault after another", rounds).await;

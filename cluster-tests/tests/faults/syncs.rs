@@ -16,7 +16,7 @@ const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 #[tokio::test(flavor = "multi_thread")]
 async fn f10_a_sync_fails_once() {
     let rounds = rounds(2);
-    let Some((mut stage, faults)) = Stage::preloaded("sync", SyncFault::install).await else { return };
+    let (mut stage, faults) = Stage::preloaded("sync", SyncFault::install).await;
     for (round, file) in (0..rounds).zip(FILES.iter().cycle()) {
         let victim = 3 - round % 3;
         let led = stage.led_by(victim).await;
