@@ -28,15 +28,17 @@ use alloc::vec::Vec;
 use bristlecone_proto::chain::Rejection;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as A;
-use bristlecone_proto::temporal::api::common::v1::Payload;
+use bristlecone_proto::temporal::api::common::v1::{Memo, Payload};
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, WorkflowTaskFailedCause as Cause};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as EventAttributes;
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
+use prost::Message;
 
+use crate::budget::{COMMANDS_MAX, MESSAGES_MAX};
 use crate::draft::Draft;
 use crate::stamp::Limits;
-use crate::{close, event, reply, update, validate};
+use crate::{close, event, fold, reply, update, validate};
 
 /// What the commands of one completion share.
 #[derive(Debug)]
@@ -56,6 +58,19 @@ pub(crate) struct CommandContext {
     pub eager_activities: Vec<i64>,
     /// What the worker says of updates, as far as no command has named it yet.
     pub messages: Vec<ProtocolMessage>,
+    pub cache: CommandCache,
+}
+
+/// Values that are computed when a command first needs them and then kept up to date, so that a completion takes time
+/// linear in its size.
+#[derive(Debug, Default)]
+pub(crate) struct CommandCache {
+    /// Encoded size of the run's memo.
+    memo_bytes: Option<usize>,
+    /// Encoded size of the run's search attributes.
+    search_attributes_bytes: Option<usize>,
+    /// Scheduled event ids of the activities whose close event is buffered.
+    closed_activities: Option<BTreeSet<i64>>,
 }
 
 /// Why a command was refused.
@@ -122,6 +137,16 @@ pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &C
             Err(CommandFailure::new(Cause::FeatureDisabled, "Nexus operations disabled"))
         }
     }
+}
+
+/// Rejects a completion with more commands or messages than one step may handle.
+pub(crate) fn check_counts(commands: usize, messages: usize) -> Result<(), String> {
+    for (what, count, most) in [("commands", commands, COMMANDS_MAX), ("messages", messages, MESSAGES_MAX)] {
+        if count > most {
+            return Err(format!("the workflow task completion has {count} {what}; the limit is {most}"));
+        }
+    }
+    Ok(())
 }
 
 /// A command after one that closes the run, or one that nobody knows: the whole answer is refused.
@@ -198,6 +223,23 @@ fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Re
 /// Bytes of names and data.
 fn map_bytes(fields: &BTreeMap<String, Payload>) -> usize {
     fields.iter().map(|(name, payload)| name.len() + payload.data.len()).sum()
+}
+
+/// Encoded size of a memo or of search attributes after an upsert, given their size `before`. Reads only the entries
+/// that the upsert names.
+fn bytes_after_upsert(
+    before: usize,
+    fields: Option<&BTreeMap<String, Payload>>,
+    upserted: &BTreeMap<String, Payload>,
+) -> usize {
+    // Both messages consist of one map with field number 1.
+    let encoded =
+        |name: &String, payload: &Payload| Memo { fields: [(name.clone(), payload.clone())].into() }.encoded_len();
+    upserted.iter().fold(before, |bytes, (name, payload)| {
+        let removed = fields.and_then(|fields| fields.get(name)).map_or(0, |old| encoded(name, old));
+        let added = if fold::is_nil(payload) { 0 } else { encoded(name, payload) };
+        bytes.saturating_sub(removed) + added
+    })
 }
 
 /// Ends the run with this event.

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! [`deadline`] never names a time later than something that is due; an input `Wake` at or after it
-//! handles everything due in one transition (`wake.rs`).
+//! handles what is due, up to its budget (`wake.rs`).
 
 use alloc::vec::Vec;
 
@@ -58,8 +58,8 @@ pub(crate) fn durable(chain: &Chain) -> Option<UnixNanos> {
     rows.into_iter().chain(scalars).min()
 }
 
-/// Everything that is due by now, the oldest first.
-pub(crate) fn due(run: &Run, now: UnixNanos) -> Vec<(UnixNanos, What)> {
+/// The oldest `most` of the things that are due by now, oldest first.
+pub(crate) fn due(run: &Run, now: UnixNanos, most: usize) -> Vec<(UnixNanos, What)> {
     let rows = run.due.iter().map(|(due, ())| {
         let what = match due.kind {
             DueKind::Timer => What::Timer(due.event_id),
@@ -67,9 +67,10 @@ pub(crate) fn due(run: &Run, now: UnixNanos) -> Vec<(UnixNanos, What)> {
         };
         (due.at, what)
     });
-    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).collect();
+    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).take(most).collect();
     due.extend(scalars(run).into_iter().flatten().filter(|(at, _)| *at <= now));
     due.sort_unstable();
+    due.truncate(most);
     due
 }
 

@@ -33,6 +33,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::cell::Cell;
 
 use bristlecone_proto::chain::reply::Kind;
 use bristlecone_proto::chain::{ChainId, Input, Rejection, Reply, Send};
@@ -48,7 +49,7 @@ use crate::new_run::NewRun;
 use crate::schedule::Missed;
 use crate::stamp::{Stamp, UnixNanos};
 use crate::update::UpdateNews;
-use crate::{Step, event, external_payloads, fold, ids, reply, standalone, tasks, terminate};
+use crate::{Step, budget, event, external_payloads, fold, ids, reply, standalone, tasks, terminate};
 
 pub(crate) struct Draft<'a> {
     before: &'a Chain,
@@ -61,6 +62,10 @@ pub(crate) struct Draft<'a> {
     ids_made: u64,
     /// The deadline row may move later: a wake found nothing due.
     rewrite_deadline: bool,
+    /// A wake left work for a later step: the deadline row is written even if its time is unchanged.
+    continues: bool,
+    /// Work units spent so far.
+    work: Cell<usize>,
     /// What became of updates.
     pub(crate) news: Vec<UpdateNews>,
     /// Actions that the schedule left out.
@@ -87,6 +92,8 @@ impl<'a> Draft<'a> {
             forgets_counts: false,
             ids_made: 0,
             rewrite_deadline: false,
+            continues: false,
+            work: Cell::new(0),
             news: Vec::new(),
             missed: Vec::new(),
         }
@@ -252,6 +259,7 @@ impl<'a> Draft<'a> {
     /// Adds an event made by [`event::new`].
     pub fn add_event(&mut self, run_id: &str, event: HistoryEvent) -> i64 {
         debug_assert!(self.run(run_id).is_running(), "nothing follows a close event");
+        self.spend(budget::EVENT_WORK);
         if standalone::is_standalone(self.id()) {
             standalone::note(self, run_id, event);
             return 0;
@@ -307,7 +315,11 @@ impl<'a> Draft<'a> {
 
     /// An event of this step by its id.
     pub fn new_event(&self, run_id: &str, event_id: i64) -> Option<&HistoryEvent> {
-        self.new_events(run_id).find(|event| event.event_id == event_id)
+        let writing = self.writing.get(run_id)?;
+        // Ids are consecutive, within a batch and from one batch to the next.
+        let ends_before = |batch: &Vec<HistoryEvent>| batch.last().is_none_or(|last| last.event_id < event_id);
+        let batch = writing.finished.get(writing.finished.partition_point(ends_before)).unwrap_or(&writing.batch);
+        batch.get(usize::try_from(event_id.checked_sub(batch.first()?.event_id)?).ok()?)
     }
 
     /// Puts a row into the outbox; returns its sequence, with which the answer will come.
@@ -435,6 +447,17 @@ impl<'a> Draft<'a> {
         self.rewrite_deadline = true;
     }
 
+    /// Makes sure that the shell wakes the entity again for work that this wake leaves undone. The shell forgets a
+    /// deadline once it has fired, and the remaining work may be due at the very same time.
+    pub fn continue_later(&mut self) {
+        self.continues = true;
+    }
+
+    /// Adds to [`Step::work`].
+    pub fn spend(&self, work: usize) {
+        self.work.set(self.work.get().saturating_add(work));
+    }
+
     /// The chain's own record, made when there is none. A record that was removed and is made again
     /// never repeats an outbox sequence, since sequences begin with the time.
     pub fn record_mut(&mut self) -> &mut record::Chain {
@@ -449,7 +472,7 @@ impl<'a> Draft<'a> {
 
     /// The same decision from the beginning: everything done so far is forgotten.
     pub fn restart(self) -> Self {
-        Self::new(self.before, self.at)
+        Self { work: self.work, ..Self::new(self.before, self.at) }
     }
 
     /// The step that this draft has become. A run whose history or state grew beyond all limits is
@@ -469,6 +492,7 @@ impl<'a> Draft<'a> {
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
+            fold::activity::note_changed_pauses(self.raw_run_mut(&run_id));
         }
         self.weigh();
     }
@@ -476,7 +500,8 @@ impl<'a> Draft<'a> {
     fn seal(mut self, reply: Reply) -> Step {
         let rows = self.rows();
         let offers = tasks::speculative_change(self.before, &self.chain);
-        Step { next: Some(self.chain), rows, reply, offers, news: self.news, missed: self.missed }
+        let work = self.work.get().saturating_add(rows.len() * budget::ROW_WORK);
+        Step { next: Some(self.chain), rows, reply, offers, news: self.news, missed: self.missed, work }
     }
 
     /// An open run with too long a history, and why it has to end. Making a start durable is no reason, and
@@ -514,12 +539,12 @@ impl<'a> Draft<'a> {
 
     /// A user's mistake: nothing changes.
     pub fn reject(self, rejection: Rejection) -> Step {
-        Step::unchanged(reply::rejected(rejection))
+        self.unchanged(reply::rejected(rejection))
     }
 
     /// Answers without changing anything.
     pub fn unchanged(self, reply: Reply) -> Step {
-        Step::unchanged(reply)
+        Step { work: self.work.get(), ..Step::unchanged(reply) }
     }
 }
 

@@ -30,6 +30,7 @@
 extern crate alloc;
 
 mod activity;
+pub mod budget;
 mod cancel;
 pub mod chain;
 mod check;
@@ -111,11 +112,13 @@ pub struct Step {
     pub news: Vec<UpdateNews>,
     /// Actions that a schedule left out, for metrics: the schedule itself may go in the same step.
     pub missed: Vec<schedule::Missed>,
+    /// Work units spent on events, rows and searches (see [`budget`]), also when the input was rejected.
+    pub work: usize,
 }
 
 impl Step {
     fn unchanged(reply: Reply) -> Self {
-        Self { next: None, rows: Vec::new(), reply, offers: Vec::new(), news: Vec::new(), missed: Vec::new() }
+        Self { next: None, rows: Vec::new(), reply, offers: Vec::new(), news: Vec::new(), missed: Vec::new(), work: 0 }
     }
 }
 

@@ -49,13 +49,13 @@ pub(crate) fn with_receipt(chain: &Chain, origin: &Origin, step: Step) -> Step {
     if rejection(&step.reply).is_some_and(is_temporary) {
         return step;
     }
-    let Step { next, mut rows, reply, offers, news, missed } = step;
+    let Step { next, mut rows, reply, offers, news, missed, work } = step;
     let mut next = next.unwrap_or_else(|| chain.clone());
     let key = key(sender, origin.sequence);
     let receipt = record::Receipt { reply: reply.encode_to_vec().into() };
     next.receipts.put(key.clone(), receipt.clone());
     rows.push(Row::Receipt { key, receipt: Some(receipt.into()) });
-    Step { next: Some(next), rows, reply, offers, news, missed }
+    Step { next: Some(next), rows, reply, offers, news, missed, work }
 }
 
 /// The sender's row is gone: nobody will repeat the message.

@@ -64,7 +64,13 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
             None => self.settled.get(key).cloned(),
         }?;
         self.len -= 1;
-        self.changed.insert(key.clone(), None);
+        // Iteration walks over tombstones, so only a stored row leaves one. Events pass through the buffer one at a
+        // time, and a tombstone for each would make a step quadratic.
+        if self.settled.contains_key(key) {
+            self.changed.insert(key.clone(), None);
+        } else {
+            self.changed.remove(key);
+        }
         Some(removed)
     }
 
@@ -216,6 +222,7 @@ mod tests {
         rows.put(1, 1);
         rows.remove(&1);
         assert_eq!(rows.changes().count(), 0);
+        assert!(!rows.is_changed(), "no tombstone is left to walk over");
         assert!(rows.is_empty());
     }
 }

@@ -21,7 +21,7 @@ use crate::chain::Run;
 use crate::command::camel;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos};
-use crate::{fold, stamp, standalone};
+use crate::{stamp, standalone};
 
 /// A rule that an operator made.
 #[derive(Debug, Clone, PartialEq)]
@@ -123,7 +123,6 @@ pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64
     activity.paused_time = Some(now);
     activity.paused_by_rule = rule_id;
     activity.offered = false;
-    fold::activity::note_pauses(run);
 }
 
 /// As [`pauses`] and [`pause`] together: says whether the activity is paused now by a rule. The transition must have

@@ -52,14 +52,14 @@ use prost::Message;
 use crate::chain::{Chain, Schedule};
 use crate::draft::Draft;
 use crate::stamp::{Limits, duration, duration_nanos, nanos, timestamp};
-use crate::{Step, new_run, reply, validate};
+use crate::{Step, budget, new_run, reply, validate};
 
 pub(crate) use action::{closed, start, started, tell, watch, watched};
 pub use advance::Missed;
 pub use parse::complete_ranges;
-pub(crate) use show::describe;
 pub use show::listed;
 pub use show::{LIST_INFO, WORKFLOW_TYPE};
+pub(crate) use show::{describe, listed_in};
 pub use spec::{Next, Search, Spec};
 
 /// Of the id of a schedule's chain; the schedule's own id follows. No workflow may have such an id.
@@ -76,6 +76,8 @@ const FIRST_CONFLICT_TOKEN: i64 = 1;
 const BUFFER_MAX: usize = 1_000;
 /// Times that one answer lists.
 const MATCHING_TIMES_MAX: usize = 1_000;
+/// Search budget of a description, or of a list of matching times.
+const READ_LOOKS: usize = 150_000;
 /// Updates and patches by which a repetition is recognised.
 const REQUEST_IDS_MAX: usize = 32;
 const SECOND: i64 = 1_000_000_000;
@@ -98,6 +100,9 @@ pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> S
     };
     draft.set_schedule(Some(schedule));
     if let Some(patch) = &request.initial_patch {
+        if let Err(rejection) = check_backfills(0, patch) {
+            return draft.reject(rejection);
+        }
         apply_patch(&mut draft, patch);
     }
     advance::go_on(&mut draft);
@@ -203,6 +208,9 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     if is_repeated(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
+    if let Err(rejection) = check_backfills(schedule.head.backfills.len(), &patch) {
+        return draft.reject(rejection);
+    }
     advance::catch_up(&mut draft);
     apply_patch(&mut draft, &patch);
     if let Some(schedule) = draft.schedule_mut() {
@@ -210,6 +218,17 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     }
     advance::go_on(&mut draft);
     draft.finish(reply::done())
+}
+
+/// Rejects a patch as a whole when its backfills do not fit beside the `pending` ones.
+fn check_backfills(pending: usize, patch: &SchedulePatch) -> Result<(), Rejection> {
+    let added = patch.backfill_request.len();
+    if pending + added <= BUFFER_MAX {
+        return Ok(());
+    }
+    Err(reply::failed_precondition(format!(
+        "too many concurrent backfills: {pending} are pending and {added} were requested; the limit is {BUFFER_MAX}"
+    )))
 }
 
 fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
@@ -220,8 +239,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
-    let room = BUFFER_MAX.saturating_sub(head.backfills.len());
-    for backfill in patch.backfill_request.iter().take(room) {
+    for backfill in &patch.backfill_request {
         // The spec is asked for times after the start, which belongs to the range.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);
         head.backfills.push(BackfillRequest { start_time: Some(timestamp(start)), ..*backfill });
@@ -233,9 +251,6 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
             state.notes.clone_from(note);
             head.conflict_token += 1;
         }
-    }
-    for _ in room..patch.backfill_request.len() {
-        advance::miss(draft, Missed::BufferFull);
     }
 }
 
@@ -253,8 +268,14 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
         }
     };
     let seed = seed(&draft, schedule);
-    let times = spec.after(&seed, after).map(|next| next.actual).take_while(|actual| *actual <= end);
+    let mut search = spec.after(&seed, after, READ_LOOKS).until(end);
+    let times = search.by_ref().map(|next| next.actual).take_while(|actual| *actual <= end);
     let times = times.take(MATCHING_TIMES_MAX).map(timestamp).collect();
+    spend(&draft, search.looks());
+    if search.is_exhausted() {
+        let message = "searching this time range takes too long with the schedule's spec; request a shorter range";
+        return draft.reject(reply::invalid_argument(message));
+    }
     let response = ListScheduleMatchingTimesResponse { start_time: times };
     draft.unchanged(reply::of(Kind::ScheduleMatchingTimes(response)))
 }
@@ -276,6 +297,9 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         return draft.finish(reply::done());
     }
     advance::go_on(&mut draft);
+    if draft.chain().schedule.as_ref().is_some_and(|schedule| schedule.head.wake == wake) {
+        draft.continue_later();
+    }
     draft.finish(reply::done())
 }
 
@@ -305,7 +329,10 @@ pub(crate) fn check(chain: &Chain, schedule: &Schedule) -> Result<(), String> {
 fn canonical_spec(asked: &ApiSchedule) -> Result<ScheduleSpec, Rejection> {
     let invalid = |error: String| reply::invalid_argument(format!("Invalid schedule spec: {error}"));
     let spec = parse::canonical(&asked.spec.clone().unwrap_or_default()).map_err(invalid)?;
-    Spec::new(&spec).map_err(invalid)?;
+    let compiled = Spec::new(&spec).map_err(invalid)?;
+    if !spec.timezone_data.is_empty() {
+        compiled.check_zone().map_err(invalid)?;
+    }
     Ok(spec)
 }
 
@@ -412,6 +439,11 @@ fn remember(schedule: &mut Schedule, request_id: &str) {
 /// What jitter depends on, besides the time.
 fn seed(draft: &Draft<'_>, schedule: &Schedule) -> String {
     format!("{}-{}", draft.id().namespace_id, schedule.definition.schedule_id)
+}
+
+/// Charges the looks of a search to the step.
+fn spend(draft: &Draft<'_>, looks: usize) {
+    draft.spend(looks.div_ceil(budget::LOOKS_PER_WORK));
 }
 
 fn not_found() -> Rejection {

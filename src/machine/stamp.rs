@@ -149,6 +149,9 @@ pub struct Limits {
     /// starts that reuse a workflow id keep to it (`history.enableWorkflowIdReuseStartTimeValidation`).
     pub successor_spacing_ms_min: i64,
     pub starts_are_spaced: bool,
+    /// Workflows per second that the schedules of a namespace start in the whole cluster; 0: no limit
+    /// (`worker.schedulerNamespaceStartWorkflowRPS`).
+    pub schedule_starts_per_second: f64,
 }
 
 /// Hosts that callbacks may name.
@@ -235,6 +238,7 @@ impl Default for Limits {
             pause_enabled: false,
             successor_spacing_ms_min: 1_000,
             starts_are_spaced: false,
+            schedule_starts_per_second: 0.0,
         }
     }
 }

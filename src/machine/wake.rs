@@ -1,10 +1,10 @@
-//! Wake: everything that is due of the chain happens, in one transition.
+//! Wake: fires the timers and timeouts of an entity that are due.
 //!
 //! # Contract
 //! What is due happens in the order of its time (then: timers, activities, workflow task, first workflow
 //! task, run timeout), each as if it had been handled alone; at the end one workflow task is scheduled
 //! if anything happened that the workflow has to see. A wake that finds nothing due corrects the
-//! deadline row.
+//! deadline row. One step handles at most [`DUE_PER_STEP_MAX`] of them; the deadline stays due for the rest.
 
 use bristlecone_proto::chain::Wake;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
@@ -13,6 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     TimerFiredEventAttributes, WorkflowExecutionTimedOutEventAttributes,
 };
 
+use crate::budget::DUE_PER_STEP_MAX;
 use crate::deadline::{self, What};
 use crate::draft::Draft;
 use crate::validate::failure;
@@ -30,7 +31,7 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     };
     let run_id = run.id.clone();
     let soft_due = deadline::soft(run).is_some_and(|at| at <= now);
-    let due = deadline::due(run, now);
+    let due = deadline::due(run, now, DUE_PER_STEP_MAX);
     if !soft_due && due.is_empty() {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
@@ -46,7 +47,8 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
         draft.begin_transition(&run_id);
     }
     // What was in memory only has been written, and may be due like everything else.
-    let due = deadline::due(draft.run(&run_id), now);
+    let mut due = deadline::due(draft.run(&run_id), now, DUE_PER_STEP_MAX + 1);
+    let next = if due.len() > DUE_PER_STEP_MAX { due.pop() } else { None };
     let mut wants_task = unclaimed && handle(&mut draft, &run_id, What::TaskScheduleToStart);
     for (_, what) in due {
         wants_task |= handle(&mut draft, &run_id, what);
@@ -58,7 +60,12 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
             draft.flush_buffer_for_task(&run_id);
         }
     }
-    if wants_task {
+    if next.is_some() {
+        draft.continue_later();
+    }
+    // The step that fires the next timer schedules the task. A task scheduled now could be started at once, and the
+    // remaining timers would overflow its buffer and fail it.
+    if wants_task && !matches!(next, Some((_, What::Timer(_)))) {
         draft.schedule_workflow_task(&run_id);
     }
     draft.finish(reply::done())

@@ -53,6 +53,9 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
     if ids.is_empty() {
         return draft.unchanged(reply::done());
     }
+    if let Err(rejection) = check_copies(&draft, ids.len(), request.identity.len() + request.reason.len()) {
+        return draft.reject(rejection);
+    }
     let now = timestamp(draft.now());
     draft.begin_transition(&run_id);
     for id in ids {
@@ -177,6 +180,9 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if given.is_some() && request.update_mask.is_none() {
         return draft.reject(reply::invalid_argument("UpdateMask is not provided"));
     }
+    if let Err(rejection) = check_copies(&draft, ids.len(), validate::encoded_len(given)) {
+        return draft.reject(rejection);
+    }
     let delay = match new_delay(&draft, given, &paths) {
         Ok(delay) => delay,
         Err(rejection) => return draft.reject(rejection),
@@ -220,6 +226,17 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     }
     let response = UpdateActivityOptionsResponse { activity_options: last };
     draft.finish(reply::of(ReplyKind::ActivityOptions(response)))
+}
+
+/// Rejects a request that would copy more into its activities than a run may hold, before any copy is made.
+fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<(), Rejection> {
+    let limit = draft.at().limits.state_bytes_max;
+    if i64::try_from(activities.saturating_mul(bytes)).is_ok_and(|total| total <= limit) {
+        return Ok(());
+    }
+    Err(reply::invalid_argument(format!(
+        "storing {bytes} bytes with each of {activities} activities exceeds the mutable state size limit of {limit}"
+    )))
 }
 
 /// The start delay in nanoseconds that a standalone activity is given, if the mask names it.

@@ -5,13 +5,13 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::WorkflowPropertiesModifiedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, map_bytes};
+use super::{CommandContext, CommandFailure, bytes_after_upsert, map_bytes};
 use crate::draft::Draft;
-use crate::{fold, validate};
+use crate::validate;
 
 pub(super) fn apply(
     draft: &mut Draft<'_>,
-    ctx: &CommandContext,
+    ctx: &mut CommandContext,
     command: &Command,
     attributes: &ModifyWorkflowPropertiesCommandAttributes,
 ) -> Result<(), CommandFailure> {
@@ -27,9 +27,10 @@ pub(super) fn apply(
         let message = "ModifyWorkflowPropertiesCommandAttributes exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
-    let mut merged = draft.run(&ctx.run_id).fields.memo.clone().unwrap_or_default();
-    fold::merge(&mut merged.fields, &upserted.fields);
-    if !validate::memo_fits(Some(&merged), limits) {
+    let memo = draft.run(&ctx.run_id).fields.memo.as_ref();
+    let bytes = ctx.cache.memo_bytes.get_or_insert_with(|| validate::encoded_len(memo));
+    *bytes = bytes_after_upsert(*bytes, memo.map(|memo| &memo.fields), &upserted.fields);
+    if *bytes > limits.memo_bytes_max {
         let message = "ModifyWorkflowPropertiesCommandAttributes. Memo exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));
     }

@@ -28,7 +28,11 @@ pub(crate) fn apply(
     let (is_pending, not_started) = (pending.is_some(), pending.is_some_and(|a| !activity::is_started(a)));
     let possible = match pending {
         Some(activity) => !activity.cancel_requested,
-        None => draft.any_buffered(&ctx.run_id, |event| closes(event, id)),
+        None => {
+            let buffered = draft.run(&ctx.run_id).buffered.iter();
+            let closed = || buffered.filter_map(|(_, event)| closed_activity(event.attributes.as_ref()?)).collect();
+            ctx.cache.closed_activities.get_or_insert_with(closed).contains(&id)
+        }
     };
     if !possible {
         return Err(CommandFailure::new(
@@ -48,18 +52,20 @@ pub(crate) fn apply(
     if is_pending && not_started {
         activity::cancel_not_started(draft, &ctx.run_id, id, &ctx.identity);
         ctx.activity_canceled = true;
+        if let Some(closed) = &mut ctx.cache.closed_activities {
+            closed.insert(id);
+        }
     }
     Ok(())
 }
 
-/// Whether the event ends the activity.
-fn closes(event: &Attributes, scheduled_event_id: i64) -> bool {
-    let closed = match event {
+/// Scheduled event id of the activity that the event closes, if it closes one.
+fn closed_activity(event: &Attributes) -> Option<i64> {
+    Some(match event {
         Attributes::ActivityTaskCompletedEventAttributes(a) => a.scheduled_event_id,
         Attributes::ActivityTaskFailedEventAttributes(a) => a.scheduled_event_id,
         Attributes::ActivityTaskTimedOutEventAttributes(a) => a.scheduled_event_id,
         Attributes::ActivityTaskCanceledEventAttributes(a) => a.scheduled_event_id,
-        _ => return false,
-    };
-    closed == scheduled_event_id
+        _ => return None,
+    })
 }

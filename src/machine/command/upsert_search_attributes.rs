@@ -8,14 +8,15 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::UpsertWorkflowSearchAttributesEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, map_bytes};
+use super::{CommandContext, CommandFailure, bytes_after_upsert, map_bytes};
 use crate::draft::Draft;
 use crate::fold;
+use crate::stamp::Limits;
 use crate::validate::{self, search_attributes};
 
 pub(super) fn apply(
     draft: &mut Draft<'_>,
-    ctx: &CommandContext,
+    ctx: &mut CommandContext,
     command: &Command,
     attributes: &UpsertWorkflowSearchAttributesCommandAttributes,
 ) -> Result<(), CommandFailure> {
@@ -33,9 +34,9 @@ pub(super) fn apply(
         let message = "UpsertWorkflowSearchAttributesCommandAttributes exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
-    let mut merged = draft.run(&ctx.run_id).fields.search_attributes.clone().unwrap_or_default();
-    fold::merge(&mut merged.indexed_fields, &upserted.indexed_fields);
-    search_attributes::check_size(Some(&merged), at.limits).map_err(|text| CommandFailure::fatal(CAUSE, text))?;
+    let known = draft.run(&ctx.run_id).fields.search_attributes.as_ref();
+    check_merged(known, upserted, &mut ctx.cache.search_attributes_bytes, at.limits)
+        .map_err(|text| CommandFailure::fatal(CAUSE, text))?;
     let event = UpsertWorkflowSearchAttributesEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         search_attributes: Some(SearchAttributes { indexed_fields: upserted.indexed_fields.clone() }),
@@ -43,4 +44,25 @@ pub(super) fn apply(
     let event = Attributes::UpsertWorkflowSearchAttributesEventAttributes(event);
     draft.add_command_event(&ctx.run_id, event, command.user_metadata.as_ref());
     Ok(())
+}
+
+/// Checks the sizes of the attributes after the upsert. `bytes` is their size before it, if an earlier command of this
+/// completion has checked them; then only the upserted ones are read.
+fn check_merged(
+    known: Option<&SearchAttributes>,
+    upserted: &SearchAttributes,
+    bytes: &mut Option<usize>,
+    limits: &Limits,
+) -> Result<(), String> {
+    let fields = known.map(|known| &known.indexed_fields);
+    *bytes = bytes.map(|before| bytes_after_upsert(before, fields, &upserted.indexed_fields));
+    if bytes.is_some_and(|bytes| bytes <= limits.search_attributes_bytes_max)
+        && search_attributes::check_size(Some(upserted), limits).is_ok()
+    {
+        return Ok(());
+    }
+    let mut merged = known.cloned().unwrap_or_default();
+    fold::merge(&mut merged.indexed_fields, &upserted.indexed_fields);
+    *bytes = Some(validate::encoded_len(Some(&merged)));
+    search_attributes::check_size(Some(&merged), limits)
 }

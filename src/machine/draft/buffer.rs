@@ -36,11 +36,6 @@ impl Draft<'_> {
         !self.run(run_id).buffered.is_empty()
     }
 
-    /// Whether a buffered event fits.
-    pub fn any_buffered(&self, run_id: &str, fits: impl Fn(&Attributes) -> bool) -> bool {
-        self.run(run_id).buffered.iter().any(|(_, event)| event.attributes.as_ref().is_some_and(&fits))
-    }
-
     /// Takes the first buffered event that fits out of the buffer. What its arrival changed stays.
     pub fn take_buffered(&mut self, run_id: &str, fits: impl Fn(&Attributes) -> bool) -> Option<HistoryEvent> {
         let (run, _) = self.parts(run_id);

@@ -173,16 +173,22 @@ impl Draft<'_> {
         let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else { return };
         // A schedule that was removed and made again in one step is another one.
         let before = before.filter(|before| now.is_none_or(|now| now.definition.run_id == before.definition.run_id));
-        if before.map(|s| &s.definition) != now.map(|s| &s.definition) {
+        let is_shared = before.zip(now).is_some_and(|(before, now)| Arc::ptr_eq(&before.definition, &now.definition));
+        let new_definition = !is_shared && before.map(|s| &s.definition) != now.map(|s| &s.definition);
+        if new_definition {
             rows.push(Row::Schedule(now.map(|s| s.definition.clone())));
         }
-        if before.map(|s| &s.head) != now.map(|s| &s.head) {
+        let new_head = before.map(|s| &s.head) != now.map(|s| &s.head);
+        if new_head {
             rows.push(Row::ScheduleHead(now.map(|s| s.head.share())));
         }
         if before.map(|s| &s.result) != now.map(|s| &s.result) {
             rows.push(Row::ScheduleResult(now.map(|s| s.result.share())));
         }
-        let listed = |schedule: &Schedule| schedule::listed(&self.chain.id, schedule);
+        if !new_definition && !new_head {
+            return;
+        }
+        let listed = |schedule: &Schedule| schedule::listed_in(self, schedule);
         let (before, now) = (before.map(listed), now.map(listed));
         if before != now {
             rows.push(Row::Visibility { run_id, before, now });
@@ -218,7 +224,7 @@ impl Draft<'_> {
             Some(due) if row == 0 || due < row || row <= now || self.rewrite_deadline => due,
             Some(_) => row,
         };
-        if due == row {
+        if due == row && !self.continues {
             return;
         }
         if row != 0 {

@@ -59,9 +59,15 @@ pub fn closed(run: &mut Run, scheduled_event_id: i64) {
         if run.activity_ids.get(&activity.activity_id) == Some(&scheduled_event_id) {
             run.activity_ids.remove(&activity.activity_id);
         }
-        if activity.paused {
-            note_pauses(run);
-        }
+    }
+}
+
+/// Calls [`note_pauses`] if this step paused an activity or closed a paused one. That reads every pending activity, so
+/// it runs once per step instead of once per activity.
+pub(crate) fn note_changed_pauses(run: &mut Run) {
+    let is_paused = |activity: Option<&record::Activity>| activity.is_some_and(|activity| activity.paused);
+    if run.activities.changes().any(|(_, before, now)| is_paused(before) != is_paused(now)) {
+        note_pauses(run);
     }
 }
 

@@ -6,16 +6,23 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
-use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use prost::Message;
 
-use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, start_workflow};
+use super::show::{FutureTimes, future_times};
+use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, spend, start_workflow};
 use crate::chain::Schedule;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, duration_nanos, nanos, timestamp};
 
 /// Times that one step looks at; the next step goes on.
 const TIMES_MAX: usize = 10_000;
+/// Search budget that due times, all backfills and the next time share in one step.
+const STEP_LOOKS: usize = 40_000;
+/// Pause after a step that used up its search budget. A spec can be made so that searches never end, and the pause
+/// limits it to a small share of a core.
+const SEARCH_PAUSE: i64 = SECOND / 10;
+/// A search that took more looks than this records how far it came, so that the next one does not repeat them.
+const RESUME_FROM_LOOKS: usize = 1_000;
 /// Times of a backfill that one step takes.
 const BACKFILL_TIMES_MAX: usize = 100;
 /// Backfills leave the other half of the buffer to the spec's own times.
@@ -24,6 +31,8 @@ const BACKFILL_BUFFER_MAX: usize = BUFFER_MAX / 2;
 const STARTS_MAX: usize = 100;
 /// Bytes of them: each carries the workflow's input, and what one step sends has to fit into one entry of the log.
 const STARTS_BYTES_MAX: usize = 8 << 20;
+/// Bytes of the starts that one step sends; their answers send the next ones.
+const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
 /// How long a schedule that has nothing to do any more stays.
 const RETENTION: i64 = 7 * 24 * 3_600 * SECOND;
 
@@ -55,21 +64,23 @@ pub(super) fn miss(draft: &mut Draft<'_>, why: Missed) {
 
 /// Everything that can be done now.
 pub(super) fn go_on(draft: &mut Draft<'_>) {
-    let all_taken = take_times(draft);
-    take_backfills(draft);
+    let mut looks = STEP_LOOKS;
+    let all_taken = take_times(draft, &mut looks);
+    take_backfills(draft, &mut looks);
     work_off(draft);
-    note_wake(draft, all_taken);
+    note_wake(draft, all_taken, looks);
 }
 
 /// Before the schedule is changed: what was due by now was due as the schedule was. After a failover a pause may come
 /// before the wake, and would drop it.
 pub(super) fn catch_up(draft: &mut Draft<'_>) {
-    take_times(draft);
+    let mut looks = STEP_LOOKS;
+    take_times(draft, &mut looks);
     work_off(draft);
 }
 
 /// Buffers the actions whose times have come. Says whether no more are left.
-fn take_times(draft: &mut Draft<'_>) -> bool {
+fn take_times(draft: &mut Draft<'_>, looks: &mut usize) -> bool {
     let now = draft.now();
     let Some(schedule) = &draft.chain().schedule else { return true };
     let Ok(spec) = schedule.spec.clone() else { return true };
@@ -81,16 +92,12 @@ fn take_times(draft: &mut Draft<'_>) -> bool {
     }
     let window = duration_nanos(schedule.definition.policies.as_ref().and_then(|p| p.catchup_window.as_ref()));
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
-    let mut processed = schedule.head.processed.as_ref().map_or(now, nanos);
-    let begun = processed;
-    let mut times = spec.after(&seed, processed);
-    for _ in 0..TIMES_MAX {
-        let Some(next) = times.next().filter(|next| next.actual <= now) else {
-            // A search that found nothing at all would find nothing the next time either.
-            return !times.is_tired() || processed == begun;
-        };
-        processed = next.actual;
-        set_processed(draft, processed);
+    let processed = schedule.head.processed.as_ref().map_or(now, nanos);
+    let mut search = spec.after(&seed, processed, *looks).until(now);
+    let mut taken = 0;
+    for next in search.by_ref().take_while(|next| next.actual <= now).take(TIMES_MAX) {
+        taken += 1;
+        set_processed(draft, next.actual);
         if next.actual < updated {
             continue;
         }
@@ -100,7 +107,17 @@ fn take_times(draft: &mut Draft<'_>) -> bool {
         }
         buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false);
     }
-    false
+    if search.looks() > RESUME_FROM_LOOKS {
+        set_processed(draft, search.cleared().min(now));
+    }
+    charge(draft, looks, search.looks());
+    taken < TIMES_MAX && !search.is_exhausted()
+}
+
+/// Takes the looks that a search `used` from what is `left` of the step's budget.
+fn charge(draft: &Draft<'_>, left: &mut usize, used: usize) {
+    spend(draft, used);
+    *left = left.saturating_sub(used);
 }
 
 /// Leaves out what a new spec names before now: nothing of it is taken, and there may be millions of times since the
@@ -141,21 +158,20 @@ pub(super) fn buffer(draft: &mut Draft<'_>, at: Next, overlap_policy: ScheduleOv
 }
 
 /// Takes the next times of the first backfill, and of those after it.
-fn take_backfills(draft: &mut Draft<'_>) {
+fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
     let Some(schedule) = &draft.chain().schedule else { return };
     let Ok(spec) = schedule.spec.clone() else { return };
     let seed = seed(draft, schedule);
-    let (mut left, mut tired) = (BACKFILL_TIMES_MAX, false);
+    let mut left = BACKFILL_TIMES_MAX;
     while left > 0
-        && !tired
+        && *looks > 0
         && let Some(schedule) = &draft.chain().schedule
         && schedule.head.buffered.len() < BACKFILL_BUFFER_MAX
         && let Some(backfill) = schedule.head.backfills.first().copied()
     {
         let end = backfill.end_time.as_ref().map_or(0, nanos);
-        let begun = backfill.start_time.as_ref().map_or(0, nanos);
-        let (mut after, mut done) = (begun, true);
-        let mut times = spec.after(&seed, after);
+        let (mut after, mut done) = (backfill.start_time.as_ref().map_or(0, nanos), true);
+        let mut times = spec.after(&seed, after, *looks).until(end);
         while let Some(next) = times.next().filter(|next| next.actual <= end) {
             if left == 0 {
                 done = false;
@@ -165,19 +181,20 @@ fn take_backfills(draft: &mut Draft<'_>) {
             after = next.actual;
             left -= 1;
         }
-        tired = times.is_tired();
-        done &= !tired || after == begun;
+        charge(draft, looks, times.looks());
+        done &= !times.is_exhausted();
         let Some(schedule) = draft.schedule_mut() else { return };
         if done {
             schedule.head.backfills.remove(0);
         } else if let Some(first) = schedule.head.backfills.first_mut() {
-            first.start_time = Some(timestamp(after));
+            first.start_time = Some(timestamp(after.max(times.cleared())));
         }
     }
 }
 
 /// Starts what the overlap policies let start, as far as it is known what runs.
 fn work_off(draft: &mut Draft<'_>) {
+    let mut workflow_bytes = None;
     loop {
         let Some(schedule) = &draft.chain().schedule else { return };
         let definition = schedule.definition.clone();
@@ -192,8 +209,11 @@ fn work_off(draft: &mut Draft<'_>) {
         ask_running(draft);
         let Some(schedule) = &draft.chain().schedule else { return };
         let head = &schedule.head;
-        let room = starts_max(workflow).saturating_sub(head.starting.len());
-        if head.buffered.is_empty() || room == 0 {
+        if head.buffered.is_empty() {
+            return;
+        }
+        let room = room_for_starts(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
+        if room == 0 {
             return;
         }
         let is_running = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
@@ -233,9 +253,10 @@ fn work_off(draft: &mut Draft<'_>) {
     }
 }
 
-/// How many starts of this workflow may be under way at once.
-fn starts_max(workflow: &NewWorkflowExecutionInfo) -> usize {
-    (STARTS_BYTES_MAX / workflow.encoded_len().max(1)).clamp(1, STARTS_MAX)
+/// How many starts of a workflow with this encoded size the step may send beside those that are `under_way`.
+fn room_for_starts(workflow_bytes: usize, under_way: usize) -> usize {
+    let fitting = |bytes_max: usize| (bytes_max / workflow_bytes.max(1)).clamp(1, STARTS_MAX);
+    fitting(STARTS_BYTES_MAX).saturating_sub(under_way).min(fitting(STEP_STARTS_BYTES_MAX))
 }
 
 /// Asks after the workflows that were running when last heard of, if that matters to what is in the buffer.
@@ -280,13 +301,16 @@ fn take_one(draft: &mut Draft<'_>, manual: bool) -> bool {
     true
 }
 
-fn note_wake(draft: &mut Draft<'_>, all_taken: bool) {
+fn note_wake(draft: &mut Draft<'_>, all_taken: bool, looks: usize) {
     let now = draft.now();
     let Some(schedule) = &draft.chain().schedule else { return };
-    let next = next_time(schedule, &seed(draft, schedule));
-    let goes_on = !all_taken || can_backfill(schedule);
-    let wake = if goes_on { Some(now) } else { next.or_else(|| removal(schedule)) };
-    if !goes_on && next.is_none() && wake.is_some_and(|wake| wake <= now) {
+    let next = if !all_taken || can_backfill(schedule) {
+        Some(if looks == 0 { now.saturating_add(SEARCH_PAUSE) } else { now })
+    } else {
+        next_time(draft, schedule, looks)
+    };
+    let wake = next.or_else(|| removal(schedule));
+    if next.is_none() && wake.is_some_and(|wake| wake <= now) {
         draft.set_schedule(None);
         return;
     }
@@ -308,12 +332,14 @@ fn can_backfill(schedule: &Schedule) -> bool {
         && !head.running.iter().any(|run| run.asked)
 }
 
-/// The next time at which an action is to be taken.
-fn next_time(schedule: &Schedule, seed: &str) -> Option<UnixNanos> {
+/// The next time at which an action is to be taken or, if the search runs out of budget, at which it has to go on.
+fn next_time(draft: &Draft<'_>, schedule: &Schedule, looks: usize) -> Option<UnixNanos> {
     if !takes_actions(schedule) {
         return None;
     }
-    super::show::future_times(schedule, seed, 0, 1).first().copied()
+    let FutureTimes { times, stopped_at, looks } = future_times(schedule, &seed(draft, schedule), 0, 1, looks);
+    spend(draft, looks);
+    times.first().copied().or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_PAUSE))))
 }
 
 /// When the schedule goes, if nothing else happens to it.

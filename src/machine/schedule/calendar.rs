@@ -28,6 +28,14 @@ pub(super) struct Times {
     pub second: u64,
 }
 
+/// How far a bounded search in one calendar came.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Probe {
+    Match(DateTime),
+    /// It ran out of looks: nothing before this time matches.
+    NotBefore(DateTime),
+}
+
 impl Calendar {
     pub fn new(spec: &StructuredCalendarSpec) -> Self {
         Self {
@@ -54,11 +62,20 @@ impl Calendar {
         self.has_year(date.year()) && has(self.month, date.month()) && self.has_day(date)
     }
 
-    /// The first match from `from` on, before `end`; none when it has looked at enough days.
-    pub fn next(&self, from: DateTime, end: DateTime, looks: &mut u32) -> Option<DateTime> {
+    /// Whether all of its years are before this one.
+    pub fn ends_before(&self, year: i16) -> bool {
+        self.years.is_some() && self.year_after(year.saturating_sub(1)).is_none()
+    }
+
+    /// Looks for the first match from `from` on and before `end`; `None` when there is none. Each day, month or year
+    /// that it skips takes one of `looks`, and it skips at least one.
+    pub fn next(&self, from: DateTime, end: DateTime, looks: &mut usize) -> Option<Probe> {
         let mut at = from;
         while at < end {
-            *looks = looks.checked_sub(1)?;
+            if *looks == 0 && at > from {
+                return Some(Probe::NotBefore(at));
+            }
+            *looks = looks.saturating_sub(1);
             let date = at.date();
             let later = if !self.has_year(date.year()) {
                 Date::new(self.year_after(date.year())?, 1, 1).ok()?
@@ -67,7 +84,7 @@ impl Calendar {
             } else if !self.has_day(date) {
                 date.tomorrow().ok()?
             } else if let Some(found) = self.times.from(at) {
-                return Some(found).filter(|found| *found < end);
+                return (found < end).then_some(Probe::Match(found));
             } else {
                 date.tomorrow().ok()?
             };
@@ -87,8 +104,9 @@ impl Calendar {
     }
 
     fn year_after(&self, year: i16) -> Option<i16> {
-        let years = YEARS.filter_map(|year| i16::try_from(year).ok());
-        years.skip_while(|later| *later <= year).find(|later| self.has_year(*later))
+        let skipped = u32::try_from(i32::from(year) + 1 - YEARS.start()).unwrap_or(0);
+        let later = self.years?.checked_shr(skipped).filter(|later| *later != 0)?;
+        i16::try_from(YEARS.start() + i32::try_from(skipped + later.trailing_zeros()).ok()?).ok()
     }
 }
 
@@ -129,17 +147,35 @@ fn lowest(bits: u64, from: i8) -> Option<i8> {
 }
 
 fn bits(ranges: &[Range], max: i32) -> u64 {
-    ranges.iter().flat_map(|range| values(range, max)).fold(0, |bits, value| bits | 1 << value)
+    ranges.iter().flat_map(|range| values(range, 0, max)).fold(0, |bits, value| bits | 1 << value)
 }
 
 fn years(ranges: &[Range]) -> u128 {
-    let values = ranges.iter().flat_map(|range| values(range, *YEARS.end()));
+    let values = ranges.iter().flat_map(|range| values(range, *YEARS.start(), *YEARS.end()));
     values.fold(0, |bits, year| bits | u32::try_from(year - YEARS.start()).map_or(0, |known| 1 << known))
 }
 
 /// Values of a range within what its field can have: excluded calendars come unchecked.
-fn values(range: &Range, max: i32) -> impl Iterator<Item = i32> + use<> {
+fn values(range: &Range, min: i32, max: i32) -> impl Iterator<Item = i32> + use<> {
     let end = range.end.max(range.start).min(max);
-    let step = usize::try_from(range.step).unwrap_or(1).max(1);
-    (range.start.max(0)..=end).step_by(step)
+    let (start, step) = (range.start.max(0), range.step.max(1));
+    // Jump to the first value from `min` on: a range of years may start at 0.
+    let first = if start < min { min.saturating_add((start - min).rem_euclid(step)) } else { start };
+    (first..=end).step_by(usize::try_from(step).unwrap_or(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec::Vec;
+
+    #[test]
+    fn year_ranges_are_not_counted_up_from_year_zero() {
+        let years = |start, end, step| values(&Range { start, end, step }, 2000, 2100).collect::<Vec<_>>();
+        assert_eq!(years(0, i32::MAX, 0).len(), 101);
+        assert_eq!(years(3, 2020, 7), [2005, 2012, 2019]);
+        assert_eq!(years(-5, 2001, 1_000), [2000]);
+        assert_eq!(years(1, 3_000, i32::MAX), []);
+        assert_eq!(years(2030, 0, 0), [2030]);
+    }
 }

@@ -15,9 +15,18 @@ use crate::stamp::{duration, duration_nanos};
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;
+/// Calendars, cron strings, intervals and exclusions of one spec, together.
+const ENTRIES_MAX: usize = 1_000;
+/// Ranges in all fields of all calendars of one spec.
+const RANGES_MAX: usize = 10_000;
+/// Bytes of TZif data; the largest real zones have about 4,000.
+const ZONE_BYTES_MAX: usize = 16 << 10;
+/// Mistakes in one calendar that an error message lists.
+const ERRORS_MAX: usize = 20;
 
 /// The same times, said with ranges and intervals alone; or why the spec is refused.
 pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
+    check_size(spec)?;
     let mut spec = spec.clone();
     for calendar in core::mem::take(&mut spec.calendar) {
         spec.structured_calendar.push(structured(&calendar)?);
@@ -42,6 +51,8 @@ pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
         }
         spec.timezone_name = zone;
     }
+    // The canonical form is what clients read and send back in an update, so it must fit too.
+    check_size(&spec)?;
     for calendar in &spec.structured_calendar {
         check_calendar(calendar)?;
     }
@@ -49,6 +60,28 @@ pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
         check_interval(interval)?;
     }
     Ok(spec)
+}
+
+/// Limits the work of parsing a spec and of each search in it.
+fn check_size(spec: &ScheduleSpec) -> Result<(), String> {
+    let structured = || spec.structured_calendar.iter().chain(&spec.exclude_structured_calendar);
+    let written = || spec.calendar.iter().chain(&spec.exclude_calendar);
+    let entries = structured().count() + written().count() + spec.cron_string.len() + spec.interval.len();
+    let fields =
+        structured().flat_map(|c| [&c.second, &c.minute, &c.hour, &c.day_of_month, &c.month, &c.year, &c.day_of_week]);
+    let texts =
+        written().flat_map(|c| [&c.second, &c.minute, &c.hour, &c.day_of_month, &c.month, &c.year, &c.day_of_week]);
+    let commas: usize = texts.chain(&spec.cron_string).map(|text| text.matches(',').count()).sum();
+    for (what, count, most) in [
+        ("calendars, cron strings, intervals and exclusions", entries, ENTRIES_MAX),
+        ("ranges", fields.map(Vec::len).sum::<usize>() + commas, RANGES_MAX),
+        ("bytes of time zone data", spec.timezone_data.len(), ZONE_BYTES_MAX),
+    ] {
+        if count > most {
+            return Err(format!("it has {count} {what}; the limit is {most}"));
+        }
+    }
+    Ok(())
 }
 
 const CONFLICTING_ZONES: &str = "conflicting timezone names";
@@ -89,6 +122,7 @@ fn check_calendar(calendar: &StructuredCalendarSpec) -> Result<(), String> {
             }
         }
     }
+    errors.truncate(ERRORS_MAX);
     if calendar.comment.len() > COMMENT_BYTES_MAX {
         errors.push("comment is too long".to_string());
     }

@@ -14,7 +14,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleRespo
 use bytes::Bytes;
 use prost::Message;
 
-use super::{NAMESPACE_DIVISION, advance, complete_ranges, conflict_token, not_found, seed, start_workflow};
+use super::{
+    NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
+};
 use crate::chain::Schedule;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos, timestamp};
@@ -31,6 +33,17 @@ const LISTED_TIMES: usize = 5;
 const LISTED_ACTIONS: usize = 5;
 /// Calendars, intervals and exclusions that a listing shows, each.
 const LISTED_SPECS: usize = 10;
+/// Search budget for the future times in a listing. Every step that changes a schedule pays it twice.
+const LISTED_LOOKS: usize = 10_000;
+
+/// What a search for a schedule's next times found.
+#[derive(Debug, Default)]
+pub(super) struct FutureTimes {
+    pub times: Vec<UnixNanos>,
+    /// Set when the search ran out of budget: how far it came.
+    pub stopped_at: Option<UnixNanos>,
+    pub looks: usize,
+}
 
 pub(crate) fn describe(draft: Draft<'_>) -> Step {
     let Some(schedule) = &draft.chain().schedule else { return draft.reject(not_found()) };
@@ -39,7 +52,9 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
     complete_ranges(&mut spec);
     // Time that is spent paused goes by.
     let after = if advance::takes_actions(schedule) { 0 } else { draft.now() };
-    let times = future_times(schedule, &seed(&draft, schedule), after, FUTURE_TIMES);
+    let FutureTimes { times, looks, .. } =
+        future_times(schedule, &seed(&draft, schedule), after, FUTURE_TIMES, READ_LOOKS);
+    spend(&draft, looks);
     let execution = |run: &record::ScheduleRunning| WorkflowExecution {
         workflow_id: run.workflow_id.clone(),
         run_id: run.first_run_id.clone(),
@@ -76,22 +91,45 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
 }
 
 /// The next times at which actions are to be taken, were the schedule not paused; those after `after` only.
-pub(super) fn future_times(schedule: &Schedule, seed: &str, after: UnixNanos, most: usize) -> Vec<UnixNanos> {
-    let Ok(spec) = &schedule.spec else { return Vec::new() };
+pub(super) fn future_times(
+    schedule: &Schedule,
+    seed: &str,
+    after: UnixNanos,
+    most: usize,
+    looks: usize,
+) -> FutureTimes {
+    let Ok(spec) = &schedule.spec else { return FutureTimes::default() };
     let head = &schedule.head;
     let left = head.state.as_ref().filter(|state| state.limited_actions).map(|state| state.remaining_actions);
     let most = left.map_or(most, |left| most.min(usize::try_from(left).unwrap_or(0)));
     let updated = head.update_time.as_ref().map_or(i64::MIN, nanos);
     let after = head.processed.as_ref().map_or(0, nanos).max(after);
-    spec.after(seed, after).map(|next| next.actual).filter(|actual| *actual >= updated).take(most).collect()
+    let mut search = spec.after(seed, after, looks);
+    let times = search.by_ref().map(|next| next.actual).filter(|actual| *actual >= updated).take(most).collect();
+    FutureTimes { times, stopped_at: search.is_exhausted().then(|| search.cleared()), looks: search.looks() }
 }
 
 /// The row behind listings: among workflows a schedule is an open run of its own kind.
 pub fn listed(chain: &ChainId, schedule: &Schedule) -> record::Visibility {
+    record_with(chain, schedule, listed_times(chain, schedule).times)
+}
+
+/// As [`listed`], charging the search to the step.
+pub(crate) fn listed_in(draft: &Draft<'_>, schedule: &Schedule) -> record::Visibility {
+    let future = listed_times(draft.id(), schedule);
+    spend(draft, future.looks);
+    record_with(draft.id(), schedule, future.times)
+}
+
+fn listed_times(chain: &ChainId, schedule: &Schedule) -> FutureTimes {
+    let seed = alloc::format!("{}-{}", chain.namespace_id, schedule.definition.schedule_id);
+    future_times(schedule, &seed, 0, LISTED_TIMES, LISTED_LOOKS)
+}
+
+fn record_with(chain: &ChainId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
     let (definition, head) = (&schedule.definition, &schedule.head);
-    let seed = alloc::format!("{}-{}", chain.namespace_id, definition.schedule_id);
     let mut memo = definition.memo.clone().unwrap_or_default();
-    memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, &seed)));
+    memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
     let mut attributes = definition.search_attributes.clone().unwrap_or_default();
     let paused = head.state.as_ref().is_some_and(|state| state.paused);
     for (name, kind, value) in [
@@ -116,7 +154,7 @@ pub fn listed(chain: &ChainId, schedule: &Schedule) -> record::Visibility {
     }
 }
 
-fn list_info(schedule: &Schedule, seed: &str) -> ScheduleListInfo {
+fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
     let (definition, head) = (&schedule.definition, &schedule.head);
     let asked = definition.spec.as_ref();
     let spec = ScheduleSpec {
@@ -137,7 +175,7 @@ fn list_info(schedule: &Schedule, seed: &str) -> ScheduleListInfo {
         notes: state.map(|state| state.notes.clone()).unwrap_or_default(),
         paused: state.is_some_and(|state| state.paused),
         recent_actions: head.recent_actions.iter().skip(recent).cloned().collect(),
-        future_action_times: future_times(schedule, seed, 0, LISTED_TIMES).into_iter().map(timestamp).collect(),
+        future_action_times: times.into_iter().map(timestamp).collect(),
         ..ScheduleListInfo::default()
     }
 }

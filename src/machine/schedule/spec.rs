@@ -5,6 +5,9 @@
 //! comes twice matches twice. Intervals count from the Unix epoch. A time is named when a calendar or an
 //! interval names it, no excluded calendar does, and it lies between start and end. Jitter follows from the
 //! time and a seed alone, and never reaches the following time.
+//!
+//! A [`Search`] has a budget of *looks*: days, clock changes and excluded times examined. One that exhausts it has
+//! always advanced, and says where another search can resume.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -16,14 +19,18 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
-use super::calendar::{Calendar, Times, YEARS};
+use super::calendar::{Calendar, Probe, Times, YEARS};
 use crate::stamp::{UnixNanos, duration_nanos, nanos};
 use crate::{cron, ids};
 
 const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
-/// Days, clock changes and excluded times that one search looks at: a spec can be made so that nothing is ever found.
-const LOOKS_MAX: u32 = 200_000;
+/// Looks spent on one calendar before the others get their turn.
+const PROBE_LOOKS: usize = 32;
+/// A time zone given as data may change its offset at most this often within the span of the largest jitter. Jitter
+/// needs a lookahead over that span, which cannot be split between steps.
+const CHANGES_MAX: usize = 8;
+const JITTER_MS_MAX: u64 = u32::MAX as u64;
 
 /// A spec, ready to be asked.
 #[derive(Debug)]
@@ -52,10 +59,23 @@ pub struct Search<'a> {
     spec: &'a Spec,
     seed: &'a str,
     after: UnixNanos,
-    /// What each calendar names next, in seconds; looked for again when that is over. `None`: nothing more.
-    known: Vec<Option<i64>>,
-    /// What it may still look at.
-    looks: u32,
+    /// No nominal time after this is looked for.
+    until: UnixNanos,
+    /// The end of the last stretch that was found to be empty or excluded.
+    cleared: UnixNanos,
+    /// What is known of each calendar; probed again when the search passes it. `None`: it names nothing more.
+    known: Vec<Option<Candidate>>,
+    looks: usize,
+    looks_max: usize,
+    exhausted: bool,
+}
+
+/// The first second after some time that may be named. Of two at the same second the named one sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    at: i64,
+    /// It is not named, and only marks how far a calendar was probed in vain.
+    is_gap: bool,
 }
 
 /// A time that a spec names.
@@ -89,25 +109,54 @@ impl Spec {
         })
     }
 
-    /// The times after `after` that the spec names, as far as one step may look for them.
-    pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos) -> Search<'a> {
-        let known = self.calendars.iter().map(|calendar| calendar.can_match().then_some(i64::MIN)).collect();
-        Search { spec: self, seed, after, known, looks: LOOKS_MAX }
+    /// Searches for the times after `after`, with a budget of `looks`. The first probe of every calendar comes on top
+    /// of the budget: without it the search could not advance.
+    pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos, looks: usize) -> Search<'a> {
+        let unknown = Candidate { at: i64::MIN, is_gap: true };
+        let known: Vec<_> = self.calendars.iter().map(|calendar| calendar.can_match().then_some(unknown)).collect();
+        let (until, looks_max) = (self.end.unwrap_or(UnixNanos::MAX), 1 + looks + known.len() * (1 + PROBE_LOOKS));
+        let looks = known.len();
+        Search { spec: self, seed, after, until, cleared: after, known, looks, looks_max, exhausted: false }
     }
 
-    /// Goes through the stretches of time in which the zone's offset stays the same.
-    fn next_of(&self, calendar: &Calendar, after: i64, looks: &mut u32) -> Option<i64> {
+    /// Checks that the time zone changes its offset no more often than searches can afford; real zones never do.
+    ///
+    /// # Errors
+    /// A message for the client.
+    pub(super) fn check_zone(&self) -> Result<(), String> {
+        let changes = self.zone.following(Timestamp::MIN).map(|change| change.timestamp().as_millisecond());
+        // More than the largest accepted data holds; a recurring rule follows those, with two changes a year.
+        let changes: Vec<i64> = changes.take(4_096).collect();
+        let mut spans = changes.iter().zip(changes.iter().skip(CHANGES_MAX));
+        if spans.any(|(first, last)| last.abs_diff(*first) < JITTER_MS_MAX) {
+            return Err("the time zone data has too many transitions close together".to_string());
+        }
+        Ok(())
+    }
+
+    /// Probes a calendar for its first time after `after`, through the stretches of time in which the zone's offset
+    /// stays the same. `None`: there is none.
+    fn probe(&self, calendar: &Calendar, after: i64, looks: &mut usize) -> Option<Candidate> {
         let limit = Date::new(i16::try_from(*YEARS.end()).ok()? + 1, 1, 1).ok()?.at(0, 0, 0, 0);
         let mut from = Timestamp::from_second(after.checked_add(1)?).ok()?;
+        // Two days early, because a clock change may step back over New Year.
+        if self.local(after.saturating_sub(2 * DAY_SECONDS)).is_some_and(|local| calendar.ends_before(local.year())) {
+            return None;
+        }
         loop {
-            *looks = looks.checked_sub(1)?;
+            *looks = looks.saturating_sub(1);
             let offset = self.zone.to_offset(from);
             let change = self.zone.following(from).map(|t| t.timestamp()).find(|at| *at > from);
             let end = change.map_or(limit, |at| offset.to_datetime(at)).min(limit);
-            if let Some(found) = calendar.next(offset.to_datetime(from), end, looks) {
-                return Some(offset.to_timestamp(found).ok()?.as_second());
+            let second = |local: DateTime| offset.to_timestamp(local).ok().map(Timestamp::as_second);
+            match calendar.next(offset.to_datetime(from), end, looks) {
+                Some(Probe::Match(found)) => return Some(Candidate { at: second(found)?, is_gap: false }),
+                Some(Probe::NotBefore(local)) => return Some(Candidate { at: second(local)? - 1, is_gap: true }),
+                None => from = change.filter(|_| end < limit)?,
             }
-            from = change.filter(|_| end < limit)?;
+            if *looks == 0 {
+                return Some(Candidate { at: from.as_second() - 1, is_gap: true });
+            }
         }
     }
 
@@ -143,45 +192,73 @@ impl Spec {
 }
 
 impl Search<'_> {
-    /// Whether it ended because it had looked at enough; there may be further times.
-    pub fn is_tired(&self) -> bool {
-        self.looks == 0
+    /// Ends the search at this nominal time.
+    #[must_use]
+    pub fn until(self, until: UnixNanos) -> Self {
+        Self { until: self.until.min(until), ..self }
     }
 
-    fn first_not_excluded(&mut self, after: i64) -> Option<i64> {
-        let mut after = after;
+    /// Whether it ended because its budget was used up; there may be further times after [`Search::cleared`].
+    pub fn is_exhausted(&self) -> bool {
+        self.exhausted
+    }
+
+    /// A time up to which the spec names nothing besides the times that were returned. A later search may start there.
+    pub fn cleared(&self) -> UnixNanos {
+        self.cleared
+    }
+
+    /// Looks spent so far.
+    pub fn looks(&self) -> usize {
+        self.looks
+    }
+
+    fn first_not_excluded(&mut self, mut after: i64) -> Option<i64> {
         loop {
-            let candidate = self.raw(after)?;
-            if self.spec.end.is_some_and(|end| candidate.saturating_mul(SECOND) > end) {
+            if self.looks >= self.looks_max {
+                self.exhausted = true;
                 return None;
             }
-            let local = self.spec.local(candidate)?;
-            if i32::from(local.year()) > *YEARS.end() {
-                return None;
-            }
-            let Some(exclude) = self.spec.excludes.iter().find(|exclude| exclude.matches(local)) else {
-                return Some(candidate);
+            let candidate = self.raw(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
+            let local = self.spec.local(candidate.at).filter(|local| i32::from(local.year()) <= *YEARS.end())?;
+            after = if candidate.is_gap {
+                candidate.at
+            } else if let Some(exclude) = self.spec.excludes.iter().find(|exclude| exclude.matches(local)) {
+                self.spec.last_excluded(exclude, candidate.at, local)
+            } else {
+                return Some(candidate.at);
             };
-            after = self.spec.last_excluded(exclude, candidate, local);
+            self.cleared = after.saturating_mul(SECOND);
         }
     }
 
-    /// The first time after `after`, which never falls, that a calendar or an interval names.
-    fn raw(&mut self, after: i64) -> Option<i64> {
+    /// The first candidate after `after`, among all calendars and intervals.
+    fn raw(&mut self, after: i64) -> Option<Candidate> {
         let spec = self.spec;
-        let parts = spec.calendars.len() + spec.intervals.len() + spec.excludes.len();
-        self.looks = self.looks.saturating_sub(1 + u32::try_from(parts / 8).unwrap_or(u32::MAX));
+        self.looks += 1 + (spec.calendars.len() + spec.intervals.len()) / 32 + spec.excludes.len() / 16;
         for (next, calendar) in self.known.iter_mut().zip(&spec.calendars) {
-            if next.is_some_and(|next| next <= after) {
-                *next = spec.next_of(calendar, after, &mut self.looks);
+            if next.is_some_and(|next| next.at <= after) {
+                let mut left = PROBE_LOOKS;
+                *next = spec.probe(calendar, after, &mut left);
+                self.looks += PROBE_LOOKS - left;
             }
         }
-        // What was not looked at to its end may name an earlier time.
-        if self.is_tired() {
-            return None;
-        }
-        let intervals = spec.intervals.iter().map(|interval| interval.next(after));
+        let intervals = spec.intervals.iter().map(|interval| Candidate { at: interval.next(after), is_gap: false });
         self.known.iter().flatten().copied().chain(intervals).min()
+    }
+
+    /// The largest jitter for a time, in milliseconds: it stays below the following time, excluded or not.
+    fn jitter_ms_max(&mut self, nominal: i64) -> u64 {
+        let (most, mut after) = (self.spec.jitter_ms.min(JITTER_MS_MAX), nominal);
+        let distance = |at: i64| at.abs_diff(nominal).saturating_mul(1_000);
+        while distance(after) < most {
+            match self.raw(after) {
+                Some(Candidate { at, is_gap: true }) => after = at,
+                Some(Candidate { at, is_gap: false }) => return most.min(distance(at)),
+                None => break,
+            }
+        }
+        most
     }
 }
 
@@ -191,16 +268,7 @@ impl Iterator for Search<'_> {
     fn next(&mut self) -> Option<Next> {
         let after = self.after.max(self.spec.start.saturating_sub(SECOND)).div_euclid(SECOND);
         let nominal = self.first_not_excluded(after)?;
-        let mut jitter_ms = self.spec.jitter_ms;
-        if jitter_ms > 0 {
-            let following = self.raw(nominal);
-            if self.is_tired() {
-                return None;
-            }
-            let room = following.map_or(i64::MAX, |following| (following - nominal).saturating_mul(1_000));
-            jitter_ms = jitter_ms.min(u64::try_from(room).unwrap_or(0));
-        }
-        let jitter = (u64::from(hash(self.seed, nominal)) * jitter_ms.min(u64::from(u32::MAX))) >> 32;
+        let jitter = (u64::from(hash(self.seed, nominal)) * self.jitter_ms_max(nominal)) >> 32;
         let nominal = nominal.checked_mul(SECOND)?;
         let next = Next { nominal, actual: nominal.saturating_add(i64::try_from(jitter).ok()? * 1_000_000) };
         self.after = next.actual;
@@ -282,7 +350,7 @@ mod tests {
 
     impl Spec {
         fn next(&self, seed: &str, after: UnixNanos) -> Option<Next> {
-            self.after(seed, after).next()
+            self.after(seed, after, 200_000).next()
         }
     }
 
@@ -433,17 +501,45 @@ mod tests {
             interval: [every(1, 0)].into(),
             // Every second is excluded, but no calendar excludes a whole minute.
             exclude_calendar: [odd("*/2"), odd("1/2")].into(),
-            cron_string: never(20_000),
+            cron_string: never(900),
             ..ScheduleSpec::default()
         };
         let spec = compiled(&spec);
-        let mut search = spec.after("seed", at("2026-01-01T00:00:00Z"));
-        assert_eq!((search.next(), search.is_tired()), (None, true));
+        let mut search = spec.after("seed", at("2026-01-01T00:00:00Z"), 40_000);
+        assert_eq!((search.next(), search.is_exhausted()), (None, true));
+        assert!(search.cleared() > at("2026-01-01T00:00:00Z"));
         // What is found is found once, however much is named besides.
-        let cron_string = [never(1_000), cron("* * * * *").cron_string].concat();
+        let cron_string = [never(999), cron("* * * * *").cron_string].concat();
         let many = ScheduleSpec { cron_string, ..ScheduleSpec::default() };
         let many = compiled(&many);
-        assert_eq!(many.after("seed", at("2026-01-01T00:00:00Z")).take(500).count(), 500);
+        assert_eq!(many.after("seed", at("2026-01-01T00:00:00Z"), 40_000).take(500).count(), 500);
+    }
+
+    #[test]
+    fn searches_with_the_smallest_budget_resume_and_find_the_same_times() {
+        let rare = ["0 0 29 2 mon", "30 1 13 * fri", "0 12 1 1 * 2031"];
+        let spec = compiled(&ScheduleSpec {
+            cron_string: rare.map(ToString::to_string).into(),
+            exclude_calendar: [calendar("*", "3-8")].into(),
+            timezone_name: "America/New_York".to_string(),
+            jitter: Some(Duration { seconds: 40 * DAY_SECONDS, nanos: 0 }),
+            ..ScheduleSpec::default()
+        });
+        let (mut after, end) = (at("2026-01-01T00:00:00Z"), at("2050-01-01T00:00:00Z"));
+        let at_once: Vec<Next> = spec.after("seed", after, 1_000_000).until(end).collect();
+        assert!(at_once.iter().any(|next| text(next.nominal) == "2044-02-29T05:00:00Z"));
+        let mut resumed = Vec::new();
+        loop {
+            let mut search = spec.after("seed", after, 0).until(end);
+            resumed.extend(&mut search);
+            if !search.is_exhausted() {
+                break;
+            }
+            let reached = search.cleared().max(resumed.last().map_or(0, |next: &Next| next.actual));
+            assert!(reached > after, "every search advances");
+            after = reached;
+        }
+        assert_eq!(resumed, at_once);
     }
 
     #[test]

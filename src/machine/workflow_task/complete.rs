@@ -36,6 +36,9 @@ pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkf
     let (Some(token), Some(request)) = (&input.token, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
+    if let Err(text) = command::check_counts(request.commands.len(), request.messages.len()) {
+        return draft.reject(reply::invalid_argument(text));
+    }
     if let Some(completed) = answered_before(&draft, token) {
         return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
@@ -169,6 +172,7 @@ fn carry_out(
         children: BTreeSet::new(),
         eager_activities: Vec::new(),
         messages: request.messages.clone(),
+        cache: Default::default(),
     };
     for command in &request.commands {
         command::apply(draft, &mut ctx, command)?;

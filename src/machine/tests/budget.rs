@@ -1,0 +1,423 @@
+//! Work budgets and count limits: expensive inputs do bounded work per step, and later steps finish it.
+
+#![allow(deprecated, reason = "clients still send exclusions as calendar strings")]
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX, is_short};
+use bristlecone_machine::reply::code;
+use bristlecone_machine::schedule::ID_PREFIX;
+use bristlecone_machine::stamp::{NamespaceLookup, duration, timestamp};
+use bristlecone_machine::{Chain, Input, Limits, Namespace, Row, Stamp, Step, check, step};
+use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::chain::{ChainId, CompleteWorkflowTask, Poll, Rejection, StartWorkflowTask, Wake, reply};
+use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
+use bristlecone_proto::temporal::api::command::v1::command::Attributes;
+use bristlecone_proto::temporal::api::command::v1::{
+    Command, ModifyWorkflowPropertiesCommandAttributes, ScheduleActivityTaskCommandAttributes,
+    StartTimerCommandAttributes, UpsertWorkflowSearchAttributesCommandAttributes,
+};
+use bristlecone_proto::temporal::api::common::v1::{
+    ActivityType, Memo, Payload, RetryPolicy, SearchAttributes, WorkflowExecution, WorkflowType,
+};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, IndexedValueType, ScheduleOverlapPolicy};
+use bristlecone_proto::temporal::api::schedule::v1::{
+    BackfillRequest, CalendarSpec, IntervalSpec, Range, Schedule, ScheduleAction, SchedulePatch, ScheduleSpec,
+    StructuredCalendarSpec, schedule_action,
+};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    CreateScheduleRequest, ListScheduleMatchingTimesRequest, PatchScheduleRequest, PauseActivityRequest,
+    RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest, UpdateActivityOptionsRequest,
+    pause_activity_request, update_activity_options_request,
+};
+use prost::Message;
+
+const SECOND: i64 = 1_000_000_000;
+const HOUR: i64 = 3_600 * SECOND;
+/// 2026-01-01T00:00:00Z.
+const START: i64 = 1_767_225_600 * SECOND;
+/// Work units that no step which can be split may exceed.
+const STEP_WORK_MAX: usize = 20_000;
+
+#[derive(Debug)]
+struct NoNamespaces;
+
+impl NamespaceLookup for NoNamespaces {
+    fn id_of(&self, _: &str) -> Option<String> {
+        None
+    }
+}
+
+/// One entity, woken the way a shard does it: only for a deadline row that was written since the last wake.
+struct Entity {
+    chain: Chain,
+    now: i64,
+    steps: u128,
+    limits: Limits,
+    armed: BTreeSet<i64>,
+}
+
+impl Entity {
+    fn new(workflow_id: &str) -> Self {
+        let id = ChainId { namespace_id: "n".into(), workflow_id: workflow_id.into(), namespace: "default".into() };
+        Self { chain: Chain::new(id), now: START, steps: 0, limits: Limits::default(), armed: BTreeSet::new() }
+    }
+
+    fn workflow() -> Self {
+        let mut entity = Self::new("wf");
+        let request = StartWorkflowExecutionRequest {
+            namespace: "default".into(),
+            workflow_id: "wf".into(),
+            workflow_type: Some(WorkflowType { name: "W".into() }),
+            task_queue: queue(),
+            request_id: "start".into(),
+            ..Default::default()
+        };
+        assert_eq!(rejection(&entity.send(Kind::Start(request.into()))), None);
+        entity
+    }
+
+    fn schedule(spec: ScheduleSpec, backfill_request: Vec<BackfillRequest>) -> (Self, Step) {
+        let workflow = NewWorkflowExecutionInfo {
+            workflow_id: "w".into(),
+            workflow_type: Some(WorkflowType { name: "W".into() }),
+            task_queue: queue(),
+            ..Default::default()
+        };
+        let action = Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) });
+        let request = CreateScheduleRequest {
+            schedule_id: "s".into(),
+            schedule: Some(Schedule { spec: Some(spec), action, ..Default::default() }),
+            initial_patch: Some(SchedulePatch { backfill_request, ..Default::default() }),
+            ..Default::default()
+        };
+        let mut entity = Self::new(&format!("{ID_PREFIX}s"));
+        let step = entity.send(Kind::CreateSchedule(request.into()));
+        (entity, step)
+    }
+
+    fn send(&mut self, kind: Kind) -> Step {
+        self.steps += 1;
+        let search_attributes = ["A", "B"].map(|name| (name.to_string(), IndexedValueType::Keyword.into())).into();
+        let namespace = Namespace { id: "n".into(), name: "default".into(), search_attributes, ..Default::default() };
+        let at = Stamp {
+            now: self.now,
+            seed: self.steps,
+            limits: &self.limits,
+            namespace: &namespace,
+            namespaces: &NoNamespaces,
+            caller_timeout_ms: 0,
+        };
+        let mut step = step(&self.chain, &Input { kind: Some(kind), origin: None }, &at);
+        if let Some(next) = step.next.take() {
+            self.chain = next;
+            self.chain.settle();
+        }
+        check(&self.chain).expect("the invariants hold");
+        for row in &step.rows {
+            match row {
+                Row::Deadline { due, armed: true } => self.armed.insert(*due),
+                Row::Deadline { due, armed: false } => self.armed.remove(due),
+                _ => false,
+            };
+        }
+        step
+    }
+
+    fn wake(&mut self) -> Step {
+        self.now = self.now.max(self.armed.pop_first().expect("a deadline is armed"));
+        let step = self.send(Kind::Wake(Wake {}));
+        assert!(step.work <= STEP_WORK_MAX, "a wake did {} units of work", step.work);
+        step
+    }
+
+    /// Starts the first workflow task and completes it.
+    fn complete(&mut self, request: RespondWorkflowTaskCompletedRequest) -> Step {
+        let run_id = self.chain.current().expect("a run").id.clone();
+        let poll = Some(Poll { request_id: "poll".into(), queue: queue(), ..Default::default() });
+        let start = StartWorkflowTask { run_id, scheduled_event_id: 2, attempt: 1, stamp: 0, poll };
+        let Some(reply::Kind::WorkflowTaskStarted(started)) = self.send(Kind::StartWorkflowTask(start)).reply.kind
+        else {
+            panic!("the task starts")
+        };
+        let (count, begun) = (request.commands.len(), Instant::now());
+        let complete = CompleteWorkflowTask { token: started.token, request: Some(request.into()) };
+        let step = self.send(Kind::CompleteWorkflowTask(complete));
+        println!("{count} commands took {:?}", begun.elapsed());
+        step
+    }
+
+    fn commands(&mut self, commands: impl IntoIterator<Item = Command>) -> Step {
+        self.complete(RespondWorkflowTaskCompletedRequest {
+            commands: commands.into_iter().collect(),
+            ..Default::default()
+        })
+    }
+
+    fn is_running(&self) -> bool {
+        self.chain.current().expect("a run").is_running()
+    }
+
+    fn backfills(&self) -> usize {
+        self.chain.schedule.as_ref().expect("a schedule").head.backfills.len()
+    }
+
+    /// Ids of the workflows that the schedule has asked to start.
+    fn started(&self) -> Vec<String> {
+        let head = &self.chain.schedule.as_ref().expect("a schedule").head;
+        head.starting.iter().map(|start| start.workflow_id.clone()).collect()
+    }
+}
+
+fn queue() -> Option<TaskQueue> {
+    Some(TaskQueue { name: "q".into(), ..Default::default() })
+}
+
+fn rejection(step: &Step) -> Option<&Rejection> {
+    match &step.reply.kind {
+        Some(reply::Kind::Rejected(rejection)) => Some(rejection),
+        Some(reply::Kind::WorkflowTaskCompleted(completed)) => completed.failed.as_ref(),
+        _ => None,
+    }
+}
+
+#[track_caller]
+fn assert_rejected(step: &Step, code: i32, says: &str) {
+    let rejection = rejection(step).expect("a rejection");
+    assert!(rejection.code == code && rejection.message.contains(says), "{rejection:?}");
+    assert!(step.rows.is_empty(), "a rejection changes nothing");
+}
+
+fn events(step: &Step, event_type: EventType) -> usize {
+    let batches = step.rows.iter().filter_map(|row| match row {
+        Row::History { events, .. } => Some(events),
+        _ => None,
+    });
+    batches.flatten().filter(|event| event.event_type() == event_type).count()
+}
+
+fn command(command_type: CommandType, attributes: Attributes) -> Command {
+    Command { command_type: command_type.into(), attributes: Some(attributes), ..Default::default() }
+}
+
+fn timer(number: usize) -> Command {
+    let attributes =
+        StartTimerCommandAttributes { timer_id: number.to_string(), start_to_fire_timeout: Some(duration(SECOND)) };
+    command(CommandType::StartTimer, Attributes::StartTimerCommandAttributes(attributes))
+}
+
+fn activity(number: usize) -> Command {
+    let attributes = ScheduleActivityTaskCommandAttributes {
+        activity_id: number.to_string(),
+        activity_type: Some(ActivityType { name: "A".into() }),
+        task_queue: queue(),
+        schedule_to_close_timeout: Some(duration(SECOND)),
+        ..Default::default()
+    };
+    command(CommandType::ScheduleActivityTask, Attributes::ScheduleActivityTaskCommandAttributes(attributes))
+}
+
+fn payload(text: &str) -> Payload {
+    let metadata = [("encoding".to_string(), "json/plain".into())].into();
+    Payload { metadata, data: text.to_string().into(), ..Default::default() }
+}
+
+fn memo(fields: impl IntoIterator<Item = (String, Payload)>) -> Command {
+    let upserted_memo = Some(Memo { fields: fields.into_iter().collect() });
+    let attributes = ModifyWorkflowPropertiesCommandAttributes { upserted_memo };
+    command(CommandType::ModifyWorkflowProperties, Attributes::ModifyWorkflowPropertiesCommandAttributes(attributes))
+}
+
+fn upsert(name: &str, value: &str) -> Command {
+    let search_attributes = Some(SearchAttributes { indexed_fields: [(name.to_string(), payload(value))].into() });
+    let attributes = UpsertWorkflowSearchAttributesCommandAttributes { search_attributes };
+    let attributes = Attributes::UpsertWorkflowSearchAttributesCommandAttributes(attributes);
+    command(CommandType::UpsertWorkflowSearchAttributes, attributes)
+}
+
+/// Every second, except in January's first `days` days, where no single exclusion covers a whole minute.
+fn expensive_spec(days: u32) -> ScheduleSpec {
+    let exclude = |second: &str| CalendarSpec {
+        second: second.into(),
+        minute: "*".into(),
+        hour: "*".into(),
+        day_of_month: format!("1-{days}"),
+        month: "1".into(),
+        ..Default::default()
+    };
+    ScheduleSpec {
+        interval: vec![IntervalSpec { interval: Some(duration(SECOND)), phase: None }],
+        exclude_calendar: vec![exclude("*/2"), exclude("1/2")],
+        ..Default::default()
+    }
+}
+
+fn backfill(start: i64, end: i64) -> BackfillRequest {
+    let overlap_policy = ScheduleOverlapPolicy::AllowAll.into();
+    BackfillRequest { start_time: Some(timestamp(start)), end_time: Some(timestamp(end)), overlap_policy }
+}
+
+#[test]
+fn timers_due_together_fire_over_several_steps_with_one_workflow_task() {
+    const TIMERS: usize = 5_500;
+    let mut entity = Entity::workflow();
+    let wake = Input { kind: Some(Kind::Wake(Wake {})), origin: None };
+    assert!(is_short(&entity.chain, &wake));
+    assert_eq!(rejection(&entity.commands((0..TIMERS).map(timer))), None);
+    assert!(!is_short(&entity.chain, &wake));
+    let mut fired = 0;
+    while fired < TIMERS {
+        let step = entity.wake();
+        assert_eq!(events(&step, EventType::TimerFired), DUE_PER_STEP_MAX.min(TIMERS - fired));
+        fired += events(&step, EventType::TimerFired);
+        assert_eq!(events(&step, EventType::WorkflowTaskScheduled), usize::from(fired == TIMERS));
+    }
+    assert!(entity.armed.is_empty());
+}
+
+#[test]
+fn activities_that_time_out_together_take_several_steps() {
+    let mut entity = Entity::workflow();
+    assert_eq!(rejection(&entity.commands((0..1_500).map(activity))), None);
+    let timed_out = [entity.wake(), entity.wake()].map(|step| events(&step, EventType::ActivityTaskTimedOut));
+    assert_eq!(timed_out, [1_000, 500]);
+    assert!(entity.chain.current().expect("a run").pending_task().is_some());
+}
+
+#[test]
+fn completions_with_too_many_commands_or_messages_are_rejected() {
+    let step = Entity::workflow().commands((0..=COMMANDS_MAX).map(timer));
+    assert_rejected(&step, code::INVALID_ARGUMENT, "51201 commands; the limit is 51200");
+    let messages = vec![Default::default(); MESSAGES_MAX + 1];
+    let step = Entity::workflow().complete(RespondWorkflowTaskCompletedRequest { messages, ..Default::default() });
+    assert_rejected(&step, code::INVALID_ARGUMENT, "4001 messages; the limit is 4000");
+}
+
+/// Copying the memo for each command would take 200 million entry copies.
+#[test]
+fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
+    let large = || memo((0..20_000).map(|key| (key.to_string(), payload("1"))));
+    let small = |key: usize| memo([(key.to_string(), payload(if key.is_multiple_of(2) { "" } else { "22" }))]);
+    let last = || memo([("last".to_string(), payload(&"3".repeat(400_000)))]);
+    let run = |memo_bytes_max| {
+        let mut entity = Entity::workflow();
+        entity.limits.memo_bytes_max = memo_bytes_max;
+        entity.commands([large()].into_iter().chain((0..10_000).map(small)).chain([last()]));
+        entity
+    };
+    let bytes = run(usize::MAX).chain.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
+    assert!(run(bytes).is_running());
+    assert!(!run(bytes - 1).is_running());
+}
+
+#[test]
+fn repeated_upserts_keep_the_size_of_the_search_attributes_exactly() {
+    let run = |bytes_max| {
+        let mut entity = Entity::workflow();
+        entity.limits.search_attributes_bytes_max = bytes_max;
+        entity
+            .commands([("A", "\"a\""), ("B", "\"b\""), ("A", "\"\""), ("B", "\"longer\"")].map(|(k, v)| upsert(k, v)));
+        entity
+    };
+    let unlimited = run(usize::MAX);
+    let attributes = unlimited.chain.current().and_then(|run| run.fields.search_attributes.as_ref());
+    let bytes = attributes.expect("attributes").encoded_len();
+    assert!(run(bytes).is_running());
+    assert!(!run(bytes - 1).is_running());
+}
+
+#[test]
+fn a_large_request_is_not_copied_into_every_activity() {
+    let mut entity = Entity::workflow();
+    entity.commands((0..100).map(activity));
+    let execution = Some(WorkflowExecution { workflow_id: "wf".into(), run_id: String::new() });
+    let large = "x".repeat(100_000);
+    let pause = PauseActivityRequest {
+        execution: execution.clone(),
+        reason: large.clone(),
+        activity: Some(pause_activity_request::Activity::Type("A".into())),
+        ..Default::default()
+    };
+    assert_rejected(&entity.send(Kind::PauseActivity(pause)), code::INVALID_ARGUMENT, "each of 100 activities");
+    let retry_policy = Some(RetryPolicy { non_retryable_error_types: vec![large], ..Default::default() });
+    let update = UpdateActivityOptionsRequest {
+        execution,
+        activity_options: Some(ActivityOptions { retry_policy, ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["retry_policy".into()] }),
+        activity: Some(update_activity_options_request::Activity::MatchAll(true)),
+        ..Default::default()
+    };
+    assert_rejected(
+        &entity.send(Kind::UpdateActivityOptions(update)),
+        code::INVALID_ARGUMENT,
+        "each of 100 activities",
+    );
+}
+
+#[test]
+fn backfills_in_excluded_time_share_one_budget_and_stop_at_their_end() {
+    let year_ago = START - 365 * 24 * HOUR;
+    let mut backfills = vec![backfill(year_ago, year_ago + 200 * SECOND); 999];
+    // A day of excluded seconds, then two that match.
+    backfills.push(backfill(year_ago + 30 * 24 * HOUR, year_ago + 31 * 24 * HOUR + SECOND));
+    let (mut entity, created) = Entity::schedule(expensive_spec(31), backfills);
+    assert_eq!(rejection(&created), None);
+    assert!(created.work <= STEP_WORK_MAX, "{}", created.work);
+    while entity.backfills() > 0 {
+        entity.wake();
+        assert!(entity.steps < 20, "each backfill searches its own range only");
+    }
+    assert_eq!(entity.started(), ["w-2025-02-01T00:00:00Z", "w-2025-02-01T00:00:01Z"]);
+}
+
+#[test]
+fn a_time_beyond_one_search_is_not_lost() {
+    let (mut entity, _) = Entity::schedule(expensive_spec(3), Vec::new());
+    let times = ListScheduleMatchingTimesRequest {
+        start_time: Some(timestamp(START)),
+        end_time: Some(timestamp(START + 100 * HOUR)),
+        ..Default::default()
+    };
+    assert_rejected(&entity.send(Kind::ScheduleMatchingTimes(times)), code::INVALID_ARGUMENT, "shorter range");
+    while entity.started().is_empty() {
+        entity.wake();
+        assert!(entity.steps < 30);
+    }
+    assert_eq!((entity.started(), entity.now), (vec!["w-2026-01-04T00:00:00Z".to_string()], START + 72 * HOUR));
+}
+
+#[test]
+fn backfills_beyond_the_limit_are_rejected_as_a_whole() {
+    let every_second = ScheduleSpec { exclude_calendar: Vec::new(), ..expensive_spec(1) };
+    let backfills = |count| vec![backfill(START - HOUR, START); count];
+    let (_, created) = Entity::schedule(every_second.clone(), backfills(1_001));
+    assert_rejected(&created, code::FAILED_PRECONDITION, "too many concurrent backfills");
+    let (mut entity, _) = Entity::schedule(every_second, backfills(990));
+    let mut patch = |count| {
+        let patch = Some(SchedulePatch { backfill_request: backfills(count), ..Default::default() });
+        entity.send(Kind::PatchSchedule(PatchScheduleRequest { patch, ..Default::default() }))
+    };
+    assert_rejected(&patch(11), code::FAILED_PRECONDITION, "990 are pending and 11 were requested");
+    assert_eq!(rejection(&patch(10)), None);
+    assert_eq!(entity.backfills(), 1_000);
+}
+
+#[test]
+fn specs_are_limited_in_size() {
+    let year = vec![Range { start: 0, end: 2_100, step: 0 }; 400_000];
+    let exclude_structured_calendar = vec![StructuredCalendarSpec { year, ..Default::default() }];
+    for (spec, says) in [
+        (ScheduleSpec { exclude_structured_calendar, ..Default::default() }, "400000 ranges"),
+        (ScheduleSpec { cron_string: vec!["@daily".into(); 1_001], ..Default::default() }, "1001 calendars"),
+        (
+            ScheduleSpec { cron_string: vec![format!("{}1 * * * *", "1,".repeat(20_000))], ..Default::default() },
+            "ranges",
+        ),
+        (ScheduleSpec { timezone_data: vec![0; 20_000].into(), ..Default::default() }, "time zone data"),
+    ] {
+        assert_rejected(&Entity::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, says);
+    }
+}
