@@ -189,6 +189,7 @@ const KEYS: &[Key] = &[
     key!("worker.protectedNamespaces", Cluster, names, edge.protected_namespaces),
     key!("frontend.deleteNamespaceNamespaceDeleteDelay", Cluster, milliseconds, edge.delete_delay_ms),
     key!("frontend.enableSchedules", Namespace, flag, edge.schedules),
+    key!("worker.schedulerNamespaceStartWorkflowRPS", Namespace, rate, core.schedule_starts_per_second),
     key!("activity.enableStandalone", Namespace, flag, edge.standalone_activities),
     key!("system.enableEagerWorkflowStart", Namespace, flag, edge.eager_start),
     key!("frontend.enableCancelWorkerPollsOnShutdown", Namespace, flag, edge.polls_end_at_shutdown),

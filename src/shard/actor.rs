@@ -14,7 +14,7 @@ use bristlecone_storage::runtime::{Clock, UnixNanos};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Probe, StateStore};
 use futures::FutureExt;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::backlog::{Backlog, Refill};
@@ -26,9 +26,12 @@ use super::mailbox::{Answer, Body, Lane, Mail, Mailbox, QueryNews, Respond};
 use super::mend::Mend;
 use super::outbox::Outbox;
 use super::queries::{self, Queries};
+use super::ready::Ready;
+use super::reoffer::Reoffers;
 use super::retention::{self, Expired};
 use super::rows::WrittenHistory;
 use super::sizes::SizeWarnings;
+use super::start_rate::{self, StartRate};
 use super::updates::UpdateWaits;
 use super::{CallError, ChainKey, Surroundings};
 
@@ -37,8 +40,6 @@ const TAKE: [(Lane, usize); 4] =
     [(Lane::Completions, 512), (Lane::Changes, 256), (Lane::Starts, 256), (Lane::Reads, 256)];
 /// With so many messages ready, new work stays in its lane.
 const READY_FEW: usize = 128;
-/// Bytes at which a batch is closed; one larger transition still goes, alone.
-const BATCH_BYTES: usize = 1 << 20;
 /// Chains that one reader task fetches; several fetch at the same time where the disk has to be asked.
 const FETCHED_AT_ONCE: usize = 32;
 /// Reader tasks that they are spread over first.
@@ -96,7 +97,7 @@ pub struct Actor {
     pub around: Arc<Surroundings>,
     pub group: Group,
     pub mailbox: Mailbox,
-    pub reoffer: Arc<Notify>,
+    pub reoffer: Arc<Reoffers>,
     pub slots: Range<Slot>,
     pub epoch: Epoch,
     /// Number of the last decision in this epoch.
@@ -107,7 +108,7 @@ pub struct Actor {
     pub chains: Chains,
     pub fetches: Vec<Fetch>,
     /// Inputs whose chains were in memory when they were taken.
-    pub ready: VecDeque<Mail>,
+    pub ready: Ready,
     pub pending: Pending,
     /// Rows behind listings that wait to be made right.
     pub mends: VecDeque<(Slot, Box<Mend>, Answer)>,
@@ -116,6 +117,7 @@ pub struct Actor {
     pub wakes_from: Instant,
     pub backlog: Backlog,
     pub outbox: Outbox,
+    pub start_rate: StartRate,
     pub queries: Queries,
     pub update_waits: UpdateWaits,
     pub size_warnings: SizeWarnings,
@@ -175,12 +177,7 @@ impl Actor {
             self.take_mail();
             self.wake_due();
             self.expire();
-            while let Some(mail) = self.ready.pop_front() {
-                self.decide(mail);
-                if self.pending.bytes() >= BATCH_BYTES {
-                    break;
-                }
-            }
+            self.decide_batch();
             self.start_fetching();
             let idle = self.pending.is_empty();
             if let Err(over) = self.commit().await {
@@ -198,13 +195,45 @@ impl Actor {
             }
             // Offers and effects of a new epoch, or of rows that were read, wait for no batch.
             self.pursue();
-            if self.ready.is_empty()
-                && self.mailbox.is_empty()
-                && let Err(over) = self.wait().await
-            {
+            if !self.ready.is_empty() || !self.mailbox.is_empty() {
+                // An empty batch awaited nothing, and other tasks need this thread.
+                tokio::task::yield_now().await;
+            } else if let Err(over) = self.wait().await {
                 return over;
             }
         }
+    }
+
+    /// Decides ready messages until the batch has used its work budget.
+    ///
+    /// Short steps run in place. From the first step that may be long, the rest of the batch runs with this thread's
+    /// other tasks moved to another thread, so that Raft and the peer transport never wait for it.
+    fn decide_batch(&mut self) {
+        self.ready.begin_batch();
+        while let Some(mail) = self.ready.next(self.pending.bytes()) {
+            if !self.is_short(&mail) {
+                return self.around.tasks.clone().compute(|| {
+                    self.decide(mail);
+                    while let Some(mail) = self.ready.next(self.pending.bytes()) {
+                        self.decide(mail);
+                    }
+                });
+            }
+            self.decide(mail);
+        }
+    }
+
+    fn is_short(&mut self, mail: &Mail) -> bool {
+        let Body::Input { input, .. } = &mail.body else { return true };
+        self.chains.loaded(&ChainKey::of(&mail.chain)).is_none_or(|live| machine::budget::is_short(&live.chain, input))
+    }
+
+    /// Takes the outbox rows that may be sent now.
+    pub fn take_sends(&mut self) -> Vec<start_rate::Row> {
+        let (rows, now) = (self.outbox.take_ready(), self.now());
+        let rate_of = |namespace: &str| self.around.dynamic.of(namespace).core.schedule_starts_per_second;
+        let exists = |(sender, sequence, _): &start_rate::Row| self.outbox.contains(sender, *sequence);
+        self.start_rate.admit(rows, (&self.slots, now), rate_of, exists)
     }
 
     /// Waits for something to do.
@@ -237,10 +266,11 @@ impl Actor {
         let now = self.now();
         let now_at = Instant::now();
         // While too many are on their way, what becomes of them is waited for.
-        let due = self.deadlines.next().filter(|_| self.waking < deadlines::WAKES_MAX).map(|due| {
-            let left = u64::try_from(due.saturating_sub(now)).unwrap_or(0);
-            (now_at + Duration::from_nanos(left)).max(self.wakes_from)
-        });
+        let instant =
+            |due: UnixNanos| now_at + Duration::from_nanos(u64::try_from(due.saturating_sub(now)).unwrap_or(0));
+        let due = self.deadlines.next().filter(|_| self.waking < deadlines::WAKES_MAX);
+        let due = due.map(|due| instant(due).max(self.wakes_from));
+        let due = [due, self.start_rate.next().map(instant), self.backlog.next_reoffer()].into_iter().flatten().min();
         // The horizon has to be moved now and then in any case.
         let latest = now_at + Duration::from_secs(10);
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
@@ -256,8 +286,9 @@ impl Actor {
         // In its lane new work waits behind everything else, and is refused when that takes too long.
         let has_room = self.ready.len() < READY_FEW;
         let mut taken = VecDeque::new();
+        let deferred = self.ready.deferred();
         for (lane, max) in TAKE.into_iter().filter(|(lane, _)| has_room || *lane != Lane::Starts) {
-            self.mailbox.take(lane, max, &mut taken);
+            self.mailbox.take_except(&deferred, lane, max, &mut taken);
         }
         // Only a chain that is in memory can get rows meanwhile.
         let store = Arc::clone(&self.around.store);
@@ -418,7 +449,9 @@ impl Actor {
             return;
         }
         let now = self.now();
-        let due = if self.waking < deadlines::WAKES_MAX { self.deadlines.due(now) } else { Vec::new() };
+        // Wakes that wait among the messages of a deferred namespace must not hold up the timers of others.
+        let has_room = self.waking < deadlines::WAKES_MAX + self.ready.deferred_len();
+        let due = if has_room { self.deadlines.due(now, &self.ready.deferred()) } else { Vec::new() };
         self.waking += due.len();
         for key in due {
             let chain = ChainId {
@@ -465,10 +498,16 @@ impl Actor {
     }
 
     fn offer_again(&mut self) {
+        let wanted = self.reoffer.take();
         if !planted::has(Bug::OfferedOnce) {
-            self.backlog.reoffer();
+            if wanted.all {
+                self.backlog.reoffer();
+            }
+            for queue in &wanted.queues {
+                self.backlog.reoffer_queue(queue);
+            }
         }
-        for id in self.queries.untaken() {
+        for id in self.queries.untaken(|queue| wanted.all || wanted.queues.contains(queue)) {
             self.offer_query(id);
         }
     }

@@ -8,6 +8,9 @@
 //! Mirrors the task rows: of each priority and fairness key the oldest tasks are held, the others are only counted,
 //! and read when room comes. A task is offered until its row goes or it is taken by a soft start;
 //! [`Backlog::give_back`] undoes that. Nothing is offered while a more urgent task of its queue is not.
+//!
+//! Offering everything again is paced, so that a shard with very many queues does not flood the connections to the
+//! brokers. Namespaces take turns, and new tasks never wait for it.
 
 mod level;
 mod read;
@@ -16,12 +19,14 @@ mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_machine::row::TaskKey;
 use bristlecone_machine::stamp::{UnixNanos, timestamp};
 use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use bristlecone_proto::record;
+use tokio::time::Instant;
 
 use super::rows::task_kind;
 use level::Level;
@@ -29,6 +34,10 @@ pub use read::Refill;
 
 /// Tasks of one queue that a shard has on offer, unless there are dozens of priorities.
 pub const OFFERED_IN_ALL_MAX: usize = 16 * level::OFFERED_MAX;
+/// Queues, and their tasks, that are offered again at a time, and the pause before the next ones.
+const REOFFER_QUEUES: usize = 256;
+const REOFFER_TASKS: usize = 4_096;
+const REOFFER_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub struct Backlog {
@@ -37,6 +46,12 @@ pub struct Backlog {
     changed: Vec<QueueKey>,
     /// Tasks in workers' hands whose rows are still there, by run and event: their namespaces, and where they stand.
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
+    /// Queues that the current round has yet to offer again; the last is next.
+    round: Vec<QueueKey>,
+    /// Whether another round has to follow the current one.
+    another_round: bool,
+    /// When the round goes on; `None` when there is none.
+    round_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -96,19 +111,64 @@ impl Backlog {
         self.level_of(namespace_id, key).doubt(Place::of(key), attempt, stamp);
     }
 
-    /// Brokers may have forgotten what they were offered: offers everything again.
+    /// Brokers may have forgotten what they were offered: offers everything again, over as many calls of
+    /// [`Backlog::pursue`] as it takes.
     pub fn reoffer(&mut self) {
-        self.changed = self.queues.keys().cloned().collect();
-        for queue in self.queues.values_mut() {
-            queue.is_changed = true;
-            queue.levels.values_mut().for_each(Level::withdraw);
+        self.another_round = true;
+        self.round_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Offers one queue again with the next [`Backlog::pursue`]. Returns roughly how many tasks that is.
+    pub fn reoffer_queue(&mut self, key: &QueueKey) -> usize {
+        let Some(queue) = self.queues.get_mut(key) else { return 0 };
+        if !std::mem::replace(&mut queue.is_changed, true) {
+            self.changed.push(key.clone());
         }
+        queue.levels.values_mut().for_each(Level::withdraw);
+        queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
+    }
+
+    /// When [`Backlog::pursue`] has more to offer again, even if nothing changes.
+    pub fn next_reoffer(&self) -> Option<Instant> {
+        self.round_at
+    }
+
+    fn continue_round(&mut self) {
+        if self.round_at.is_none_or(|at| at > Instant::now()) {
+            return;
+        }
+        if self.round.is_empty() && std::mem::take(&mut self.another_round) {
+            self.round = self.keys_by_turns();
+        }
+        let (mut queues, mut tasks) = (0, 0);
+        while queues < REOFFER_QUEUES
+            && tasks < REOFFER_TASKS
+            && let Some(key) = self.round.pop()
+        {
+            queues += 1;
+            tasks += self.reoffer_queue(&key);
+        }
+        self.round_at = (self.another_round || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
+    }
+
+    /// All queues, ordered so that popping gives every namespace's first, then every namespace's second, and so on.
+    fn keys_by_turns(&self) -> Vec<QueueKey> {
+        let mut counts: HashMap<&str, usize> = HashMap::new();
+        let mut keys = Vec::with_capacity(self.queues.len());
+        for key in self.queues.keys() {
+            let count = counts.entry(&key.namespace_id).or_default();
+            *count += 1;
+            keys.push((*count, key));
+        }
+        keys.sort_by_key(|(turn, _)| *turn);
+        keys.into_iter().rev().map(|(_, key)| key.clone()).collect()
     }
 
     /// Takes what is to be offered now, and the rows that are to be read: each [`Refill`] has to come back to
     /// [`Backlog::refilled`]. Only while all rows that this was told of are applied.
     pub fn pursue(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
         let (mut offers, mut refills) = (Vec::new(), Vec::new());
+        self.continue_round();
         for key in std::mem::take(&mut self.changed) {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.is_changed = false;

@@ -185,7 +185,7 @@ impl Actor {
     /// Offers what waits, and sends effects on their way.
     pub fn pursue(&mut self) {
         self.pursue_backlog();
-        for (sender, sequence, send) in self.outbox.take_ready() {
+        for (sender, sequence, send) in self.take_sends() {
             let sender = ChainId {
                 namespace_id: sender.namespace_id().to_string(),
                 workflow_id: sender.workflow_id().to_string(),

@@ -21,6 +21,8 @@ const HORIZON: Duration = Duration::from_secs(60);
 /// Chains that are woken in one go. While so many are on their way no others are woken, so that a restart with many due
 /// timers does not starve the rest.
 pub const WAKES_MAX: usize = 256;
+/// Due rows that one call looks through to find those of namespaces that are not skipped.
+const SCANNED_MAX: usize = 32_768;
 
 #[derive(Debug, Default)]
 pub struct Deadlines {
@@ -83,18 +85,16 @@ impl Deadlines {
 
     /// Takes the chains that are due; the oldest first, a bounded number at once.
     ///
-    /// A taken row is not named again until it is written again.
-    pub fn due(&mut self, now: UnixNanos) -> Vec<ChainKey> {
+    /// A taken row is not named again until it is written again. Rows of the `skipped` namespaces (by id) stay.
+    pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<ChainKey> {
         let mut chains = BTreeSet::new();
         for set in [&mut self.near, &mut self.soft] {
-            while chains.len() < WAKES_MAX {
-                let Some((due, _)) = set.first() else { break };
-                if *due > now {
-                    break;
-                }
-                if let Some((_, chain)) = set.pop_first() {
-                    chains.insert(chain);
-                }
+            let due = set.iter().take_while(|(due, _)| *due <= now).take(SCANNED_MAX);
+            let wanted = due.filter(|(_, chain)| !skipped.contains(&chain.namespace_id()));
+            let taken: Vec<_> = wanted.take(WAKES_MAX - chains.len()).cloned().collect();
+            for row in taken {
+                set.remove(&row);
+                chains.insert(row.1);
             }
         }
         for chain in &chains {
@@ -182,8 +182,8 @@ mod tests {
         deadlines.row(3, &ChainKey::new("ns", "far"), 100 * SECOND, true);
         assert_eq!(horizon, 60 * SECOND);
         assert_eq!(deadlines.next(), Some(10 * SECOND));
-        assert_eq!(deadlines.due(9 * SECOND), []);
-        assert_eq!(deadlines.due(20 * SECOND).len(), 2);
+        assert_eq!(deadlines.due(9 * SECOND, &[]), []);
+        assert_eq!(deadlines.due(20 * SECOND, &[]).len(), 2);
         assert_eq!(deadlines.next(), None);
         assert_eq!(deadlines.extend(30 * SECOND), None);
         let (slots, horizon) = deadlines.extend(45 * SECOND).expect("the horizon is near");
@@ -196,10 +196,21 @@ mod tests {
         let chain = ChainKey::new("ns", "a");
         deadlines.set_soft(&chain, Some(5));
         deadlines.set_soft(&chain, Some(9));
-        assert_eq!(deadlines.due(8), []);
-        assert_eq!(deadlines.due(9), std::slice::from_ref(&chain));
+        assert_eq!(deadlines.due(8, &[]), []);
+        assert_eq!(deadlines.due(9, &[]), std::slice::from_ref(&chain));
         deadlines.set_soft(&chain, Some(10));
         deadlines.set_soft(&chain, None);
         assert_eq!(deadlines.next(), None);
+    }
+
+    #[test]
+    fn a_skipped_namespace_neither_wakes_nor_hides_others() {
+        let mut deadlines = Deadlines::default();
+        for number in 0..10 * WAKES_MAX {
+            deadlines.again(&ChainKey::new("busy", &number.to_string()), 1);
+        }
+        deadlines.again(&ChainKey::new("quiet", "a"), 2);
+        assert_eq!(deadlines.due(2, &["busy"]), [ChainKey::new("quiet", "a")]);
+        assert_eq!(deadlines.due(2, &[]).len(), WAKES_MAX);
     }
 }

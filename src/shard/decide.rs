@@ -206,6 +206,7 @@ impl Actor {
             Err(panic) => return Err(self.step_failed(key, &panic_message(&*panic))),
         };
         live.failures = 0;
+        self.ready.charge_step(input, &step);
         let before = self.pending.rows.bytes_len();
         // Only what copies a history can be more than an entry of the log takes.
         if matches!(input.kind, Some(input::Kind::Reset(_)))

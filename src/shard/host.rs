@@ -11,7 +11,7 @@ use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use prost::Message;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::actor::{Actor, HEARD_FIRST, Over, ShardTime, refuse};
@@ -22,6 +22,7 @@ use super::live::Chains;
 use super::mailbox::Mailbox;
 use super::outbox::Outbox;
 use super::queries::Queries;
+use super::reoffer::Reoffers;
 use super::retention;
 use super::sizes::SizeWarnings;
 use super::{CallError, ChainKey, Shard, Surroundings};
@@ -34,14 +35,14 @@ pub struct Host {
     around: Arc<Surroundings>,
     group: Group,
     mailbox: Mailbox,
-    reoffer: Arc<Notify>,
+    reoffer: Arc<Reoffers>,
     leads: watch::Sender<bool>,
     stop: watch::Receiver<bool>,
 }
 
 pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
     let mailbox = Mailbox::default();
-    let reoffer = Arc::new(Notify::new());
+    let reoffer = Arc::new(Reoffers::default());
     let (leads, leading) = watch::channel(false);
     let (stopping, stop) = watch::channel(false);
     let shard = Shard {
@@ -158,6 +159,7 @@ impl Host {
             wakes_from: Instant::now() + HEARD_FIRST,
             backlog: recovered.backlog,
             outbox,
+            start_rate: Default::default(),
             queries: Queries::new(first_query),
             update_waits: Default::default(),
             events: mpsc::unbounded_channel(),

@@ -24,6 +24,11 @@ use super::mend::Mend;
 
 /// Messages that one lane holds.
 const LANE_MAX: usize = 8_192;
+/// A namespace with fewer messages than this in a lane may add one even when others have filled the lane, up to twice
+/// its size.
+const NAMESPACE_RESERVE: usize = 64;
+/// Client calls for one entity that one lane holds: enough for all pending activities of a run to complete at once.
+const ENTITY_MAX: usize = 2_048;
 /// How long new work may wait, and for how long all of it has to have waited longer before any is refused: a burst, or
 /// a disk that hangs for a moment, is not too much to do.
 const WAIT_MAX: Duration = Duration::from_millis(300);
@@ -160,6 +165,8 @@ struct Waiting {
     mail: VecDeque<(Instant, Mail)>,
     /// Since when what was taken had waited too long.
     slow_since: Option<Instant>,
+    /// Number of client calls, by [`capped_entity`].
+    by_entity: HashMap<u64, usize>,
 }
 
 impl Mailbox {
@@ -172,7 +179,11 @@ impl Mailbox {
         {
             let mut lanes = self.inner.lanes.lock();
             let Some(queue) = lanes.get_mut(lane as usize) else { return Err(Box::new(mail)) };
-            if queue.len >= LANE_MAX || (lane == Lane::Starts && queue.is_slow_for(&mail.chain.namespace_id)) {
+            if let Some(limit) = queue.limit_reached(&mail) {
+                metrics::counter!("shard_mailbox_rejections", "limit" => limit).increment(1);
+                return Err(Box::new(mail));
+            }
+            if lane == Lane::Starts && queue.is_slow_for(&mail.chain.namespace_id) {
                 return Err(Box::new(mail));
             }
             queue.push(mail);
@@ -188,6 +199,21 @@ impl Mailbox {
         for _ in 0..max {
             let Some(mail) = queue.pop() else { return };
             into.push_back(mail);
+        }
+    }
+
+    /// As [`Mailbox::take`], leaving the messages of the `held` namespaces (by id) in the lane.
+    pub fn take_except(&self, held: &[&str], lane: Lane, max: usize, into: &mut VecDeque<Mail>) {
+        if held.is_empty() {
+            return self.take(lane, max, into);
+        }
+        let mut skipped = VecDeque::new();
+        if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
+            (skipped, queue.turns) = queue.turns.drain(..).partition(|namespace| held.contains(&namespace.as_str()));
+        }
+        self.take(lane, max, into);
+        if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
+            queue.turns.append(&mut skipped);
         }
     }
 
@@ -221,6 +247,9 @@ impl Queue {
             self.waiting.insert(mail.chain.namespace_id.clone(), Waiting::default());
         }
         if let Some(waiting) = self.waiting.get_mut(&mail.chain.namespace_id) {
+            if let Some(entity) = capped_entity(&mail) {
+                *waiting.by_entity.entry(entity).or_default() += 1;
+            }
             waiting.mail.push_back((Instant::now(), mail));
         }
     }
@@ -230,6 +259,11 @@ impl Queue {
         let waiting = self.waiting.get_mut(&namespace)?;
         let (came, mail) = waiting.mail.pop_front()?;
         waiting.note(came.elapsed());
+        if let Some(entity) = capped_entity(&mail)
+            && let Some(count) = waiting.by_entity.remove(&entity).filter(|count| *count > 1)
+        {
+            waiting.by_entity.insert(entity, count - 1);
+        }
         if waiting.mail.is_empty() {
             self.waiting.remove(&namespace);
         } else {
@@ -237,6 +271,21 @@ impl Queue {
         }
         self.len -= 1;
         Some(mail)
+    }
+
+    /// Names the count limit that leaves no room for the message, if one does.
+    fn limit_reached(&self, mail: &Mail) -> Option<&'static str> {
+        // Hot path: nothing can be at a limit yet.
+        if self.len < ENTITY_MAX {
+            return None;
+        }
+        let waiting = self.waiting.get(&mail.chain.namespace_id);
+        let of_entity = waiting.and_then(|waiting| waiting.by_entity.get(&capped_entity(mail)?));
+        if of_entity.is_some_and(|count| *count >= ENTITY_MAX) {
+            return Some("entity");
+        }
+        let has_reserve = waiting.is_none_or(|waiting| waiting.mail.len() < NAMESPACE_RESERVE);
+        (self.len >= if has_reserve { 2 * LANE_MAX } else { LANE_MAX }).then_some("lane")
     }
 
     fn is_slow_for(&self, namespace: &str) -> bool {
@@ -262,6 +311,12 @@ impl Waiting {
             self.slow_since = None;
         }
     }
+}
+
+/// A hash of the entity whose cap the message counts against. Messages without a deadline are the server's own (claims,
+/// outbox replies); the entity's pending work already bounds them.
+fn capped_entity(mail: &Mail) -> Option<u64> {
+    mail.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(mail.chain.workflow_id.as_bytes()))
 }
 
 fn lane_of(body: &Body) -> Lane {
@@ -379,6 +434,28 @@ mod tests {
         mailbox.push(start("busy")).expect("room");
         tokio::time::advance(WAIT_MAX * 2).await;
         mailbox.push(start("busy")).expect("it has been well for a while");
+    }
+
+    #[test]
+    fn one_entity_cannot_fill_a_lane_and_one_namespace_cannot_lock_others_out() {
+        let mailbox = Mailbox::default();
+        let call = |namespace, workflow| {
+            let mut mail = wake(namespace, workflow);
+            mail.deadline = Some(Instant::now());
+            mailbox.push(mail).is_ok()
+        };
+        assert!((0..ENTITY_MAX).all(|_| call("busy", 0)));
+        assert!(!call("busy", 0), "the entity is at its cap");
+        mailbox.push(wake("busy", 0)).expect("the server's own messages have no cap");
+        mailbox.take(Lane::Completions, 1, &mut VecDeque::new());
+        assert!(call("busy", 0), "taking a message makes room");
+        let admitted = (1..LANE_MAX).take_while(|workflow| call("busy", *workflow)).count();
+        assert_eq!(admitted, LANE_MAX - ENTITY_MAX - 1);
+        assert_eq!((0..LANE_MAX).take_while(|_| call("quiet", 0)).count(), NAMESPACE_RESERVE);
+
+        let mut taken = VecDeque::new();
+        mailbox.take_except(&["busy"], Lane::Completions, LANE_MAX, &mut taken);
+        assert_eq!((taken.len(), mailbox.drain().len()), (NAMESPACE_RESERVE, LANE_MAX));
     }
 
     #[test]

@@ -10,6 +10,8 @@
 //! queries.rs   queries that wait for a worker       history.rs    reading events
 //! updates.rs   callers who wait for updates         search.rs     the shard's part of a listing
 //! retention.rs closed runs that are old enough to go  audit.rs, mend.rs  are rows behind listings right? make them
+//! ready.rs     the work budget of a batch           start_rate.rs the rate limit for scheduled starts
+//! reoffer.rs   requests to offer tasks again
 //! tally.rs     what batches add to metrics          sizes.rs      warnings of workflows that grow large
 //! ```
 //!
@@ -36,10 +38,13 @@ mod mailbox;
 mod mend;
 mod outbox;
 mod queries;
+mod ready;
+mod reoffer;
 mod retention;
 pub mod rows;
 mod search;
 mod sizes;
+mod start_rate;
 mod tally;
 mod updates;
 mod visibility;
@@ -49,7 +54,7 @@ use std::sync::{Arc, OnceLock};
 
 use bristlecone_proto::chain::{ChainId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, Undelivered};
+use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, QueueKey, Undelivered};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
 use bristlecone_storage::runtime::{Entropy, Tasks};
@@ -57,7 +62,7 @@ use bristlecone_storage::state::keys::{Slot, slot_of};
 use bristlecone_storage::state::{Error as StoreError, StateStore};
 use parking_lot::RwLock;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 pub use audit::{Listing, audit};
@@ -163,7 +168,7 @@ impl Surroundings {
 pub struct Shard {
     pub group: Group,
     mailbox: Mailbox,
-    reoffer: Arc<Notify>,
+    reoffer: Arc<reoffer::Reoffers>,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
 }
@@ -281,7 +286,14 @@ impl Shards {
     /// Brokers may have changed: every backlog is offered again.
     pub fn reoffer(&self) {
         for shard in self.by_group.read().values() {
-            shard.reoffer.notify_one();
+            shard.reoffer.request_all();
+        }
+    }
+
+    /// A broker has a poll for a queue whose offers it had no room for: the shards led here offer that queue again.
+    pub fn reoffer_queue(&self, queue: &QueueKey) {
+        for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
+            shard.reoffer.request(queue);
         }
     }
 

@@ -90,6 +90,11 @@ impl Outbox {
         self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
+    /// Whether the row still waits for its reply.
+    pub fn contains(&self, sender: &ChainKey, sequence: u64) -> bool {
+        self.targets.contains_key(&(sender.clone(), sequence))
+    }
+
     /// Takes what is to be sent now.
     pub fn take_ready(&mut self) -> Vec<(ChainKey, u64, Send)> {
         let ready = std::mem::take(&mut self.ready);

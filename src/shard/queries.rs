@@ -26,6 +26,8 @@ use super::mailbox::{Answer, Mail};
 pub const QUERIES_MAX: usize = 10_000;
 /// How long before its caller's time is up a query fails that no worker took.
 pub const NO_POLLER_MARGIN: Duration = Duration::from_secs(1);
+/// How long a query waits for a worker to start polling, however much time its caller has; as in Temporal.
+const NO_POLLER_WAIT: Duration = Duration::from_secs(29);
 
 /// A query that waits for its run's next workflow task, or is with the current one.
 #[derive(Debug)]
@@ -60,8 +62,8 @@ pub struct Direct {
     /// When the offer on the sticky queue is given up.
     sticky_until: Instant,
     pub taken: bool,
-    /// Whether the queue's broker was asked if anybody polls it.
-    asked: bool,
+    /// When to ask the queue's broker whether any worker polls it; `None` after the last time.
+    ask_at: Option<Instant>,
 }
 
 /// What is to be done about queries that wait.
@@ -115,7 +117,7 @@ impl Queries {
             on_sticky,
             sticky_until,
             taken: false,
-            asked: false,
+            ask_at: Some((deadline - NO_POLLER_MARGIN).min(now + NO_POLLER_WAIT)),
         };
         self.direct.insert(id, direct);
         id
@@ -132,12 +134,6 @@ impl Queries {
     /// The offer of a query to the queue that it is to be tried on.
     pub fn offer(&self, id: u64, group_id: u64) -> Option<Offer> {
         let query = self.direct.get(&id)?;
-        let name = if query.on_sticky { &query.route.sticky_queue } else { &query.route.task_queue };
-        let queue = QueueKey {
-            namespace_id: query.chain.namespace_id.clone(),
-            name: name.clone(),
-            kind: TaskKind::Workflow.into(),
-        };
         let task = OfferedTask {
             chain: Some(query.chain.clone()),
             run_id: query.run_id.clone(),
@@ -147,12 +143,13 @@ impl Queries {
             sticky: query.on_sticky,
             ..OfferedTask::default()
         };
-        Some(Offer { queue: Some(queue), group_id, tasks: vec![task], ..Offer::default() })
+        Some(Offer { queue: Some(query.queue()), group_id, tasks: vec![task], ..Offer::default() })
     }
 
-    /// Queries to be offered again, because brokers may have changed.
-    pub fn untaken(&self) -> Vec<u64> {
-        self.direct.iter().filter(|(_, query)| !query.taken).map(|(id, _)| *id).collect()
+    /// Queries to be offered again, because the brokers of the `wanted` queues may have lost them.
+    pub fn untaken(&self, wanted: impl Fn(&QueueKey) -> bool) -> Vec<u64> {
+        let untaken = self.direct.iter().filter(|(_, query)| !query.taken && wanted(&query.queue()));
+        untaken.map(|(id, _)| *id).collect()
     }
 
     /// Moves a query from the sticky to the normal queue; whether there was one to move.
@@ -184,8 +181,8 @@ impl Queries {
             let untaken_until = query.deadline - NO_POLLER_MARGIN;
             if query.deadline <= now || query.respond.is_closed() {
                 over.push(*id);
-            } else if !query.taken && !query.asked && untaken_until <= now {
-                query.asked = true;
+            } else if !query.taken && query.ask_at.is_some_and(|at| at <= now) {
+                query.ask_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
                 expired.untaken.push((*id, query.chain.clone(), query.normal_queue()));
             } else if query.on_sticky && query.sticky_until <= now {
                 expired.off_sticky.push(*id);
@@ -217,6 +214,12 @@ impl Queries {
 }
 
 impl Direct {
+    /// The queue on which it is offered now.
+    fn queue(&self) -> QueueKey {
+        let normal = self.normal_queue();
+        if self.on_sticky { QueueKey { name: self.route.sticky_queue.clone(), ..normal } } else { normal }
+    }
+
     fn normal_queue(&self) -> QueueKey {
         QueueKey {
             namespace_id: self.chain.namespace_id.clone(),
@@ -263,4 +266,27 @@ pub fn timed_out() -> Rejection {
 
 fn no_poller() -> Rejection {
     reply::failed_precondition("no poller seen for task queue recently, worker may be down")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_with_a_long_deadline_looks_for_pollers_after_29_seconds() {
+        let (now, mut queries) = (Instant::now(), Queries::new(0));
+        let at = |seconds| now + Duration::from_secs(seconds);
+        let (respond, _caller) = tokio::sync::oneshot::channel();
+        let query = WaitingQuery {
+            id: 1,
+            run_id: String::new(),
+            request: Box::default(),
+            respond,
+            deadline: at(70),
+            with_task: false,
+        };
+        queries.add(query, ChainId::default(), DirectQuery::default(), now);
+        let asked: Vec<u64> = (0..70).filter(|second| !queries.expire(at(*second)).untaken.is_empty()).collect();
+        assert_eq!(asked, [29, 58, 69]);
+    }
 }

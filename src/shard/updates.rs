@@ -66,10 +66,6 @@ impl WaitingUpdate {
         self.respond
     }
 
-    fn is_of(&self, news: &UpdateNews) -> bool {
-        self.status.run_id == news.run_id && self.status.update_id == news.update_id
-    }
-
     fn started_its_run(&self) -> bool {
         self.start.as_ref().is_some_and(|start| start.started)
     }
@@ -136,12 +132,12 @@ impl Actor {
         }
         let last: BTreeMap<(String, String), UpdateNews> =
             news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
-        for news in last.into_values() {
-            let Some(live) = self.chains.loaded(key) else { return };
-            let (concerned, others): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut live.updates).into_iter().partition(|waiting| waiting.is_of(&news));
-            live.updates = others;
-            for waiting in concerned {
+        let Some(live) = self.chains.loaded(key) else { return };
+        let news_of =
+            |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
+        let concerned: Vec<_> = live.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
+        for waiting in concerned {
+            if let Some(news) = news_of(&waiting) {
                 self.settle_update(key, chain, waiting, &news.news);
             }
         }

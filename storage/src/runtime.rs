@@ -14,6 +14,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinHandle};
 
 /// Unix time in nanoseconds.
@@ -156,6 +157,15 @@ impl Tasks {
         }
     }
 
+    /// Runs CPU-bound work on the current thread without holding up any other task: the thread first hands its task
+    /// queue, timers and sockets to another one. That costs tens of microseconds, so use it for work that may take
+    /// milliseconds. In a simulation, and on a single-threaded runtime, the work simply runs.
+    pub fn compute<R>(&self, work: impl FnOnce() -> R) -> R {
+        let has_workers =
+            || Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
+        if self.inner.threads && has_workers() { tokio::task::block_in_place(work) } else { work() }
+    }
+
     /// Holds all tasks back, as when the process or its machine is stopped for a while; for simulations only.
     pub fn pause(&self) {
         self.inner.paused.lock().get_or_insert_default();
@@ -204,5 +214,31 @@ mod tests {
         tasks.resume();
         assert_eq!(ticks.recv().await, Some(1));
         assert_eq!(ticks.recv().await, Some(2));
+    }
+
+    /// Each computation ends only after a timer task has seen all of them running.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn timers_fire_while_more_tasks_compute_than_the_runtime_has_threads() {
+        let tasks = Tasks::threaded();
+        let (running, mut releases) = tokio::sync::mpsc::unbounded_channel();
+        let computations = [(); 3].map(|()| {
+            let (computing, running) = (tasks.clone(), running.clone());
+            tasks.spawn_joined(async move {
+                computing.compute(|| {
+                    let (release, released) = std::sync::mpsc::channel();
+                    running.send(release).is_ok() && released.recv_timeout(Duration::from_secs(30)).is_ok()
+                })
+            })
+        });
+        tasks.spawn(async move {
+            let all = [releases.recv().await, releases.recv().await, releases.recv().await];
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            for release in all.into_iter().flatten() {
+                release.send(()).unwrap();
+            }
+        });
+        for computation in computations {
+            assert!(computation.await.unwrap());
+        }
     }
 }

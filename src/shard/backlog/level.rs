@@ -259,7 +259,7 @@ impl Level {
         }
     }
 
-    #[cfg(test)]
+    /// Number of tasks in memory.
     pub fn held(&self) -> usize {
         self.held.len()
     }

@@ -42,6 +42,12 @@ impl Backlog {
             })?;
         }
         backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(Level::keep_oldest);
+        // The first offers are paced like repeated ones.
+        backlog.changed.clear();
+        for queue in backlog.queues.values_mut() {
+            queue.is_changed = false;
+        }
+        backlog.reoffer();
         Ok(backlog)
     }
 }

@@ -227,3 +227,26 @@ fn every_row_is_offered_and_nothing_else() {
         assert_eq!(drained, Vec::from_iter(rows), "{keys} keys");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn many_queues_are_offered_again_a_few_at_a_time_and_namespaces_take_turns() {
+    let mut backlog = Backlog::default();
+    for (namespace, queues) in [("busy", 1_000), ("quiet", 3)] {
+        for number in 0..queues {
+            let key = TaskKey { queue: number.to_string(), ..key(3, number) };
+            backlog.row(namespace, &key, Some(record::Task::default()));
+        }
+    }
+    assert_eq!(backlog.pursue(1).0.len(), 1_003, "new tasks are offered at once");
+    backlog.reoffer();
+    let first = backlog.pursue(1).0;
+    let quiet = first.iter().filter(|offer| offer.queue.as_ref().unwrap().namespace_id == "quiet");
+    assert_eq!((first.len(), quiet.count()), (REOFFER_QUEUES, 3));
+    assert!(backlog.pursue(1).0.is_empty(), "the next ones wait");
+    let mut offered = vec![first.len()];
+    while let Some(at) = backlog.next_reoffer() {
+        tokio::time::sleep_until(at).await;
+        offered.push(backlog.pursue(1).0.len());
+    }
+    assert_eq!(offered, [256, 256, 256, 235]);
+}

@@ -1,0 +1,209 @@
+//! The messages that the actor can decide now, and the work budget of a batch.
+//!
+//! # Contract
+//! A batch takes messages until it has done [`BATCH_WORK`] units of work (`machine::budget`); a step is never split.
+//! When a batch fills up, the namespace that did the most work in it is *deferred*: its remaining messages move to a
+//! queue of their own, and it gets nothing more from the mailbox until that queue is empty. Batches of deferred
+//! namespaces, which take turns, alternate with batches of all others. So a namespace with cheap requests waits for
+//! one expensive batch, however many are queued. The messages of a namespace keep their order.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use bristlecone_machine::{Input, Step};
+use prost::Message;
+
+use super::mailbox::Mail;
+
+/// Work units at which a batch is closed: about 20 ms of CPU.
+pub const BATCH_WORK: usize = 20_000;
+/// Bytes of rows at which a batch is closed; one larger step still goes, as the last.
+const BATCH_BYTES: usize = 1 << 20;
+/// Work units that every message costs.
+const MESSAGE_WORK: usize = 10;
+/// Bytes of inputs, replies and rows per work unit.
+const BYTES_PER_WORK: usize = 64;
+
+#[derive(Debug, Default)]
+pub struct Ready {
+    /// Messages of all namespaces that are not deferred, in order of arrival.
+    shared: VecDeque<Mail>,
+    /// By namespace id; no queue is empty.
+    deferred: BTreeMap<String, VecDeque<Mail>>,
+    /// The deferred namespace that was served last.
+    turn: String,
+    /// Whether the next batch is for the deferred namespaces, if there are any.
+    deferred_next: bool,
+    batch: Batch,
+}
+
+/// The work of the batch that is being built.
+#[derive(Debug, Default)]
+struct Batch {
+    of_deferred: bool,
+    work: usize,
+    bytes: usize,
+    /// Namespace of the message that was taken last; work is charged to it.
+    namespace: String,
+    by_namespace: BTreeMap<String, usize>,
+}
+
+impl Ready {
+    pub fn push_back(&mut self, mail: Mail) {
+        self.deferred.get_mut(&mail.chain.namespace_id).unwrap_or(&mut self.shared).push_back(mail);
+    }
+
+    /// Number of messages that a newly arrived one has to wait for. Those of deferred namespaces do not count.
+    pub fn len(&self) -> usize {
+        self.shared.len()
+    }
+
+    /// Whether there is no message at all, deferred or not.
+    pub fn is_empty(&self) -> bool {
+        self.shared.is_empty() && self.deferred.is_empty()
+    }
+
+    /// Ids of the deferred namespaces.
+    pub fn deferred(&self) -> Vec<&str> {
+        self.deferred.keys().map(String::as_str).collect()
+    }
+
+    /// Number of messages of the deferred namespaces.
+    pub fn deferred_len(&self) -> usize {
+        self.deferred.values().map(VecDeque::len).sum()
+    }
+
+    pub fn begin_batch(&mut self) {
+        let of_deferred = !self.deferred.is_empty() && (self.deferred_next || self.shared.is_empty());
+        self.deferred_next = !of_deferred;
+        self.batch = Batch { of_deferred, ..Batch::default() };
+    }
+
+    /// The next message for the batch, whose rows now take `bytes`; `None` ends the batch.
+    pub fn next(&mut self, bytes: usize) -> Option<Mail> {
+        let written = bytes.saturating_sub(std::mem::replace(&mut self.batch.bytes, bytes));
+        self.charge(written / BYTES_PER_WORK);
+        if self.batch.work >= BATCH_WORK || bytes >= BATCH_BYTES {
+            self.defer_heaviest();
+            return None;
+        }
+        let mail = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
+        self.batch.namespace.clone_from(&mail.chain.namespace_id);
+        self.charge(MESSAGE_WORK);
+        Some(mail)
+    }
+
+    /// Charges a step to the batch. The bytes of its rows are charged by [`Ready::next`].
+    pub fn charge_step(&mut self, input: &Input, step: &Step) {
+        self.charge(step.work + (input.encoded_len() + step.reply.encoded_len()) / BYTES_PER_WORK);
+    }
+
+    fn charge(&mut self, work: usize) {
+        let batch = &mut self.batch;
+        batch.work += work;
+        match batch.by_namespace.get_mut(&batch.namespace) {
+            Some(sum) => *sum += work,
+            None if work > 0 => drop(batch.by_namespace.insert(batch.namespace.clone(), work)),
+            None => {}
+        }
+    }
+
+    fn pop_deferred(&mut self) -> Option<Mail> {
+        let later = self.deferred.range::<str, _>((Bound::Excluded(self.turn.as_str()), Bound::Unbounded));
+        let namespace = later.chain(&self.deferred).next()?.0;
+        self.turn.clone_from(namespace);
+        let queue = self.deferred.get_mut(&self.turn)?;
+        let mail = queue.pop_front();
+        if queue.is_empty() {
+            self.deferred.remove(&self.turn);
+        }
+        mail
+    }
+
+    fn defer_heaviest(&mut self) {
+        let Some((namespace, _)) = self.batch.by_namespace.iter().max_by_key(|(_, work)| **work) else { return };
+        let is_heavy = |mail: &Mail| mail.chain.namespace_id == *namespace;
+        if self.batch.of_deferred || !self.shared.iter().any(is_heavy) {
+            return;
+        }
+        let (heavy, others) = self.shared.drain(..).partition(is_heavy);
+        self.shared = others;
+        self.deferred.insert(namespace.clone(), heavy);
+        // The others have just waited for an expensive batch.
+        self.deferred_next = false;
+        metrics::counter!("shard_namespace_deferrals").increment(1);
+    }
+}
+
+impl Extend<Mail> for Ready {
+    fn extend<I: IntoIterator<Item = Mail>>(&mut self, mails: I) {
+        for mail in mails {
+            self.push_back(mail);
+        }
+    }
+}
+
+impl IntoIterator for Ready {
+    type Item = Mail;
+    type IntoIter = std::collections::vec_deque::IntoIter<Mail>;
+
+    fn into_iter(mut self) -> Self::IntoIter {
+        self.shared.extend(self.deferred.into_values().flatten());
+        self.shared.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bristlecone_proto::chain::{ChainId, Wake, input};
+
+    fn mail(namespace: &str, number: usize) -> Mail {
+        let chain = ChainId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..ChainId::default() };
+        Mail::unanswered(chain, input::Kind::Wake(Wake {}))
+    }
+
+    /// Runs one batch in which each step of the namespaces `x` and `y` uses the whole budget.
+    fn batch(ready: &mut Ready) -> Vec<String> {
+        ready.begin_batch();
+        let mut decided = Vec::new();
+        while let Some(Mail { chain, .. }) = ready.next(0) {
+            ready.charge(if ["x", "y"].contains(&chain.namespace_id.as_str()) { BATCH_WORK } else { 1 });
+            decided.push(chain.namespace_id + &chain.workflow_id);
+        }
+        decided
+    }
+
+    #[test]
+    fn cheap_requests_wait_for_one_expensive_batch_and_expensive_ones_advance_in_order() {
+        let mut ready = Ready::default();
+        ready.extend((0..1_000).map(|number| mail("x", number)).chain([mail("a", 0), mail("b", 0)]));
+        assert_eq!(batch(&mut ready), ["x0"]);
+        assert_eq!((ready.deferred(), ready.len(), ready.deferred_len()), (vec!["x"], 2, 999));
+        assert_eq!(batch(&mut ready), ["a0", "b0"]);
+        for number in 1..10 {
+            ready.extend([mail("a", number), mail("x", 1_000 + number)]);
+            assert_eq!(batch(&mut ready), [format!("x{number}")]);
+            assert_eq!(batch(&mut ready), [format!("a{number}")]);
+        }
+        assert_eq!(ready.into_iter().count(), 999);
+    }
+
+    #[test]
+    fn deferred_namespaces_take_turns() {
+        let mut ready = Ready::default();
+        ready.extend(["x", "y"].into_iter().flat_map(|namespace| (0..3).map(move |number| mail(namespace, number))));
+        let decided: Vec<String> = (0..6).flat_map(|_| batch(&mut ready)).collect();
+        assert_eq!(decided, ["x0", "y0", "x1", "y1", "x2", "y2"]);
+        assert!(ready.is_empty());
+    }
+
+    #[test]
+    fn a_batch_is_bounded_by_messages_and_by_bytes() {
+        let mut ready = Ready::default();
+        ready.extend((0..10_000).map(|number| mail("a", number)));
+        assert_eq!(batch(&mut ready).len(), BATCH_WORK.div_ceil(MESSAGE_WORK + 1));
+        ready.begin_batch();
+        assert!(ready.next(0).is_some() && ready.next(BATCH_BYTES).is_none());
+    }
+}
