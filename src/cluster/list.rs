@@ -116,6 +116,9 @@ impl Cluster {
                 None => None,
             };
             match answer {
+                None | Some(response::Kind::Failed(_)) if Instant::now() >= deadline => {
+                    return Err(super::route::deadline_exceeded());
+                }
                 Some(response::Kind::Failed(rejection)) => return Err(rejection),
                 Some(response::Kind::NotLeader(not)) => hint = Some(not.node_id).filter(|node| *node != 0),
                 None => {}

@@ -56,12 +56,12 @@ use crate::dynamic::{Dynamic, Settings};
 use crate::health::Health;
 use crate::meta::{Meta, MetaView};
 use crate::node::{Clocks, Disk};
-use crate::peer::Peers;
+use crate::peer::{PeerError, Peers};
 use crate::queue::Queues;
 use crate::shard::history::Wanted;
-use crate::shard::{EventReader, Shards, Surroundings};
+use crate::shard::{CallError, EventReader, Shards, Surroundings};
 use crate::token::Tokens;
-use route::{Ask, unavailable};
+use route::{Ask, overloaded, peer_failure, unavailable};
 
 pub type Result<T> = std::result::Result<T, Rejection>;
 
@@ -138,7 +138,7 @@ impl Cluster {
         if let Some(input::Kind::Reset(reset)) = &mut input.kind
             && let Err(rejection) = self.read_histories(chain, reset, deadline).await
         {
-            let is_unknown = rejection.code == reply::code::UNAVAILABLE;
+            let is_unknown = matches!(rejection.code, reply::code::UNAVAILABLE | reply::code::DEADLINE_EXCEEDED);
             return if is_unknown { Err(rejection) } else { Ok(reply::rejected(rejection)) };
         }
         self.ask(chain, Ask::Input(Box::new(input)), deadline).await
@@ -209,8 +209,10 @@ impl Cluster {
             }
             if let Some(node) = leader.filter(|node| *node != self.inner.me) {
                 let answer = self.inner.peers.ask(node, request::Kind::History(read.clone()), deadline).await;
-                if let Ok(Some(response::Kind::History(page))) = answer {
-                    return Ok(page);
+                match answer {
+                    Ok(Some(response::Kind::History(page))) => return Ok(page),
+                    Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),
+                    _ => {}
                 }
             }
             if Instant::now() + READ_PAUSE >= deadline {
@@ -290,7 +292,12 @@ impl Cluster {
             self.serve_query_answer(answer).await
         } else {
             let answer = self.inner.peers.ask(node, request::Kind::QueryAnswer(answer), deadline).await;
-            answer.ok().flatten().unwrap_or_else(query_gone)
+            match answer {
+                Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true })) => {
+                    return Err(peer_failure(&error));
+                }
+                answer => answer.ok().flatten().unwrap_or_else(query_gone),
+            }
         };
         match answered {
             response::Kind::Reply(reply) => kind_of(reply).map(|_| ()),
@@ -304,6 +311,7 @@ impl Cluster {
         let Some(shard) = self.inner.shards.of_chain(&chain) else { return query_gone() };
         match shard.answer_query(chain, answer.query_id, answer.request.unwrap_or_default()).await {
             Ok(reply) => response::Kind::Reply(reply),
+            Err(error @ CallError::Busy) => response::Kind::Failed(overloaded(&error.to_string())),
             // Whoever led the shard when the query was asked does not any more: the query has failed.
             Err(_) => query_gone(),
         }
@@ -325,7 +333,7 @@ impl Cluster {
         match self.inner.peers.ask(broker, describe, deadline).await {
             Ok(Some(response::Kind::Queue(description))) => Ok(description),
             Ok(_) => Err(unavailable("the task queue's broker gave no answer")),
-            Err(error) => Err(unavailable(&error.to_string())),
+            Err(error) => Err(peer_failure(&error)),
         }
     }
 
@@ -397,7 +405,7 @@ impl Cluster {
             Ok(Some(response::Kind::Done(_))) => Ok(()),
             Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
             Ok(_) => Err(unavailable("the leader gave no answer")),
-            Err(error) => Err(unavailable(&error.to_string())),
+            Err(error) => Err(peer_failure(&error)),
         }
     }
 }

@@ -4,6 +4,8 @@
 //! What was surely not carried out is sent again until the caller's time, or the time that a shard may
 //! be without a leader, is over. What may have been carried out is repeated only when a repetition is
 //! recognised: reads, and inputs with a request id, a task token or an outbox origin.
+//!
+//! An error has the same code and text whether the shard is led by this node or the call was forwarded.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use bristlecone_proto::node::{AwaitHistory, ChainCall, request, response};
 use bristlecone_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::slot_of;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Cluster, Result};
 use crate::peer::PeerError;
@@ -227,7 +229,10 @@ impl Cluster {
     async fn attempt(&self, node: u64, shard: &record::Shard, chain: &ChainId, ask: Ask, deadline: Instant) -> Attempt {
         if node == self.inner.me {
             return match self.inner.shards.get(shard.group_id) {
-                Some(local) => local_outcome(ask_shard(&local, chain, ask, deadline).await),
+                Some(local) => match ask_shard(&local, chain, ask, deadline).await {
+                    Some(outcome) => local_outcome(outcome),
+                    None => Attempt::Failed(deadline_exceeded()),
+                },
                 None => Attempt::Elsewhere(None),
             };
         }
@@ -260,8 +265,13 @@ impl Cluster {
             }
             Ok(_) => Attempt::Failed(reply::plain(reply::code::INTERNAL, "a node gave an answer that makes no sense")),
             // Asked again at once it would only add to what waits.
-            Err(error @ PeerError::Busy(_)) => Attempt::Failed(overloaded(&error.to_string())),
-            Err(error) if error.outcome_unknown() => Attempt::Unknown(unavailable(&error.to_string())),
+            Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true } | PeerError::TooLarge { .. })) => {
+                Attempt::Failed(peer_failure(&error))
+            }
+            Err(error) if error.outcome_unknown() => {
+                tracing::debug!(node, %error, "forwarded call failed; its outcome is unknown");
+                Attempt::Unknown(failure(&CallError::Unknown))
+            }
             Err(_) => Attempt::Elsewhere(None),
         }
     }
@@ -277,7 +287,10 @@ impl Cluster {
         let Some(local) = self.inner.shards.get(group_id) else {
             return response::Kind::WrongShard(Default::default());
         };
-        match ask_shard(&local, chain, ask, deadline).await {
+        let Some(outcome) = ask_shard(&local, chain, ask, deadline).await else {
+            return response::Kind::Failed(deadline_exceeded());
+        };
+        match outcome {
             Ok(reply) => response::Kind::Reply(reply),
             Err(CallError::NotLeader { hint }) => {
                 response::Kind::NotLeader(bristlecone_proto::node::NotLeader { node_id: hint.unwrap_or(0) })
@@ -288,19 +301,28 @@ impl Cluster {
     }
 }
 
+/// `None`: the deadline has passed. A forwarded call ends then whatever the shard does, so a local one does too.
 async fn ask_shard(
     shard: &Shard,
     chain: &ChainId,
     ask: Ask,
     deadline: Instant,
-) -> std::result::Result<Reply, CallError> {
-    match ask {
-        Ask::Input(input) => match *input {
-            Input { kind: Some(input::Kind::Query(query)), .. } => shard.query(chain.clone(), query, deadline).await,
-            input => shard.call(chain.clone(), input, Some(deadline)).await,
-        },
-        Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
-    }
+) -> Option<std::result::Result<Reply, CallError>> {
+    let asking = async {
+        match ask {
+            Ask::Input(input) => match *input {
+                Input { kind: Some(input::Kind::Query(query)), .. } => {
+                    shard.query(chain.clone(), query, deadline).await
+                }
+                input => shard.call(chain.clone(), input, Some(deadline)).await,
+            },
+            Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
+        }
+    };
+    let outcome = timeout_at(deadline, asking).await.ok()?;
+    // The actor sheds a message whose deadline has passed.
+    let has_expired = matches!(outcome, Err(CallError::Busy)) && deadline <= Instant::now();
+    (!has_expired).then_some(outcome)
 }
 
 fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
@@ -325,7 +347,26 @@ pub(super) fn unavailable(message: &str) -> Rejection {
     reply::plain(reply::code::UNAVAILABLE, message)
 }
 
-fn overloaded(message: &str) -> Rejection {
+pub(super) fn deadline_exceeded() -> Rejection {
+    reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded")
+}
+
+/// The client's error for a call to another node that was given the client's own deadline and failed.
+pub(super) fn peer_failure(error: &PeerError) -> Rejection {
+    match error {
+        PeerError::TimedOut { sent: true } => deadline_exceeded(),
+        PeerError::Busy(_) => overloaded(&error.to_string()),
+        PeerError::TooLarge { .. } => reply::invalid_argument(format!("the request is too large to forward: {error}")),
+        PeerError::TimedOut { sent: false }
+        | PeerError::Unreachable(_)
+        | PeerError::NotSent(_)
+        | PeerError::Lost(_)
+        | PeerError::Refused(_)
+        | PeerError::Failed(_) => unavailable(&error.to_string()),
+    }
+}
+
+pub(super) fn overloaded(message: &str) -> Rejection {
     use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
     let detail = bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure {
         cause: ResourceExhaustedCause::SystemOverloaded.into(),

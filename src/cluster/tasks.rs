@@ -20,6 +20,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::route::overloaded;
 use super::{Cluster, Result, nonsense};
 use crate::queue::Delivered;
 
@@ -35,7 +36,7 @@ impl Cluster {
         poll: Poll,
         deadline: Instant,
     ) -> Result<Option<PollWorkflowTaskQueueResponse>> {
-        let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await else { return Ok(None) };
+        let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
         let task = match delivered.task {
             deliver::Task::Workflow(delivery) => self.workflow_task(namespace, *delivery)?,
             deliver::Task::Query(delivery) => self.query_task(namespace, delivery)?,
@@ -54,7 +55,7 @@ impl Cluster {
         poll: Poll,
         deadline: Instant,
     ) -> Result<Option<PollActivityTaskQueueResponse>> {
-        let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await else { return Ok(None) };
+        let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await? else { return Ok(None) };
         match delivered.task {
             deliver::Task::Activity(started) => Ok(Some(PollActivityTaskQueueResponse {
                 poller_scaling_decision: scaling(delivered.poller_delta),
@@ -66,7 +67,7 @@ impl Cluster {
 
     /// Waits; there are no Nexus tasks to hand out.
     pub async fn poll_nexus_task(&self, namespace: &record::Namespace, poll: Poll, deadline: Instant) -> Result<()> {
-        self.poll(namespace, TaskKind::Nexus, poll, deadline).await;
+        self.poll(namespace, TaskKind::Nexus, poll, deadline).await?;
         Ok(())
     }
 
@@ -76,11 +77,11 @@ impl Cluster {
         kind: TaskKind,
         mut poll: Poll,
         deadline: Instant,
-    ) -> Option<Delivered> {
+    ) -> Result<Option<Delivered>> {
         poll.request_id = self.new_id();
         let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
-        self.inner.queues.park(queue, poll, deadline).wait().await
+        self.inner.queues.park(queue, poll, deadline).wait().await.map_err(|error| overloaded(&error.to_string()))
     }
 
     /// `RespondWorkflowTaskCompleted`, with the next task and eager activities when there are some.

@@ -163,7 +163,8 @@ impl Allowance {
 impl Default for EdgeSettings {
     fn default() -> Self {
         Self {
-            poll_ms: 60_000,
+            // Below the 60 s after which common proxies end an idle request.
+            poll_ms: 55_000,
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
             activity_wait_tail_ms: 1_000,
@@ -368,6 +369,12 @@ mod tests {
         assert_eq!(of("a"), (200, 50, 7));
         assert_eq!(of("b"), (100, 2 << 20, 7));
         assert_eq!(dynamic.all().core.blob_bytes_max, 100);
+    }
+
+    #[test]
+    fn long_polls_end_well_before_a_minute_by_default() {
+        let edge = EdgeSettings::default();
+        assert_eq!([edge.poll_ms, edge.history_wait_ms, edge.activity_wait_ms], [55_000, 20_000, 20_000]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, request};
+use bristlecone_proto::node::{Notice, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -34,6 +34,7 @@ use super::facts::Facts;
 use super::frame::{Frame, Kind};
 use super::hello::{self, Connection, Policy, Wanted};
 use super::lane::Lane;
+use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
 use super::peers::Change;
@@ -83,6 +84,7 @@ pub(super) struct Link {
 struct Calls {
     gate: Gate,
     waiting: HashMap<u64, oneshot::Sender<Result<Bytes, PeerError>>>,
+    long_polls: LongPolls,
 }
 
 #[derive(Debug)]
@@ -96,7 +98,7 @@ enum Gate {
 impl Link {
     pub(super) fn new(context: Arc<Context>, facts: Arc<Facts>, lane: Lane) -> Self {
         let outbox = Outbox::new(lane.limits(), lane == Lane::Control);
-        let calls = Calls { gate: Gate::Open, waiting: HashMap::new() };
+        let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };
         Self { context, facts, lane, outbox, started: AtomicBool::new(false), calls: Mutex::new(calls) }
     }
 
@@ -126,6 +128,10 @@ impl Link {
         self.start();
         let mut calls = self.calls.lock();
         calls.enter()?;
+        if is_repeated(&item.payload) && self.outbox.is_half_full() {
+            metrics::counter!("peer_messages_shed", "kind" => "task_queue_notice").increment(1);
+            return Err(PeerError::Busy("to be sent"));
+        }
         self.outbox.offer(item).map(drop)
     }
 
@@ -142,21 +148,28 @@ impl Link {
         kind: Kind,
         payload: Payload,
     ) -> Result<(Call, oneshot::Receiver<Result<Bytes, PeerError>>), PeerError> {
-        let waits_for_news = waits_for_news(&payload);
         let item = Item::new(kind, payload)?;
+        let long_poll = match &item.payload {
+            Payload::Request(request, _) => LongPoll::of(request, item.bytes),
+            Payload::Response(_) | Payload::Notice(_) | Payload::Raw(_) => None,
+        };
         self.start();
         let mut calls = self.calls.lock();
         calls.enter()?;
-        let calls_max = self.lane.limits().calls_max;
-        // Readers who wait for news leave room for everything else.
-        let most = if waits_for_news { calls_max / 2 } else { calls_max };
-        if calls.waiting.len() >= most {
+        if calls.waiting.len() >= self.lane.limits().calls_max {
             return Err(PeerError::Busy("to be answered"));
+        }
+        if long_poll.as_ref().is_some_and(|poll| !calls.long_polls.has_room(poll, self.lane.limits())) {
+            metrics::counter!("peer_messages_shed", "kind" => "long_poll").increment(1);
+            return Err(PeerError::Busy("for updates, queries or new events"));
         }
         let number = self.outbox.offer(item)?;
         let (sender, answer) = oneshot::channel();
         calls.waiting.insert(number, sender);
-        Ok((Call { link: Arc::clone(self), number, cancels: kind == Kind::Request }, answer))
+        if let Some(poll) = &long_poll {
+            calls.long_polls.add(poll);
+        }
+        Ok((Call { link: Arc::clone(self), number, cancels: kind == Kind::Request, long_poll }, answer))
     }
 
     /// Starts the link's task when this is its first message.
@@ -293,9 +306,10 @@ impl Calls {
     }
 }
 
-fn waits_for_news(payload: &Payload) -> bool {
-    let Payload::Request(asked, _) = payload else { return false };
-    matches!(&asked.kind, Some(request::Kind::AwaitHistory(head)) if head.wait_after_event_id > 0)
+/// Whether the sender repeats this notice periodically. Those leave half of the queue to messages that are sent once.
+fn is_repeated(payload: &Payload) -> bool {
+    let Payload::Notice(notice) = payload else { return false };
+    matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_)))
 }
 
 fn backoff(failures: u32) -> Duration {
@@ -310,6 +324,7 @@ struct Call {
     number: u64,
     /// Whether the other side is told when nobody waits any more.
     cancels: bool,
+    long_poll: Option<LongPoll>,
 }
 
 impl Call {
@@ -334,6 +349,9 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
+        if let Some(poll) = &self.long_poll {
+            self.link.calls.lock().long_polls.remove(poll);
+        }
         if self.cancels {
             self.give_up();
         } else {

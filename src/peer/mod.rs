@@ -7,6 +7,7 @@
 //! lane.rs       which connections there are, and their limits  frame.rs   the bytes of a frame
 //! facts.rs      what is known of a peer                        error.rs   why a message came to nothing
 //! network.rs    the seam below, and TCP                        model.rs   a network for tests and simulation
+//! long_polls.rs room for calls that wait long
 //! raft_transport.rs  the seam above: Raft's messages           report.rs  reasons in the log, rate-limited
 //! ```
 //!
@@ -29,6 +30,7 @@ pub mod frame;
 mod hello;
 mod lane;
 mod link;
+mod long_polls;
 #[cfg(any(test, feature = "simulation"))]
 mod model;
 mod network;

@@ -128,6 +128,12 @@ impl Outbox {
         Ok(number)
     }
 
+    /// Whether half of the frames or bytes that may wait do.
+    pub(super) fn is_half_full(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.frames >= self.limits.queued_frames_max / 2 || queue.bytes >= self.limits.queued_bytes_max / 2
+    }
+
     /// Puts an answer in, whatever waits already: whoever takes calls in waits for [`Outbox::room`].
     pub(super) fn answer(&self, item: Item) {
         self.queue.lock().put(item);

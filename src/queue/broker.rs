@@ -5,6 +5,7 @@
 //! Within a queue the most urgent task goes to the poll that has waited longest. A match takes both
 //! out; [`Brokers::settle`] puts back what was not used up.
 
+mod capacity;
 mod describe;
 mod line;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use super::fair::{Fair, Next, WEIGHT_MIN};
 use super::pace::{Meter, Rate, Scaling};
 use crate::meta::QueueConfigs;
 use crate::shard::OFFERED_IN_ALL_MAX;
+use capacity::Capacity;
 use line::{Line, Waiting};
 
 /// Tasks of one queue that are held for each shard that has some: as many as a shard offers at one time. It offers
@@ -38,8 +40,6 @@ const SHARDS_MIN: usize = 2;
 const SHARDS_MAX: usize = 32;
 /// Fairness keys of one queue whose rate is remembered; beyond that all begin anew.
 const KEY_RATES_MAX: usize = 10_000;
-/// Queues that one node brokers.
-const QUEUES_MAX: usize = 100_000;
 /// Pollers of one queue that are remembered for describe.
 const POLLERS_MAX: usize = 200;
 /// A sticky queue without polls for so long has lost its worker.
@@ -63,6 +63,17 @@ pub struct Brokers {
     configs: QueueConfigs,
     /// Since when this node brokers the queues that are its own now.
     since: Option<Instant>,
+    capacity: Capacity,
+    followup: Option<Followup>,
+}
+
+/// What the caller has to do after a registration.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Followup {
+    /// There is no room for the queue: fail the poll.
+    Reject { queue: QueueKey, node: u64, poll_id: u64 },
+    /// Offers for the queue may have been dropped: ask all shards for them.
+    RequestOffers(QueueKey),
 }
 
 #[derive(Debug)]
@@ -102,6 +113,8 @@ struct Queue {
     shut: bool,
     /// It said goodbye, and may poll for a while still.
     leaving: bool,
+    /// Shards may have tasks on offer that are not held here.
+    lacks_offers: bool,
 }
 
 #[derive(Debug)]
@@ -164,21 +177,30 @@ pub struct Match {
 }
 
 impl Brokers {
-    /// A poll waits, or still waits.
+    /// A poll waits, or still waits. Call [`Brokers::take_followup`] afterwards.
     pub fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
         let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
         let until = now + Duration::from_millis(register.left_ms);
-        let Some(queue) = self.queue(&key, now) else { return Vec::new() };
+        self.make_room(&key, now);
+        let Some(queue) = self.queue(&key, now) else {
+            self.followup = Some(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
+            return Vec::new();
+        };
         queue.note_poll(&poll, now, wall);
         let id = (poll.node_id, poll.poll_id);
-        if queue.claimed_polls.contains(&id) || queue.polls.contains(id) {
-            return Vec::new();
+        if !queue.claimed_polls.contains(&id) && !queue.polls.contains(id) {
+            // The latest poll says how fast its worker wants tasks, also when it does not care.
+            queue.asked_rate = poll.tasks_per_second_max;
+            queue.set_rate(now);
+            queue.polls.push_back(Waiting { poll, since: now, until });
         }
-        // The latest poll says how fast its worker wants tasks, also when it does not care.
-        queue.asked_rate = poll.tasks_per_second_max;
-        queue.set_rate(now);
-        queue.polls.push_back(Waiting { poll, since: now, until });
+        self.followup = std::mem::take(&mut queue.lacks_offers).then(|| Followup::RequestOffers(key.clone()));
         self.matches(&key, now)
+    }
+
+    /// Takes what the last registration left to do.
+    pub fn take_followup(&mut self) -> Option<Followup> {
+        self.followup.take()
     }
 
     /// Takes over what operators set; whatever may go by now is matched.
@@ -258,7 +280,10 @@ impl Brokers {
     /// A shard has tasks. Also returns those that a sticky queue without a worker cannot serve.
     pub fn offer(&mut self, node: u64, offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue else { return (Vec::new(), Vec::new()) };
-        let Some(queue) = self.queue(&key, now) else { return (Vec::new(), Vec::new()) };
+        let Some(queue) = self.queue(&key, now) else {
+            self.capacity.drop_offer(now);
+            return (Vec::new(), Vec::new());
+        };
         queue.used = now;
         for (priority, level) in &offer.backlog {
             queue.flow(*priority, now).added.add(level.added, now);
@@ -342,30 +367,24 @@ impl Brokers {
 
     /// Forgets polls that are over and queues that nobody uses.
     pub fn expire(&mut self, now: Instant) {
-        self.queues.retain(|_, queue| {
+        let mut unused = Vec::new();
+        for (key, queue) in &mut self.queues {
             queue.polls.expire(now);
             queue.backlogs.retain(|_, backlog| now.duration_since(backlog.said) < super::REPEAT * 3);
             // Shards offer again and again: what none of them speaks of any more is gone.
             if queue.backlogs.is_empty() {
-                drop(queue.tasks.take());
+                // Unless a shard with very many queues is slow to get round to this one.
+                queue.lacks_offers |= !queue.tasks.take().is_empty();
             }
             let idle = queue.polls.is_empty() && queue.tasks.is_empty() && queue.claimed_tasks.is_empty();
-            !idle || now.duration_since(queue.used) < MEMORY
-        });
-    }
-
-    fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
-        if !self.queues.contains_key(key) {
-            if self.queues.len() >= QUEUES_MAX {
-                return None;
+            if idle && now.duration_since(queue.used) >= MEMORY {
+                unused.push(key.clone());
             }
-            let mut queue = Queue::new(now);
-            // Whoever polls it has registered since: a sticky queue that was forgotten has no worker any more.
-            queue.last_poll = *self.since.get_or_insert(now);
-            queue.configure(config_of(&self.configs, key), now);
-            self.queues.insert(key.clone(), queue);
         }
-        self.queues.get_mut(key)
+        for key in unused {
+            self.remove_expired(&key);
+        }
+        metrics::gauge!("task_queues").set(self.queues.len() as f64);
     }
 }
 
@@ -392,6 +411,7 @@ impl Queue {
             polled: false,
             shut: false,
             leaving: false,
+            lacks_offers: false,
         }
     }
 

@@ -30,7 +30,7 @@ use std::time::Duration;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     Claim, ClaimResult, Deliver, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription, QueueKey,
-    Request, Undelivered, deliver, notice, request, response,
+    Request, Subscribe, Undelivered, deliver, notice, request, response,
 };
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, Tasks};
@@ -50,6 +50,9 @@ const DOUBT: Duration = Duration::from_secs(4);
 const DELIVERED_MAX: usize = 20_000;
 /// How often polls are registered and backlogs offered again.
 pub const REPEAT: Duration = Duration::from_secs(10);
+/// Polls that are registered again at a time, and the pause before the next ones.
+const REGISTERED_AT_ONCE: usize = 1_024;
+const REGISTER_PAUSE: Duration = Duration::from_millis(25);
 /// Between two claims of a task that were not decided.
 const CLAIM_PAUSE: Duration = Duration::from_millis(250);
 /// How long a broker waits for the outcome of a claim.
@@ -266,10 +269,9 @@ impl Queues {
             notice::Kind::Deliver(delivery) => self.take_delivery(from, delivery),
             notice::Kind::Undelivered(undelivered) => self.inner.shards.undelivered(undelivered),
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
-            notice::Kind::Subscribe(_)
-            | notice::Kind::LeaderHint(_)
-            | notice::Kind::WorkerHeartbeats(_)
-            | notice::Kind::Clock(_) => {}
+            notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
+            notice::Kind::Subscribe(subscribe) => self.inner.shards.reoffer_queue(&subscribe.queue.unwrap_or_default()),
+            notice::Kind::LeaderHint(_) | notice::Kind::WorkerHeartbeats(_) | notice::Kind::Clock(_) => {}
         }
     }
 
@@ -296,8 +298,25 @@ impl Queues {
         self.inner.brokers.lock().forget_poller(queue, identity);
     }
 
+    /// Registers all polls again; many are spread over time, so that they do not flood the connections to brokers.
     fn register_all(&self) {
-        for registration in self.inner.polls.registrations() {
+        let mut ids = self.inner.polls.ids();
+        let rest = ids.split_off(ids.len().min(REGISTERED_AT_ONCE));
+        self.register_again(&ids);
+        if rest.is_empty() {
+            return;
+        }
+        let queues = self.clone();
+        self.inner.tasks.spawn(async move {
+            for ids in rest.chunks(REGISTERED_AT_ONCE) {
+                tokio::time::sleep(REGISTER_PAUSE).await;
+                queues.register_again(ids);
+            }
+        });
+    }
+
+    fn register_again(&self, ids: &[u64]) {
+        for registration in self.inner.polls.registrations(ids) {
             self.register(registration);
         }
     }
@@ -314,8 +333,30 @@ impl Queues {
     }
 
     fn take_registration(&self, register: PollRegister) {
-        let matches = self.inner.brokers.lock().register(register, Instant::now(), self.inner.clock.wall());
+        let mut brokers = self.inner.brokers.lock();
+        // A registration that its worker's shutdown overtook would list the worker again. Checked under the lock that
+        // `forget_poller` takes, so that the shutdown cannot come between the check and the registration.
+        if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
+            && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
+        {
+            return;
+        }
+        let matches = brokers.register(register, Instant::now(), self.inner.clock.wall());
+        let followup = brokers.take_followup();
+        drop(brokers);
         self.claim_all(matches);
+        match followup {
+            Some(broker::Followup::Reject { queue, node, poll_id }) => {
+                self.tell(node, notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }));
+            }
+            Some(broker::Followup::RequestOffers(queue)) => {
+                let members = self.inner.members.read().clone();
+                for node in members {
+                    self.tell(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
+                }
+            }
+            None => {}
+        }
     }
 
     fn take_cancel(&self, node: u64, cancel: PollCancel) {
@@ -439,4 +480,63 @@ impl Queues {
 
 fn notice(kind: notice::Kind) -> Notice {
     Notice { kind: Some(kind) }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::chain::Poll;
+    use bristlecone_storage::runtime::SystemClock;
+
+    use super::*;
+    use crate::peer::{Identity, Policy, TcpNetwork};
+
+    #[derive(Debug)]
+    struct Alone;
+
+    impl Policy for Alone {
+        fn identity(&self) -> Identity {
+            Identity { cluster_id: "c".into(), node_id: 1, incarnation: 1, boot: 1 }
+        }
+
+        fn is_removed(&self, _: u64) -> bool {
+            false
+        }
+
+        fn missed(&self, _: u64, _: &str) {}
+    }
+
+    fn queues() -> (Queues, QueueKey) {
+        let tasks = Tasks::single_threaded();
+        let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
+        let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
+        (Queues::new(1, peers, Shards::default(), tasks, Arc::new(SystemClock)), key)
+    }
+
+    #[tokio::test]
+    async fn a_registration_that_arrives_after_its_workers_shutdown_does_not_list_the_worker() {
+        let (queues, key) = queues();
+        queues.worker_gone(&key, "gone");
+        queues.forget_poller(&key, "gone");
+        for (poll_id, name) in [(1, "gone"), (2, "alive")] {
+            let poll = Poll {
+                node_id: 2,
+                poll_id,
+                identity: name.into(),
+                worker_instance_key: name.into(),
+                ..Poll::default()
+            };
+            let register = PollRegister { queue: Some(key.clone()), poll: Some(poll), left_ms: 60_000 };
+            queues.notice(2, notice::Kind::PollRegister(register));
+        }
+        let listed: Vec<String> = queues.describe(&key).pollers.into_iter().map(|poller| poller.identity).collect();
+        assert_eq!(listed, ["alive"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_that_the_broker_rejects_fails() {
+        let (queues, key) = queues();
+        let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REPEAT);
+        queues.notice(2, notice::Kind::PollRejected(PollCancel { queue: Some(key), poll_ids: queues.polls().ids() }));
+        assert!(parked.wait().await.is_err());
+    }
 }

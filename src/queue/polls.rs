@@ -59,6 +59,11 @@ pub struct Delivered {
     give_back: Box<Undelivered>,
 }
 
+/// A poll was rejected because a node holds as many polls or task queues as it may.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("too many task queues are being polled, or too many polls are waiting; retry later")]
+pub struct PollRejected;
+
 /// A poll that waits; dropping it ends it.
 #[derive(Debug)]
 pub struct Parked {
@@ -85,17 +90,30 @@ impl Polls {
             // It was under way when its worker said goodbye, who waits for it to end.
             drop(deliver.send(None));
         } else if waiting.len() < POLLS_MAX {
-            // Beyond the limit a poll just gets nothing, as when its queue is empty.
+            // Beyond the limit the sender is dropped, which rejects the poll.
             waiting.insert(id, Waiting { queue: queue.clone(), poll: poll.clone(), until, deliver });
         }
         drop(waiting);
         Parked { queues, queue, id, poll, until, delivered }
     }
 
-    pub(super) fn registrations(&self) -> Vec<PollRegister> {
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.waiting.lock().keys().copied().collect()
+    }
+
+    /// Registrations for those of the polls that still wait.
+    pub(super) fn registrations(&self, ids: &[u64]) -> Vec<PollRegister> {
         let now = Instant::now();
         let waiting = self.waiting.lock();
-        waiting.values().map(|w| registration(&w.queue, &w.poll, w.until, now)).collect()
+        ids.iter().filter_map(|id| waiting.get(id)).map(|w| registration(&w.queue, &w.poll, w.until, now)).collect()
+    }
+
+    /// Fails polls for which the broker has no room.
+    pub(super) fn reject(&self, ids: &[u64]) {
+        let mut waiting = self.waiting.lock();
+        for id in ids {
+            waiting.remove(id);
+        }
     }
 
     /// Hands a started task to its poll.
@@ -148,7 +166,7 @@ impl Polls {
         }
     }
 
-    fn is_gone(&self, queue: &QueueKey, instance: &str) -> bool {
+    pub(super) fn is_gone(&self, queue: &QueueKey, instance: &str) -> bool {
         let gone = self.gone.lock();
         // Most of the time nobody is.
         let since = if gone.is_empty() { None } else { gone.get(&(queue.clone(), instance.to_string())) };
@@ -184,18 +202,20 @@ impl Parked {
     }
 
     /// Waits for a task; `None` when the poll's time is up first.
-    pub async fn wait(mut self) -> Option<Delivered> {
+    ///
+    /// # Errors
+    /// This node or the queue's broker has no room for the poll.
+    pub async fn wait(mut self) -> Result<Option<Delivered>, PollRejected> {
         match timeout_at(self.until, &mut self.delivered).await {
-            Ok(Ok(delivered)) => delivered,
-            // The sender is gone when the node has too many polls.
+            Ok(Ok(delivered)) => Ok(delivered),
             Ok(Err(_)) => {
-                tokio::time::sleep_until(self.until).await;
-                None
+                metrics::counter!("task_queue_polls_rejected").increment(1);
+                Err(PollRejected)
             }
             Err(_) => {
                 // Take the poll out; a delivery that was faster is not lost.
                 self.queues.inner.polls.waiting.lock().remove(&self.id);
-                self.delivered.try_recv().ok().flatten()
+                Ok(self.delivered.try_recv().ok().flatten())
             }
         }
     }

@@ -87,6 +87,39 @@ async fn requests_that_are_given_up_leave_the_queue() {
     assert_eq!(*two.handler.begun.borrow(), ["wanted"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn updates_and_queries_leave_room_for_other_calls_and_other_namespaces() {
+    use bristlecone_proto::chain::{Input, input};
+    let (one, _two) = cut_off(&Model::new(1)).await;
+    let calls_max = Lane::Calls.limits().calls_max;
+    let send = |namespace: &str, kind: input::Kind| {
+        let chain = Some(ChainId { namespace_id: namespace.into(), ..ChainId::default() });
+        let call = ChainCall { chain, input: Some(Input { kind: Some(kind), origin: None }), ..ChainCall::default() };
+        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Chain(call.into())) };
+        // A call that was admitted is pending, because the other node is cut off.
+        let mut call = Box::pin(one.peers.call(2, request, SOON));
+        (&mut call).now_or_never().is_none().then_some(call)
+    };
+    let fill =
+        |namespace, kind: input::Kind| (0..calls_max).map_while(|_| send(namespace, kind.clone())).collect::<Vec<_>>();
+    let updates = fill("busy", input::Kind::Update(Default::default()));
+    assert_eq!(updates.len(), calls_max / 2);
+    assert!(send("busy", input::Kind::Query(Default::default())).is_none());
+    assert!(send("busy", input::Kind::Signal(Default::default())).is_some());
+    assert_eq!(fill("quiet", input::Kind::Query(Default::default())).len(), 256);
+    drop(updates);
+    assert!(send("busy", input::Kind::PollUpdate(Default::default())).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn offers_leave_half_of_the_queue_to_calls() {
+    let (one, _two) = cut_off(&Model::new(1)).await;
+    let frames_max = Lane::Calls.limits().queued_frames_max;
+    let offer = || Notice { kind: Some(notice::Kind::Offer(Default::default())) };
+    assert_eq!((0..frames_max).filter(|_| one.peers.notify(2, offer()).is_ok()).count(), frames_max / 2);
+    assert!(one.peers.call(2, read("queued", 0), SOON).now_or_never().is_none());
+}
+
 /// A network that counts what its streams write.
 #[derive(Debug)]
 struct Counting {

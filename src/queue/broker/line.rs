@@ -16,6 +16,7 @@ pub(super) struct Waiting {
 /// there.
 #[derive(Debug, Default)]
 pub(super) struct Line {
+    /// May hold cancelled polls, which are not in `ids`: removing each at once would be quadratic.
     waiting: VecDeque<Waiting>,
     /// By the node's id and the poll's.
     ids: HashSet<(u64, u64)>,
@@ -29,11 +30,11 @@ impl Waiting {
 
 impl Line {
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.ids.is_empty()
     }
 
     pub fn len(&self) -> usize {
-        self.waiting.len()
+        self.ids.len()
     }
 
     pub fn contains(&self, id: (u64, u64)) -> bool {
@@ -52,22 +53,24 @@ impl Line {
     }
 
     pub fn pop(&mut self) -> Option<Waiting> {
-        let waiting = self.waiting.pop_front()?;
-        self.ids.remove(&waiting.id());
-        Some(waiting)
+        std::iter::from_fn(|| self.waiting.pop_front()).find(|waiting| self.ids.remove(&waiting.id()))
     }
 
     pub fn remove(&mut self, node: u64, poll_ids: &[u64]) {
-        let before = self.ids.len();
         for poll_id in poll_ids {
             self.ids.remove(&(node, *poll_id));
         }
-        if self.ids.len() < before {
+        if self.waiting.len() > 2 * self.ids.len() {
             self.waiting.retain(|waiting| self.ids.contains(&waiting.id()));
         }
     }
 
     pub fn expire(&mut self, now: Instant) {
-        self.waiting.retain(|waiting| waiting.until > now || !self.ids.remove(&waiting.id()));
+        self.waiting.retain(|waiting| {
+            if waiting.until <= now {
+                self.ids.remove(&waiting.id());
+            }
+            self.ids.contains(&waiting.id())
+        });
     }
 }

@@ -286,3 +286,59 @@ fn a_fairness_key_has_its_weight_and_its_own_rate() {
     let counts = (count("heavy"), count("light"), count("weighty"));
     assert_eq!(counts, (3, 1, 2), "a second's worth of each: {served:?}");
 }
+
+#[test]
+fn a_new_sticky_queue_waits_for_its_first_poll_on_an_old_broker() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    brokers.moved(now);
+    let (later, sticky) = (now + MEMORY, || OfferedTask { sticky: true, ..task("a", 3, 1) });
+    assert!(brokers.offer(1, offer(vec![sticky()]), later).1.is_empty());
+    assert_eq!(brokers.register(poll(1, 60_000), later, 0).len(), 1);
+}
+
+/// A broker with room for 30 queues: 20 of one namespace, and 2 of each in any case.
+fn small_broker() -> Brokers {
+    let mut brokers = Brokers::default();
+    (brokers.capacity.node_max, brokers.capacity.namespace_max, brokers.capacity.namespace_reserve) = (30, 20, 2);
+    brokers
+}
+
+fn key_in(namespace: &str, number: u64) -> QueueKey {
+    QueueKey { namespace_id: namespace.into(), name: number.to_string(), kind: 1 }
+}
+
+#[test]
+fn unpolled_queues_make_room_for_polls_and_their_tasks_are_requested_again() {
+    let (now, mut brokers) = (Instant::now(), small_broker());
+    let offer_to = |queue| Offer { queue: Some(queue), ..offer(vec![task("a", 3, 1)]) };
+    for (namespace, queues) in [("junk", 100), ("more junk", 100), ("honest", 3)] {
+        for number in 0..queues {
+            brokers.offer(1, offer_to(key_in(namespace, number)), now);
+        }
+    }
+    assert_eq!(brokers.queues.len(), 20 + 10 + 2);
+    for (poll_id, queue) in [(1, key_in("honest", 2)), (2, key_in("junk", 0)), (3, key_in("junk", 99))] {
+        assert!(
+            brokers.register(PollRegister { queue: Some(queue.clone()), ..poll(poll_id, 1_000) }, now, 0).is_empty()
+        );
+        assert_eq!(brokers.take_followup(), Some(Followup::RequestOffers(queue.clone())));
+        assert_eq!(brokers.offer(1, offer_to(queue), now).0.len(), 1);
+    }
+    assert!(brokers.queues.contains_key(&key_in("honest", 0)), "the largest namespace made room");
+}
+
+#[test]
+fn polls_beyond_the_limits_are_rejected_and_every_namespace_keeps_its_reserve() {
+    let (now, mut brokers) = (Instant::now(), small_broker());
+    let accepted = |brokers: &mut Brokers, namespace, now| {
+        let is_accepted = |number: &u64| {
+            brokers.register(PollRegister { queue: Some(key_in(namespace, *number)), ..poll(*number, 1_000) }, now, 0);
+            !matches!(brokers.take_followup(), Some(Followup::Reject { node: 7, poll_id, .. }) if poll_id == *number)
+        };
+        (0..50).filter(is_accepted).count()
+    };
+    assert_eq!(["a", "b", "c"].map(|namespace| accepted(&mut brokers, namespace, now)), [20, 10, 2]);
+    brokers.expire(now + MEMORY);
+    assert_eq!(accepted(&mut brokers, "c", now + MEMORY), 20);
+}

@@ -1,0 +1,77 @@
+//! Admission of forwarded calls that may wait for long: updates, queries and history long polls.
+//!
+//! # Contract
+//! Such calls use at most three quarters of a lane's calls and bytes, so that short calls always find room. A namespace
+//! that has more than its reserve in flight is admitted only up to half of the lane, so that other namespaces find room
+//! too.
+
+use std::collections::HashMap;
+
+use bristlecone_proto::chain::input;
+use bristlecone_proto::node::{Request, request};
+
+use super::lane::LaneLimits;
+
+/// Calls, and bytes, that a namespace may have in flight beyond the first half of the lane.
+const NAMESPACE_RESERVE: Usage = Usage { calls: 256, bytes: 4 << 20 };
+
+/// The long polls in flight on one link.
+#[derive(Debug, Default)]
+pub(super) struct LongPolls {
+    total: Usage,
+    by_namespace: HashMap<String, Usage>,
+}
+
+/// One long poll.
+#[derive(Debug)]
+pub(super) struct LongPoll {
+    namespace_id: String,
+    bytes: usize,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Usage {
+    calls: usize,
+    bytes: usize,
+}
+
+impl LongPoll {
+    /// `None` for a request that is answered without waiting for a worker or for new events.
+    pub(super) fn of(request: &Request, bytes: usize) -> Option<Self> {
+        use input::Kind::{PollUpdate, Query, Update, UpdateWithStart};
+        let chain = match request.kind.as_ref()? {
+            request::Kind::AwaitHistory(head) if head.wait_after_event_id > 0 => head.chain.as_ref(),
+            request::Kind::Chain(call) => match call.input.as_ref()?.kind.as_ref()? {
+                Query(_) | Update(_) | PollUpdate(_) | UpdateWithStart(_) => call.chain.as_ref(),
+                _ => return None,
+            },
+            _ => return None,
+        };
+        Some(Self { namespace_id: chain.map(|chain| chain.namespace_id.clone()).unwrap_or_default(), bytes })
+    }
+}
+
+impl LongPolls {
+    pub(super) fn has_room(&self, poll: &LongPoll, limits: LaneLimits) -> bool {
+        let fits = |used: Usage, most: Usage| used.calls < most.calls && used.bytes + poll.bytes <= most.bytes;
+        let own = self.by_namespace.get(&poll.namespace_id).copied().unwrap_or_default();
+        let quarters = if fits(own, NAMESPACE_RESERVE) { 3 } else { 2 };
+        fits(self.total, Usage { calls: limits.calls_max / 4 * quarters, bytes: limits.call_bytes_max / 4 * quarters })
+    }
+
+    pub(super) fn add(&mut self, poll: &LongPoll) {
+        for usage in [&mut self.total, self.by_namespace.entry(poll.namespace_id.clone()).or_default()] {
+            *usage = Usage { calls: usage.calls + 1, bytes: usage.bytes + poll.bytes };
+        }
+    }
+
+    pub(super) fn remove(&mut self, poll: &LongPoll) {
+        let Some(own) = self.by_namespace.get_mut(&poll.namespace_id) else { return };
+        for usage in [&mut self.total, &mut *own] {
+            *usage = Usage { calls: usage.calls - 1, bytes: usage.bytes - poll.bytes };
+        }
+        if own.calls == 0 {
+            self.by_namespace.remove(&poll.namespace_id);
+        }
+    }
+}
