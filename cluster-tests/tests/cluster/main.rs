@@ -7,6 +7,7 @@ mod life;
 mod listings;
 mod refusals;
 mod release;
+mod stalls;
 
 use std::process::Output;
 
