@@ -40,12 +40,12 @@ pub async fn serve(address: SocketAddr, cluster: Cluster, tasks: &Tasks) -> anyh
         .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(|State((_, cluster)): State<(PrometheusHandle, Cluster)>| async move { ready(&cluster) }))
         .with_state((handle.clone(), cluster.clone()));
-    tasks.spawn(async move {
+    tasks.spawn_service("metrics server", async move {
         if let Err(error) = axum::serve(listener, routes).await {
             tracing::error!(%error, "metrics are not served any more");
         }
     });
-    tasks.spawn(read_gauges(handle, cluster));
+    tasks.spawn_service("metrics collector", read_gauges(handle, cluster));
     Ok(())
 }
 
@@ -53,7 +53,7 @@ fn ready(cluster: &Cluster) -> (StatusCode, &'static str) {
     if cluster.parts().health.is_ready() {
         (StatusCode::OK, "ready")
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "no quorum, or not caught up")
+        (StatusCode::SERVICE_UNAVAILABLE, "no quorum, not caught up, or a shard cannot commit")
     }
 }
 
@@ -69,6 +69,10 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
             gauge!("raft_applied_index", "group" => label.clone()).set(group.applied_index as f64);
             gauge!("raft_is_leader", "group" => label).set(if group.role == "leader" { 1.0 } else { 0.0 });
         }
+        let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();
+        gauge!("quarantined_workflows").set(quarantined as f64);
+        gauge!("shards_unable_to_commit")
+            .set(status.shards.iter().filter(|shard| !shard.problem.is_empty()).count() as f64);
         if let Some(node) = status.node {
             gauge!("storage_disk_bytes").set(node.data_bytes as f64);
             gauge!("storage_free_bytes").set(node.free_bytes as f64);

@@ -50,7 +50,8 @@ pub async fn work(edge: Edge, tasks: Tasks, mut offered: mpsc::Receiver<String>)
             let name = edge.cluster().meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
             if let Some(name) = name {
                 let worker = Worker { edge: &edge, namespace: &name };
-                worker.work().await;
+                // A job that panics is retried on another node, so it must not end this one. The panic hook logs it.
+                drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
             }
             // Tasks that were offered meanwhile are offered again.
             served.lock().remove(&namespace_id);

@@ -52,7 +52,7 @@ fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     EnvFilter::try_new(&directives).map_err(|error| anyhow::anyhow!("log level {level:?}: {error}"))
 }
 
-/// A panic ends one task or quarantines one chain; the log is where its reason survives.
+/// A panic fails one request, quarantines one workflow or ends the node; the log is where its reason survives.
 fn log_panics() {
     panic::set_hook(Box::new(|info| {
         let backtrace = std::backtrace::Backtrace::force_capture();

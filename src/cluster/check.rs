@@ -80,7 +80,7 @@ impl Cluster {
             let looked = move || audit(&*store.view(), slot, &namespaces, &only);
             let audit = match self.inner.tasks.blocking(looked).await {
                 Ok(audit) => audit,
-                Err(error) => return response::Kind::Failed(unavailable(&error.to_string())),
+                Err(error) => return response::Kind::Failed(self.unreadable(&error)),
             };
             if round == 0 {
                 answer.found = Some(audit.faults);

@@ -159,10 +159,14 @@ impl Cluster {
         let store = Arc::clone(&self.inner.store);
         let slots = Slot::try_from(extent.first_slot).unwrap_or(0)..Slot::try_from(extent.end_slot).unwrap_or(0);
         if list.remains {
+            // A leader that has not heard of the deletion would go on starting runs after this scan.
+            if let Err(rejection) = self.inner.meta.catch_up().await {
+                return response::Kind::Failed(rejection);
+            }
             let scanned = self.inner.tasks.blocking(move || remains(&*store, slots, &list)).await;
             return match scanned {
                 Ok(page) => response::Kind::List(page),
-                Err(error) => response::Kind::Failed(unavailable(&error.to_string())),
+                Err(error) => response::Kind::Failed(self.unreadable(&error)),
             };
         }
         let Ok(filter) = Filter::from_text(&list.query) else {
@@ -189,6 +193,7 @@ impl Cluster {
         }
         match found {
             Ok(page) => response::Kind::List(page),
+            Err(SearchError::Store(error)) => response::Kind::Failed(self.unreadable(&error)),
             Err(error) => response::Kind::Failed(unavailable(&error.to_string())),
         }
     }

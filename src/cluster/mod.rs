@@ -36,7 +36,6 @@ use bristlecone_proto::node::{
     ShardControl, StatusReply, StatusRequest, TaskKind, meta_call, request, response, shard_control,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     QueryWorkflowRequest, QueryWorkflowResponse, RespondQueryTaskCompletedRequest,
@@ -45,7 +44,6 @@ use bristlecone_raft::Groups;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::slot_of;
-use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -58,7 +56,7 @@ use crate::meta::{Meta, MetaView};
 use crate::node::{Clocks, Disk};
 use crate::peer::{PeerError, Peers};
 use crate::queue::Queues;
-use crate::shard::history::Wanted;
+use crate::shard::history::{ReadError, Wanted, find_event};
 use crate::shard::{CallError, EventReader, Shards, Surroundings};
 use crate::token::Tokens;
 use route::{Ask, overloaded, peer_failure, unavailable};
@@ -239,9 +237,7 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<Option<Attributes>> {
         let page = self.read_events(chain, run_id, event_id, event_id + 1, 1, false, deadline).await?;
-        let histories = page.batches.into_iter().filter_map(|batch| History::decode(batch).ok());
-        let found = histories.flat_map(|history| history.events).find(|event| event.event_id == event_id);
-        Ok(found.and_then(|event| event.attributes))
+        find_event(page, event_id).map_err(|error| tasks::damaged(&error))
     }
 
     async fn read_events_here(&self, read: &HistoryRead) -> Result<EventPage> {
@@ -255,7 +251,17 @@ impl Cluster {
             reverse: read.reverse,
         };
         let slot = slot_of(&chain.namespace_id, &chain.workflow_id);
-        reader.read(slot, wanted).await.map_err(|error| unavailable(&error.to_string()))
+        reader.read(slot, wanted).await.map_err(|error| match error {
+            ReadError::Store(error) => self.unreadable(&error),
+            ReadError::Behind => unavailable(&error.to_string()),
+        })
+    }
+
+    /// Reports a failed read of this node's store, which ends the node if a file is corrupt. Returns the rejection
+    /// for the caller, who can retry on the next leader.
+    fn unreadable(&self, error: &bristlecone_storage::state::Error) -> Rejection {
+        self.inner.surroundings.unreadable(error);
+        unavailable(&error.to_string())
     }
 
     /// The whole of a query: routed, handed to a worker, answered.

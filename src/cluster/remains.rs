@@ -8,10 +8,10 @@ use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::{Cluster, Result};
+use crate::shard::load;
 
 impl Cluster {
     /// What is stored of a namespace: runs, then chains without runs, at most so many of each shard; how many rows
@@ -41,18 +41,21 @@ pub(super) fn remains(
 ) -> std::result::Result<ListPage, Error> {
     let mut page = ListPage { quiet: true, ..ListPage::default() };
     let most = usize::try_from(list.page_size).unwrap_or(usize::MAX);
-    // With their memos so many runs could be too large to be sent.
-    let id = |run: Visibility| Visibility { workflow_id: run.workflow_id, run_id: run.run_id, ..Visibility::default() };
     let mut chains = BTreeSet::new();
     for slot in slots {
-        store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |_, value| {
-            if page.rows.len() < most {
-                let visibility = Visibility::decode(value).ok().map(id);
-                page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility });
-                return ControlFlow::Continue(());
+        let mut run_ids = Vec::new();
+        store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |key, _| {
+            if let Ok((_, Key::Visibility { run, .. })) = Key::parse(key) {
+                run_ids.push(run.to_string());
             }
-            ControlFlow::Break(())
+            if page.rows.len() + run_ids.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+        for run_id in run_ids {
+            let workflow_id = load::listed_workflow(store, slot, &list.namespace_id, &run_id)?.unwrap_or_default();
+            // Only the ids: with their memos so many runs could be too large to be sent.
+            let visibility = Some(Visibility { workflow_id, run_id, ..Visibility::default() });
+            page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility });
+        }
         let mut counters = false;
         store.scan(&keys::run_counts(slot, &list.namespace_id), Direction::Forward, &mut |_, _| {
             counters = true;

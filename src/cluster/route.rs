@@ -104,6 +104,7 @@ fn is_repeatable(kind: &input::Kind) -> bool {
         | input::Kind::Forget(_)
         | input::Kind::Purge(_)
         | input::Kind::Release(_)
+        | input::Kind::Quarantine(_)
         | input::Kind::Harden(_)
         | input::Kind::Wake(_) => true,
         input::Kind::Terminate(_)
@@ -331,15 +332,19 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
         Err(CallError::NotLeader { hint }) => Attempt::Elsewhere(hint),
         Err(CallError::WrongShard) => Attempt::Elsewhere(None),
         Err(error @ CallError::Unknown) => Attempt::Unknown(failure(&error)),
-        Err(error @ (CallError::Busy | CallError::Quarantined(_))) => Attempt::Failed(failure(&error)),
+        Err(error @ (CallError::Busy | CallError::Quarantined(_) | CallError::StaleMetadata)) => {
+            Attempt::Failed(failure(&error))
+        }
     }
 }
 
 fn failure(error: &CallError) -> Rejection {
     match error {
-        CallError::NotLeader { .. } | CallError::WrongShard | CallError::Unknown => unavailable(&error.to_string()),
+        CallError::NotLeader { .. } | CallError::WrongShard | CallError::Unknown | CallError::StaleMetadata => {
+            unavailable(&error.to_string())
+        }
         CallError::Busy => overloaded(&error.to_string()),
-        CallError::Quarantined(_) => reply::failed_precondition(format!("the workflow is out of service: {error}")),
+        CallError::Quarantined(_) => reply::failed_precondition(format!("the workflow is quarantined: {error}")),
     }
 }
 

@@ -210,7 +210,9 @@ impl Cluster {
             internal_address: info.internal_address.clone(),
         };
         let groups = self.inner.groups.0.list().iter().map(bristlecone_raft::Group::status).collect();
-        StatusReply { node: Some(node), groups }
+        let view = self.meta();
+        let shards = self.inner.shards.all().iter().filter_map(|shard| shard.status(&view)).collect();
+        StatusReply { node: Some(node), groups, shards }
     }
 
     /// Hands the leadership of a group that this node leads to another replica, without a failed request:

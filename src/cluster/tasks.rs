@@ -1,8 +1,10 @@
 //! Polls, and what a worker gets: history assembled, tokens sealed.
 
+use std::time::Duration;
+
 use bristlecone_machine::{reply, standalone};
 use bristlecone_proto::chain::{
-    ActivityStarted, ChainId, HistoryPageToken, Poll, WorkflowTaskStarted, WorkflowTaskToken, input,
+    ActivityStarted, ChainId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted, WorkflowTaskToken, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::node::{EventPage, QueryDelivery, QueueKey, TaskKind, WorkflowDelivery, deliver};
@@ -38,7 +40,11 @@ impl Cluster {
     ) -> Result<Option<PollWorkflowTaskQueueResponse>> {
         let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
         let task = match delivered.task {
-            deliver::Task::Workflow(delivery) => self.workflow_task(namespace, *delivery)?,
+            deliver::Task::Workflow(delivery) => match self.workflow_task(namespace, *delivery) {
+                // The workflow is being quarantined; the worker goes on with others.
+                Err(rejection) if rejection.code == reply::code::DATA_LOSS => return Ok(None),
+                task => task?,
+            },
             deliver::Task::Query(delivery) => self.query_task(namespace, delivery)?,
             deliver::Task::Activity(_) => return Ok(None),
         };
@@ -191,13 +197,10 @@ impl Cluster {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
         let page = delivery.events.unwrap_or_default();
-        let (history, next_page_token) = self.first_page(
-            chain,
-            &token.run_id,
-            (started.first_event_id, started.next_event_id),
-            page,
-            started.virtual_events,
-        )?;
+        let events = (started.first_event_id, started.next_event_id);
+        let (history, next_page_token) = self
+            .first_page(chain, &token.run_id, events, page, started.virtual_events)
+            .inspect_err(|rejection| self.quarantine(chain, &rejection.message))?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.inner.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: token.run_id }),
@@ -214,6 +217,14 @@ impl Cluster {
             messages: started.messages,
             ..PollWorkflowTaskQueueResponse::default()
         })
+    }
+
+    /// Quarantines a workflow whose task cannot be built. If the request is lost, the task's next attempt repeats it.
+    fn quarantine(&self, chain: &ChainId, reason: &str) {
+        const CALL_TIME: Duration = Duration::from_secs(10);
+        let (cluster, chain) = (self.clone(), chain.clone());
+        let input = input::Kind::Quarantine(Quarantine { reason: reason.to_string() });
+        self.inner.tasks.spawn(async move { drop(cluster.call(&chain, input, Instant::now() + CALL_TIME).await) });
     }
 
     fn query_task(
@@ -320,7 +331,7 @@ fn normal_queue(name: String) -> TaskQueue {
     TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() }
 }
 
-fn damaged(error: &prost::DecodeError) -> bristlecone_proto::chain::Rejection {
-    tracing::error!(%error, "a batch of events cannot be decoded");
-    reply::plain(reply::code::INTERNAL, "a batch of events cannot be decoded")
+pub(super) fn damaged(error: &prost::DecodeError) -> bristlecone_proto::chain::Rejection {
+    let reason = crate::shard::load::report_undecodable("history", error);
+    reply::plain(reply::code::DATA_LOSS, reason)
 }

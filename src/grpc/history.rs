@@ -309,8 +309,7 @@ fn encode(events: Vec<HistoryEvent>) -> Bytes {
 
 /// A batch that doesn't decode, or is missing.
 fn damaged() -> bristlecone_proto::chain::Rejection {
-    const DATA_LOSS: i32 = 15;
-    reply::plain(DATA_LOSS, "a batch of the workflow's history cannot be read")
+    reply::plain(reply::code::DATA_LOSS, "a batch of the workflow's history cannot be read")
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod check;
 mod codec;
 mod edge;
 mod errors;
+mod freshness;
 mod history;
 mod listing;
 mod namespaces;

@@ -50,11 +50,15 @@ impl Edge {
 
     /// The namespace of this name, whatever its state.
     pub(super) fn any_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
-        check_name(name, &self.cluster().settings().core)?;
-        let meta = self.cluster().meta();
-        let namespace = meta.namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))?;
+        let namespace = self.find_namespace(name)?;
         self.admit_to(name)?;
         Ok(namespace)
+    }
+
+    /// As [`Edge::any_namespace`], without counting the call against the namespace's rate limits.
+    pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+        check_name(name, &self.cluster().settings().core)?;
+        self.cluster().meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
     }
 
     /// The namespace with this id, whatever its state.
@@ -78,8 +82,7 @@ impl Edge {
             return Err(errors::namespace_not_set());
         }
         let of_token = self.namespace_by_id(namespace_id)?;
-        let meta = self.cluster().meta();
-        if !name.is_empty() && meta.namespace(name).is_some_and(|named| named.record.id != of_token.record.id) {
+        if !name.is_empty() && name != of_token.record.name {
             return Err(reply::invalid_argument("Operation requested with a token from a different namespace."));
         }
         self.admit_to(&of_token.record.name)?;

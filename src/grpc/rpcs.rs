@@ -9,6 +9,7 @@ use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 
 use super::call::Call;
+use super::freshness::Freshness;
 use super::{Edge, codec, off, operator_service, workflow_service};
 
 /// Whether this server has an RPC of the API.
@@ -76,7 +77,13 @@ macro_rules! rpcs {
             name: stringify!($name),
             status: rpcs!(@status $($missing)? $($off)?),
             serve: |edge, call, request| {
-                codec::serve(request, move |message| $handlers::$handler::handle(edge, call, message))
+                codec::serve(request, move |message| async move {
+                    let freshness = Freshness::before(stringify!($name), &edge).await?;
+                    match $handlers::$handler::handle(edge, call, message).await {
+                        Ok(response) => Ok(response),
+                        Err(rejection) => Err(freshness.confirm(rejection).await),
+                    }
+                })
             },
         },)*)*]
     };

@@ -15,6 +15,23 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use super::Result;
 use crate::filter;
 
+/// Bytes of an attribute's name, which is part of the key of each of its index rows.
+const NAME_BYTES_MAX: usize = 1_000;
+
+/// Checks the name of a new attribute.
+///
+/// # Errors
+/// INVALID_ARGUMENT: the name is too long.
+pub fn check_name(name: &str) -> Result<()> {
+    if name.len() <= NAME_BYTES_MAX {
+        return Ok(());
+    }
+    let bytes = name.len();
+    Err(reply::invalid_argument(format!(
+        "Search attribute name of {bytes} bytes exceeds the limit of {NAME_BYTES_MAX}."
+    )))
+}
+
 /// The type of an attribute, the server's own or the namespace's; `None`: there is none of this name.
 pub fn type_of(name: &str, namespace: &record::Namespace) -> Option<Kind> {
     let custom = || namespace.search_attributes.get(name).and_then(|kind| Kind::try_from(*kind).ok());
@@ -61,7 +78,10 @@ pub fn rename(attributes: &mut BTreeMap<String, i32>, names: &BTreeMap<String, S
             }
             _ if name.is_empty() || attributes.contains_key(name) => {}
             Some(_) => return Err(reply::invalid_argument("Custom search attribute field name already allocated.")),
-            None => attributes.extend(fields().find(|(known, _)| known == field).map(|(_, kind)| (name.clone(), kind))),
+            None => {
+                check_name(name)?;
+                attributes.extend(fields().find(|(known, _)| known == field).map(|(_, kind)| (name.clone(), kind)));
+            }
         }
     }
     Ok(())

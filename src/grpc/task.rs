@@ -8,7 +8,11 @@ use super::{Edge, Result, activities, check, errors};
 use crate::token::{BadToken, Token};
 
 impl Edge {
-    pub(super) fn open_task<T: Token>(&self, token: &[u8]) -> Result<T> {
+    /// Opens a task token. `namespace` is the request's and may be empty; an unknown one is reported first.
+    pub(super) fn open_task<T: Token>(&self, token: &[u8], namespace: &str) -> Result<T> {
+        if !namespace.is_empty() {
+            self.find_namespace(namespace)?;
+        }
         if token.is_empty() {
             return Err(reply::invalid_argument("Task token not set on request."));
         }
@@ -17,7 +21,7 @@ impl Edge {
 
     /// The activity that a token was given out for. `namespace` is the request's and may be empty.
     pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(ChainId, ActivityRef)> {
-        let token: ActivityTaskToken = self.open_task(token)?;
+        let token: ActivityTaskToken = self.open_task(token, namespace)?;
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
         if standalone::activity_id(&token.workflow_id).is_some() {
             self.check_standalone_activities(&namespace.record.name)?;

@@ -389,6 +389,7 @@ impl<'a> Draft<'a> {
         let run = fold::start::run(&run_id, &event, self.at.limits);
         let mut run = run.expect("the event was made with these attributes");
         run.head.transitions = 1;
+        run.head.namespace_id.clone_from(&self.chain.id.namespace_id);
         if !request_id.is_empty() {
             let event_type = EventType::WorkflowExecutionStarted.into();
             run.head
@@ -404,7 +405,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds a run that has a history already, which is written as it is.
-    pub fn insert_run(&mut self, run: Arc<Run>, batches: Vec<Vec<HistoryEvent>>) {
+    pub fn insert_run(&mut self, mut run: Arc<Run>, batches: Vec<Vec<HistoryEvent>>) {
+        Arc::make_mut(&mut run).head.namespace_id.clone_from(&self.chain.id.namespace_id);
         self.writing.insert(run.id.clone(), Writing { finished: batches, ..Writing::default() });
         self.chain.runs.insert(run.id.clone(), run);
     }
@@ -426,6 +428,7 @@ impl<'a> Draft<'a> {
             record.first_run_id.clear();
             record.current_status = 0;
             record.current_start_time = None;
+            record.quarantined.clear();
         }
     }
 

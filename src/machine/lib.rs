@@ -80,6 +80,7 @@ mod workflow_task;
 use alloc::format;
 use alloc::vec::Vec;
 
+use bristlecone_proto::chain::Rejection;
 use bristlecone_proto::chain::input::Kind;
 use bristlecone_proto::record;
 
@@ -92,6 +93,7 @@ pub use rebuild::rebuild;
 pub use row::Row;
 pub use schedule::listed as listing_of_schedule;
 pub use stamp::{Limits, Namespace, Stamp};
+pub use tasks::waiting as waiting_tasks;
 pub use update::{News, UpdateNews};
 pub use visibility::of as listing_of_run;
 
@@ -128,7 +130,7 @@ pub fn step(chain: &Chain, input: &Input, at: &Stamp<'_>) -> Step {
         return Step::unchanged(reply::rejected(reply::invalid_argument("Request is nil.")));
     };
     let quarantined = chain.record.as_ref().map_or("", |record| &record.quarantined);
-    if !quarantined.is_empty() && !matches!(kind, Kind::Release(_) | Kind::Raze(_)) {
+    if !quarantined.is_empty() && !ends_quarantine(kind) {
         let message = format!("the workflow is quarantined: {quarantined}");
         return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
     }
@@ -137,6 +139,24 @@ pub fn step(chain: &Chain, input: &Input, at: &Stamp<'_>) -> Step {
         Some(answer) => Step::unchanged(answer),
         None => outbox::with_receipt(chain, origin, decide(Draft::new(chain, at), kind)),
     }
+}
+
+/// Rejects an input without deciding it. A message from another entity gets a receipt, so that a redelivery is
+/// rejected too.
+pub fn reject(chain: &Chain, input: &Input, rejection: Rejection) -> Step {
+    let step = Step::unchanged(reply::rejected(rejection));
+    match &input.origin {
+        Some(origin) => outbox::with_receipt(chain, origin, step),
+        None => step,
+    }
+}
+
+/// Whether a quarantined entity takes the input: it can only be released or deleted.
+pub fn ends_quarantine(kind: &Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Release(_) | Kind::Raze(_) | Kind::Delete(_) | Kind::DeleteSchedule(_) | Kind::DeleteStandalone(_)
+    )
 }
 
 fn decide(draft: Draft<'_>, kind: &Kind) -> Step {
@@ -201,6 +221,7 @@ fn decide(draft: Draft<'_>, kind: &Kind) -> Step {
         Kind::Harden(input) => workflow_task::harden(draft, input),
         Kind::Purge(input) => delete::purge(draft, input),
         Kind::Release(_) => release(draft),
+        Kind::Quarantine(_) => draft.reject(reply::invalid_argument("only the shard quarantines a workflow")),
 
         Kind::Raze(_) => delete::raze(draft),
         Kind::PauseWorkflow(input) => pause::pause(draft, input),
@@ -221,5 +242,9 @@ fn release(mut draft: Draft<'_>) -> Step {
         return draft.unchanged(reply::done());
     }
     draft.record_mut().quarantined.clear();
-    draft.finish(reply::done())
+    // The shard removes the task rows of a quarantined entity, so that they do not block their queues.
+    let tasks = tasks::waiting(draft.chain());
+    let mut step = draft.finish(reply::done());
+    step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }));
+    step
 }

@@ -286,6 +286,7 @@ pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
         return draft.reject(not_found());
     }
     draft.set_schedule(None);
+    draft.record_mut().quarantined.clear();
     draft.finish(reply::done())
 }
 

@@ -28,6 +28,10 @@ pub struct Stamp<'a> {
 pub trait NamespaceLookup: core::fmt::Debug {
     /// Id of a namespace that exists and is not deleted.
     fn id_of(&self, name: &str) -> Option<String>;
+
+    /// Called when the step rejects or drops something because the namespace does not define it. The shard keeps
+    /// such a step only if its metadata is known to be current.
+    fn note_missing(&self) {}
 }
 
 /// What a step has to know of its chain's namespace.

@@ -27,6 +27,14 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     Some(of_task(workflow_id, run, task))
 }
 
+/// All task rows that the entity's state calls for.
+pub fn waiting(chain: &Chain) -> Vec<Offer> {
+    let Some(run) = chain.current() else { return Vec::new() };
+    let workflow_id = &chain.id.workflow_id;
+    let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
+    of_workflow(workflow_id, run).into_iter().chain(activities).collect()
+}
+
 /// What changed of the speculative workflow task, which stands in no row.
 pub fn speculative_change(before: &Chain, now: &Chain) -> Vec<(TaskKey, Option<record::Task>)> {
     let of = |chain: &Chain| {

@@ -33,6 +33,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::RenameNamespace(rename) => reply.namespace = Some(rename_namespace(view, &mut rows, rename)?),
         meta_call::Kind::UndeleteNamespace(id) => reply.namespace = Some(undelete_namespace(view, &mut rows, &id)?),
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
+        meta_call::Kind::ReadBarrier(_) => {}
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
         meta_call::Kind::SetMemberState(request) => reply.member = Some(set_member_state(view, &mut rows, request)?),
         meta_call::Kind::UpdateMember(member) => reply.member = Some(update_member(view, &mut rows, member)?),

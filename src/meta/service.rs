@@ -2,15 +2,16 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::chain::Rejection;
-use bristlecone_proto::node::{MetaCall, MetaReply, meta_call, request, response};
+use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
 use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
 use bristlecone_storage::runtime::Clock;
-use bristlecone_storage::state::{Batch, StateStore};
-use tokio::sync::{mpsc, oneshot, watch};
+use bristlecone_storage::state::{Batch, BatchBuilder, StateStore};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::decide::decide;
@@ -23,6 +24,8 @@ pub const META_GROUP: GroupId = 1;
 const WAITING_MAX: usize = 1_024;
 /// How long a change waits for the other members to apply it.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
+/// How long a read barrier may take: longer than an election.
+const BARRIER_MAX: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Keeps the view up to date; the groups of a node report to it.
@@ -81,6 +84,15 @@ pub struct Meta {
     group: Group,
     peers: Peers,
     mailbox: mpsc::Sender<Change>,
+    barriers: Arc<Barriers>,
+}
+
+/// Lets concurrent callers share read barriers, so that a node has at most one in flight.
+#[derive(Debug, Default)]
+struct Barriers {
+    started: AtomicU64,
+    /// The number of the last one that succeeded; locked while one is in flight.
+    passed: Mutex<u64>,
 }
 
 #[derive(Debug)]
@@ -115,7 +127,8 @@ impl Meta {
         clock: Arc<dyn Clock>,
     ) -> (Self, MetaActor) {
         let (sender, mailbox) = mpsc::channel(WAITING_MAX);
-        let meta = Self { me, view: view.clone(), group: group.clone(), peers, mailbox: sender };
+        let meta =
+            Self { me, view: view.clone(), group: group.clone(), peers, mailbox: sender, barriers: Arc::default() };
         (meta, MetaActor { group, view, clock, mailbox })
     }
 
@@ -136,6 +149,38 @@ impl Meta {
     /// # Errors
     /// The rejection, or UNAVAILABLE when no leader could be found in time or the outcome is unknown.
     pub async fn call(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
+        let reply = self.call_leader(call, deadline).await?;
+        self.spread(reply.index, deadline).await;
+        Ok(reply)
+    }
+
+    /// Read barrier: waits until [`Meta::view`] shows every change that was acknowledged, on any node, before this
+    /// call. Takes at most two seconds.
+    ///
+    /// # Errors
+    /// UNAVAILABLE: the meta group has no reachable leader, or this node's replica is too far behind.
+    pub async fn catch_up(&self) -> Result<(), Rejection> {
+        let deadline = Instant::now() + BARRIER_MAX;
+        // A barrier that is in flight already may predate the change that the caller needs to see.
+        let too_old = self.barriers.started.load(Ordering::Acquire);
+        let barrier = async {
+            let mut passed = self.barriers.passed.lock().await;
+            while *passed <= too_old {
+                let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
+                match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
+                    Ok(reply) if self.await_index(reply.index, BARRIER_MAX).await => *passed = number,
+                    _ => tokio::time::sleep(RETRY).await,
+                }
+            }
+        };
+        // Boxed, because this rare path is part of the future of every request.
+        timeout_at(deadline, Box::pin(barrier)).await.map_err(|_| {
+            metrics::counter!("metadata_barrier_failures").increment(1);
+            unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry")
+        })
+    }
+
+    async fn call_leader(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
         loop {
             let leader = self.group.leadership().borrow().leader;
             let reply = match leader {
@@ -148,10 +193,7 @@ impl Meta {
                 None => Err(Refused::NotLeader),
             };
             match reply {
-                Ok(reply) => {
-                    self.spread(reply.index, deadline).await;
-                    return Ok(reply);
-                }
+                Ok(reply) => return Ok(reply),
                 Err(Refused::Rejected(rejection)) => return Err(rejection),
                 Err(Refused::Unknown) => {
                     return Err(unavailable("the outcome of a change of the cluster's metadata is unknown"));
@@ -277,7 +319,7 @@ impl MetaActor {
             }
             let view = view.borrow().clone();
             time = time.max(self.clock.wall());
-            let (rows, mut reply) = match decide(&view, call, time) {
+            let (rows, mut reply) = match decide(&view, call, time).and_then(|decided| self.measured(decided)) {
                 Ok(decided) => decided,
                 Err(rejection) => {
                     // Rejections too are answered by a leader that is one.
@@ -314,13 +356,18 @@ impl MetaActor {
         }
     }
 
-    async fn propose(
-        &self,
-        epoch: &Epoch,
-        number: u64,
-        time: i64,
-        rows: bristlecone_storage::state::BatchBuilder,
-    ) -> Result<u64, ProposeError> {
+    /// Rejects a change that the store would not take: proposing it would end the epoch.
+    fn measured(&self, (rows, reply): (BatchBuilder, MetaReply)) -> Result<(BatchBuilder, MetaReply), Rejection> {
+        let (bytes, max) = (rows.bytes_len(), self.group.mutation_bytes_max());
+        let problem = match rows.malformed() {
+            Some(malformed) => malformed.to_string(),
+            None if bytes > max => format!("{bytes} bytes: the limit is {max}"),
+            None => return Ok((rows, reply)),
+        };
+        Err(reply::invalid_argument(format!("The change exceeds a storage limit ({problem}).")))
+    }
+
+    async fn propose(&self, epoch: &Epoch, number: u64, time: i64, rows: BatchBuilder) -> Result<u64, ProposeError> {
         let mutations = rows.finish().map_err(|_| ProposeError::Refused)?;
         let decision = Decision { number, time, meta_index: 0, feature_level: 0, mutations };
         self.group.propose(epoch, decision).await.map(|applied| applied.index)

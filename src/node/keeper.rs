@@ -50,16 +50,16 @@ const DISK_EVERY: u32 = 4;
 /// `seeds` are addresses of members that the node was told; `fatal` hears why the process has to stop.
 pub fn spawn(cluster: &Cluster, env: &Env, me: Member, seeds: Vec<String>, fatal: &UnboundedSender<String>) {
     let tasks = env.tasks.clone();
-    tasks.spawn(tell_time(cluster.clone()));
-    tasks.spawn(feel_pulse(cluster.clone()));
-    tasks.spawn(know_members(cluster.clone()));
-    tasks.spawn(keep_replicas(cluster.clone()));
-    tasks.spawn(keep_groups(cluster.clone()));
-    tasks.spawn(keep_placement(cluster.clone()));
+    tasks.spawn_service("clock broadcast", tell_time(cluster.clone()));
+    tasks.spawn_service("stall detector", feel_pulse(cluster.clone()));
+    tasks.spawn_service("membership", know_members(cluster.clone()));
+    tasks.spawn_service("replica reconciler", keep_replicas(cluster.clone()));
+    tasks.spawn_service("group reconciler", keep_groups(cluster.clone()));
+    tasks.spawn_service("placement", keep_placement(cluster.clone()));
     tasks.spawn(report(cluster.clone(), me, seeds));
     tasks.spawn(notice_removal(cluster.clone(), fatal.clone()));
-    tasks.spawn(verify_rows(cluster.clone()));
-    tasks.spawn(deletion::delete_namespaces(cluster.clone()));
+    tasks.spawn_service("scrubber", verify_rows(cluster.clone()));
+    tasks.spawn_service("namespace deletion", deletion::delete_namespaces(cluster.clone()));
 }
 
 /// Tells every member the time, twice a second.
@@ -148,7 +148,9 @@ fn is_ready(parts: &Parts, view: &MetaView) -> bool {
     // Every node has a replica of the metadata: it tells whether this one is cut off, or most are gone.
     let with_majority = parts.meta.group().is_with_majority(MAJORITY_MAX);
     let is_founded = !view.cluster.cluster_id.is_empty();
-    parts.health.is_caught_up() && is_founded && with_majority && parts.groups.0.list().iter().all(led)
+    // Counted, not short-circuited: looking at a shard starts the clock on a leader that does not decide.
+    let failing = parts.shards.all().iter().filter(|shard| shard.problem().is_some()).count();
+    parts.health.is_caught_up() && is_founded && with_majority && failing == 0 && parts.groups.0.list().iter().all(led)
 }
 
 /// Creates replicas that this node should hold, opens their shards, and removes those it should not.

@@ -10,7 +10,7 @@
 //! # Contract
 //! [`start`] returns when the API can answer; a node of a cluster without a quorum starts all the same.
 //! [`Node::stop`] hands leaderships over first. After [`Node::failed`] the process has to end: storage
-//! failed, and going on would break promises.
+//! or a background task failed, and going on would break promises.
 
 mod clocks;
 pub mod config;
@@ -193,7 +193,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let (cluster, meta_actor) = parts;
     env.tasks.spawn(meta_actor.run());
     server.set_cluster(cluster.clone());
-    env.tasks.spawn(cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
+    env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
     let seeds = match &config.role {
         Role::Join { seeds } => seeds.clone(),
         Role::Restart | Role::Bootstrap { .. } => Vec::new(),
@@ -205,7 +205,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     founding::create_namespaces(&config, &cluster).await;
     let api_service = ApiService::new(Edge::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
-    env.tasks.spawn(crate::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work));
+    env.tasks
+        .spawn_service("batch worker", crate::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work));
     let service = api_service.clone();
     let mut stopping = env.stopping();
     // The sender lives as long as the node.
@@ -213,7 +214,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     match api {
         Some(api) => env.tasks.spawn(async move {
             if let Err(error) = crate::grpc::serve(api, api_service, stopped).await {
-                tracing::error!(%error, "the API is not served any more");
+                drop(fatal_sender.send(format!("the API server failed: {error}")));
             }
         }),
         None => env.tasks.spawn(async move {
@@ -341,9 +342,11 @@ impl Node {
 
     /// Resolves with the reason when the node cannot go on.
     pub async fn failed(&mut self) -> String {
-        match self.fatal.recv().await {
-            Some(reason) => reason,
-            None => std::future::pending().await,
+        tokio::select! {
+            // A storage failure also ends tasks, and is the better explanation.
+            biased;
+            Some(reason) = self.fatal.recv() => reason,
+            reason = self.env.tasks.failed() => reason,
         }
     }
 

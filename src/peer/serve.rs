@@ -61,7 +61,7 @@ pub trait Handler: Send + Sync + 'static {
 impl Peers {
     /// Serves a listener until the node's `Tasks` stop.
     pub fn serve(&self, listener: Box<dyn Listener>, handler: Arc<dyn Handler>) {
-        self.context.tasks.spawn(accept_all(self.clone(), listener, handler));
+        self.context.tasks.spawn_service("peer listener", accept_all(self.clone(), listener, handler));
     }
 }
 
@@ -82,7 +82,7 @@ async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<
         };
         let (peers, handler) = (peers.clone(), Arc::clone(&handler));
         let tasks = peers.context.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn_request(async move {
             let _place = place;
             serve_connection(&peers, stream, address.into(), handler).await;
         });
@@ -216,7 +216,7 @@ impl Serving<'_> {
                 None => taken.forget(),
             }
         };
-        self.context.tasks.spawn(async move {
+        self.context.tasks.spawn_request(async move {
             // Aborted: the caller gave up, and the call was forgotten with that.
             let _ = Abortable::new(task, registration).await;
         });

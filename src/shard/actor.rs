@@ -20,18 +20,21 @@ use tokio::time::{Instant, sleep_until};
 use super::backlog::{Backlog, Refill};
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
+use super::erase::Erasure;
 use super::live::{Chains, Entry, Live};
 use super::load::{self, LoadError};
 use super::mailbox::{Answer, Body, Lane, Mail, Mailbox, QueryNews, Respond};
 use super::mend::Mend;
 use super::outbox::Outbox;
+use super::quarantine::{Faults, Quarantined, Recount};
 use super::queries::{self, Queries};
 use super::ready::Ready;
 use super::reoffer::Reoffers;
-use super::retention::{self, Expired};
+use super::retention::{self, Expired, Swept};
 use super::rows::WrittenHistory;
 use super::sizes::SizeWarnings;
 use super::start_rate::{self, StartRate};
+use super::status::Monitor;
 use super::updates::UpdateWaits;
 use super::{CallError, ChainKey, Surroundings};
 
@@ -68,11 +71,17 @@ pub enum Over {
 /// What reader tasks bring back.
 #[derive(Debug)]
 pub enum Event {
-    Loaded(Vec<(ChainKey, Result<Loaded, LoadError>)>),
+    Loaded(Vec<(ChainKey, Result<Loaded, bristlecone_storage::state::Error>)>),
     Deadlines(Result<deadlines::Found, bristlecone_storage::state::Error>),
     /// Runs whose retention is over, and how long it took to look for them.
-    Expired(Result<Vec<Expired>, bristlecone_storage::state::Error>, Duration),
+    Expired(Result<Swept, bristlecone_storage::state::Error>, Duration),
     Refill(Refill, Result<(), bristlecone_storage::state::Error>),
+    /// The metadata read barrier that an entity's messages wait for has passed, or failed.
+    Barrier(ChainKey, bool),
+    /// The same for the barrier before a retention sweep.
+    SweepBarrier(bool),
+    Erasure(ChainKey, Result<Box<Erasure>, bristlecone_storage::state::Error>),
+    Quarantined(Result<Quarantined, bristlecone_storage::state::Error>),
 }
 
 /// Rows to be fetched: of a chain, or (with `runs`) of further runs of one that is in memory.
@@ -90,6 +99,7 @@ pub struct Fetch {
 pub struct Loaded {
     chain: Option<Chain>,
     runs: Vec<(String, Option<(machine::Run, WrittenHistory)>)>,
+    faults: Faults,
 }
 
 /// The owner of a shard during one epoch.
@@ -129,6 +139,12 @@ pub struct Actor {
     pub waking: usize,
     /// Asked to hand the leadership over: no new batches.
     pub stop: watch::Receiver<bool>,
+    /// Where the next retention sweep continues.
+    pub sweep_after: Option<retention::Position>,
+    /// The message being decided has waited for a metadata read barrier.
+    pub passed_barrier: bool,
+    pub monitor: Arc<Monitor>,
+    pub recount: Recount,
 }
 
 /// The shard's clock: never backwards, and never faster than the wall clock when that was set back.
@@ -166,6 +182,7 @@ impl Actor {
         }
         self.led_at = asked_at;
         loop {
+            self.monitor.turn_began();
             if *self.stop.borrow() {
                 self.harden_all();
                 return self.commit().await.err().unwrap_or(Over::Handover);
@@ -210,11 +227,12 @@ impl Actor {
     /// other tasks moved to another thread, so that Raft and the peer transport never wait for it.
     fn decide_batch(&mut self) {
         self.ready.begin_batch();
-        while let Some(mail) = self.ready.next(self.pending.bytes()) {
+        let full = self.batch_limits().full;
+        while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
             if !self.is_short(&mail) {
                 return self.around.tasks.clone().compute(|| {
                     self.decide(mail);
-                    while let Some(mail) = self.ready.next(self.pending.bytes()) {
+                    while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
                         self.decide(mail);
                     }
                 });
@@ -238,6 +256,7 @@ impl Actor {
 
     /// Waits for something to do.
     async fn wait(&mut self) -> Result<(), Over> {
+        self.monitor.idle();
         let wake_at = self.next_wake();
         let mut leadership = self.group.leadership();
         if !leadership.borrow_and_update().is_local {
@@ -354,7 +373,7 @@ impl Actor {
     }
 
     /// Has a reader task look at the rows; what it finds comes back as an event.
-    fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
+    pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
         let (store, events, tasks) = (Arc::clone(&self.around.store), self.events.0.clone(), self.around.tasks.clone());
         self.around.tasks.spawn(async move {
             let event = tasks.blocking(move || read(&*store)).await;
@@ -385,9 +404,10 @@ impl Actor {
             Event::Expired(found, took) => {
                 let found = found.map_err(|error| self.storage(&error))?;
                 let rest = (took * retention::REST).clamp(retention::EVERY, retention::REST_MAX);
-                let pause = if found.len() < retention::RUNS_MAX { rest } else { retention::AGAIN };
+                let pause = if found.next.is_none() { rest } else { retention::AGAIN };
+                self.sweep_after = found.next;
                 self.sweep_at = Some(Instant::now() + pause);
-                for Expired { chain, run_id } in found {
+                for Expired { chain, run_id } in found.expired {
                     self.admit(Mail::unanswered(chain, input::Kind::Purge(Purge { run_id })));
                 }
             }
@@ -395,21 +415,31 @@ impl Actor {
                 self.backlog.refilled(refill);
                 read.map_err(|error| self.storage(&error))?;
             }
+            Event::Barrier(key, passed) => self.barrier_ended(&key, passed),
+            Event::SweepBarrier(true) => self.sweep(),
+            Event::SweepBarrier(false) => self.sweep_at = Some(Instant::now() + retention::EVERY),
+            Event::Erasure(key, erasure) => self.erasure_planned(&key, erasure)?,
+            Event::Quarantined(found) => self.quarantined_counted(found)?,
         }
         Ok(())
     }
 
-    fn take_loaded(&mut self, key: &ChainKey, loaded: Result<Loaded, LoadError>) -> Result<(), Over> {
+    fn take_loaded(
+        &mut self,
+        key: &ChainKey,
+        loaded: Result<Loaded, bristlecone_storage::state::Error>,
+    ) -> Result<(), Over> {
         let Some(entry) = self.chains.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         match loaded {
-            Ok(Loaded { chain, runs }) => {
+            Ok(Loaded { chain, runs, faults }) => {
                 if let Some(chain) = chain {
                     entry.live = Some(Box::new(Live::new(chain)));
                 }
                 let mut read = Vec::new();
                 if let Some(live) = entry.live.as_deref_mut() {
                     live.awaited = !waiting.is_empty();
+                    live.faults.merge(faults);
                     for (run_id, run) in runs {
                         match run {
                             Some((run, first)) => {
@@ -428,16 +458,7 @@ impl Actor {
                     self.chains.push_recent(key, first);
                 }
             }
-            Err(LoadError::Store(error)) => return Err(self.storage(&error)),
-            Err(LoadError::Damaged(reason)) => {
-                tracing::error!(workflow = key.workflow_id(), reason, "a chain cannot be read and is out of service");
-                self.chains.remove(key);
-                for mail in waiting {
-                    self.waking = self.waking.saturating_sub(usize::from(is_wake(&mail.body)));
-                    refuse(mail, CallError::Quarantined(reason.clone()));
-                }
-                return Ok(());
-            }
+            Err(error) => return Err(self.storage(&error)),
         }
         self.ready.extend(waiting);
         Ok(())
@@ -490,9 +511,10 @@ impl Actor {
         let meta = self.around.meta.borrow().clone();
         let retentions =
             meta.namespaces().map(|entry| (entry.record.id.clone(), entry.for_machine.retention)).collect();
+        let after = self.sweep_after.clone();
         self.read_rows(move |store| {
             let begun = Instant::now();
-            let found = retention::sweep(store, &slots, &retentions, now);
+            let found = retention::sweep(store, &slots, &retentions, now, after.as_ref());
             Event::Expired(found, begun.elapsed())
         });
     }
@@ -526,7 +548,8 @@ impl Actor {
         self.expire_at = now + EXPIRE;
         if self.sweep_at.is_some_and(|at| at <= now) {
             self.sweep_at = None;
-            self.sweep();
+            // The retention may have been raised, and a purge cannot be undone.
+            self.after_barrier(Event::SweepBarrier);
         }
         let expired = self.queries.expire(now);
         for id in expired.off_sticky {
@@ -555,9 +578,24 @@ async fn ask_for_polls(around: Arc<Surroundings>, mailbox: Mailbox, chain: Chain
     }
 }
 
-fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, LoadError>) {
+fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, bristlecone_storage::state::Error>) {
     let Fetch { key, chain, runs, also } = fetch;
-    let loaded = fetch_rows(store, key.slot(), &chain, runs, also);
+    let loaded = match fetch_rows(store, key.slot(), &chain, runs, also) {
+        Ok(loaded) => Ok(loaded),
+        Err(LoadError::Store(error)) => Err(error),
+        // Only the entity's own row is kept: enough to quarantine and delete it.
+        Err(LoadError::Damaged(reason)) => load::record(store, key.slot(), &chain).map(|record| Loaded {
+            chain: Some(Chain { record, ..Chain::new(chain) }),
+            runs: Vec::new(),
+            faults: Faults::corrupt(reason),
+        }),
+    };
+    let loaded = loaded.and_then(|mut loaded| {
+        if let Some(chain) = &loaded.chain {
+            loaded.faults.look_up_index(store, key.slot(), chain)?;
+        }
+        Ok(loaded)
+    });
     (key, loaded)
 }
 
@@ -578,12 +616,22 @@ fn fetch_rows(
             (Some(chain), run_ids)
         }
     };
-    let mut runs = Vec::with_capacity(run_ids.len());
+    let current = chain.as_ref().and_then(|chain| chain.record.as_ref()).map(|record| &record.current_run_id);
+    let (mut runs, mut faults) = (Vec::with_capacity(run_ids.len()), Faults::default());
     for run_id in run_ids {
-        let run = load::run(store, slot, id, &run_id)?;
+        let is_current = current == Some(&run_id);
+        let run = match load::run(store, slot, id, &run_id) {
+            Ok(None) if is_current => return Err(LoadError::Damaged(format!("the current run {run_id} is missing"))),
+            // A closed run that is corrupt does not stop the current one.
+            Err(LoadError::Damaged(reason)) if !is_current => {
+                faults.corrupt_runs.insert(run_id.clone(), reason);
+                None
+            }
+            run => run?,
+        };
         runs.push((run_id, run));
     }
-    Ok(Loaded { chain, runs })
+    Ok(Loaded { chain, runs, faults })
 }
 
 /// Nobody repeats a wake, or the answer to a message that the chain sent: they are never refused.
@@ -592,12 +640,12 @@ fn comes_once(body: &Body) -> bool {
     matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | Answer(_))))
 }
 
-fn is_wake(body: &Body) -> bool {
+pub fn is_wake(body: &Body) -> bool {
     matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Wake(_))))
 }
 
 /// A run that the message names and that is worth fetching together with the chain.
-fn explicit_run(body: &Body) -> Option<String> {
+pub fn explicit_run(body: &Body) -> Option<String> {
     match body {
         Body::Input { input, .. } => machine::load::runs_needed(input, None).into_iter().next(),
         Body::Query { request, .. } => request.execution.as_ref().map(|execution| execution.run_id.clone()),

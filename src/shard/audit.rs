@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! Looks at one slot, at one moment, and changes nothing. What a run's rows must be follows from the run alone
-//! ([`bristlecone_machine::listing_of_run`]), so everything else is a fault. Runs don't name their namespace: a run
+//! ([`bristlecone_machine::listing_of_run`]), so everything else is a fault. A run that does not name its namespace
 //! belongs to the one whose chain of the workflow id that it began with has this slot. A chain whose latest run was
 //! deleted has no record any more; then its older runs are known by being listed.
 //!
@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 use bristlecone_machine::{listing_of_run, listing_of_schedule};
 use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::node::ListingFaults;
-use bristlecone_proto::record::Visibility;
+use bristlecone_proto::record::{Head, Visibility};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, RunRow, Slot, slot_of};
@@ -79,8 +79,12 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
 
 /// What a listing has to show of a run or schedule; `None` when there is none of this chain.
 pub fn expected(rows: &dyn Read, slot: Slot, chain: &ChainId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
-    if let Some((run, _)) = load::run(rows, slot, chain, run_id)? {
-        return Ok(owns(rows, slot, chain, run_id)?.then(|| listing_of_run(chain, &run)));
+    if let Some((run, _)) = load::run_in_any_namespace(rows, slot, chain, run_id)? {
+        let is_owned = match run.head.namespace_id.as_str() {
+            "" => owns(rows, slot, chain, run_id)?,
+            owner => owner == chain.namespace_id,
+        };
+        return Ok(is_owned.then(|| listing_of_run(chain, &run)));
     }
     let schedule = load::chain(rows, slot, chain)?.schedule;
     let schedule = schedule.filter(|schedule| schedule.definition.run_id == run_id);
@@ -204,7 +208,7 @@ impl<'a> Auditor<'a> {
         if !self.only.is_empty() && chain.namespace_id != self.only {
             return Ok(());
         }
-        match load::run(self.rows, self.slot, &chain, run_id) {
+        match load::run_in_any_namespace(self.rows, self.slot, &chain, run_id) {
             Ok(Some((run, _))) => self.check_listed(&chain, &listing_of_run(&chain, &run), counts),
             Err(LoadError::Store(error)) => Err(error),
             Ok(None) | Err(LoadError::Damaged(_)) => {
@@ -224,6 +228,10 @@ impl<'a> Auditor<'a> {
             return Ok(None);
         };
         let workflow_id = started.workflow_id;
+        let head = self.rows.get(&Key::run(run_id, RunRow::Head).encode(self.slot))?;
+        if let Some(head) = head.and_then(|head| Head::decode(head).ok()).filter(|head| !head.namespace_id.is_empty()) {
+            return Ok(Some(chain_id(&head.namespace_id, &workflow_id)));
+        }
         let mut owners = Vec::new();
         for namespace_id in self.namespaces.iter().filter(|id| slot_of(id, &workflow_id) == self.slot) {
             if owns(self.rows, self.slot, &chain_id(namespace_id, &workflow_id), run_id)? {

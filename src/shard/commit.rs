@@ -4,24 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::chain::{
-    ActivityStarted, ChainId, Harden, Input, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
+    ActivityStarted, ChainId, Harden, Input, Quarantine, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
 };
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Deliver, EventPage, QueryDelivery, WorkflowDelivery, deliver};
-use bristlecone_proto::temporal::api::history::v1::{History, history_event::Attributes};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_raft::{Decision, ProposeError};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::Slot;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::actor::{Actor, Over, refuse};
-use super::history::{EventReader, Wanted};
+use super::history::{EventReader, ReadError, Wanted, find_event};
+use super::load::report_undecodable;
 use super::mailbox::{Answer, Body, Claim, Mail};
 use super::tally::Tally;
-use super::{CallError, ChainKey, outbox};
+use super::{CallError, ChainKey, Surroundings, outbox};
 
 /// Events of the first page that a worker gets with its task.
 pub const PAGE_EVENTS: i64 = 256;
@@ -46,9 +46,20 @@ pub struct Pending {
 /// Something that must not leave before the batch is applied.
 #[derive(Debug)]
 pub enum Release {
-    Reply { respond: Answer, reply: Box<Reply> },
-    Claim { claim: Box<Claim>, outcome: Outcome, delivery: Option<Delivery> },
+    Reply {
+        respond: Answer,
+        reply: Box<Reply>,
+    },
+    Claim {
+        claim: Box<Claim>,
+        outcome: Outcome,
+        delivery: Option<Delivery>,
+    },
     OfferQuery(u64),
+    /// A message that has to see the batch in the store.
+    Requeue(Box<Mail>),
+    /// The batch changes the index of quarantined entities.
+    CountQuarantined,
 }
 
 /// A task on its way to a worker.
@@ -172,6 +183,8 @@ impl Actor {
                 // A caller that is gone needs no answer.
                 Release::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
                 Release::OfferQuery(id) => self.offer_query(id),
+                Release::Requeue(mail) => self.ready.push_back(*mail),
+                Release::CountQuarantined => self.count_quarantined(),
                 Release::Claim { claim, outcome, delivery } => self.finish_claim(*claim, outcome, delivery),
             }
         }
@@ -217,23 +230,24 @@ impl Actor {
     // ---------------------------------------------------------------- deliveries
 
     /// Adds the events that the task needs when they were written lately.
-    pub fn with_events_at_hand(&mut self, key: &ChainKey, delivery: Delivery) -> Delivery {
+    pub fn with_events_at_hand(&mut self, key: &ChainKey, mut delivery: Delivery) -> Delivery {
         let Some(wanted) = delivery.wanted() else { return delivery };
         let page = self
             .chains
             .loaded(key)
             .and_then(|live| live.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
-        match page {
-            Some((batches, next_event_id)) => delivery.with(EventPage { batches, next_event_id }),
-            None => delivery,
+        if let Some((batches, next_event_id)) = page {
+            // After a failure the events are still wanted; the reader task fails too and quarantines the entity.
+            drop(delivery.add_events(EventPage { batches, next_event_id }));
         }
+        delivery
     }
 
     fn finish_claim(&self, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let Claim { task, poll, backlog_count_hint, poller_delta, done, .. } = claim;
         // The broker may be gone; the task is started all the same.
         let _ = done.send(outcome);
-        let Some(delivery) = delivery else { return };
+        let Some(mut delivery) = delivery else { return };
         let chain = task.chain.unwrap_or_default();
         let undo = delivery.undo(&poll.request_id);
         let envelope = Deliver {
@@ -250,15 +264,19 @@ impl Actor {
         match delivery.wanted() {
             None => queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into()),
             Some(wanted) => {
-                let reader = EventReader { store: Arc::clone(&self.around.store), tasks: self.around.tasks.clone() };
-                let slot = ChainKey::of(&chain).slot();
+                let (around, mailbox) = (Arc::clone(&self.around), self.mailbox.clone());
                 self.around.tasks.spawn(async move {
-                    match read(&reader, slot, wanted).await {
-                        Some(page) => {
-                            let task = Some(delivery.with(page).task());
-                            queues.deliver(poll.node_id, Deliver { task, ..envelope }.into());
+                    let Some(page) = read(&around, ChainKey::of(&chain).slot(), wanted).await else {
+                        return tracing::error!("the events of a task cannot be read; it will time out");
+                    };
+                    match delivery.add_events(page) {
+                        Ok(()) => {
+                            queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into())
                         }
-                        None => tracing::error!("the events of a task cannot be read; it will time out"),
+                        // If the mailbox is full, the task's next attempt fails the same way.
+                        Err(reason) => {
+                            drop(mailbox.push(Mail::unanswered(chain, input::Kind::Quarantine(Quarantine { reason }))));
+                        }
                     }
                 });
             }
@@ -296,6 +314,10 @@ impl Actor {
     /// Makes soft starts durable, so that the next leader finds them.
     pub fn harden_all(&mut self) {
         for (run_id, id) in self.chains.soft_starts() {
+            // The remaining starts are recovered from their task tokens, as after a crash.
+            if self.is_batch_full() {
+                break;
+            }
             self.decide(Mail::unanswered(id, input::Kind::Harden(Harden { run_id })));
         }
     }
@@ -309,15 +331,18 @@ fn fail(release: Release, error: &CallError) {
         Release::Reply { respond, .. } => drop(respond.send(Err(error.clone()))),
         // The task may have been started all the same.
         Release::Claim { claim, .. } => drop(claim.done.send(Outcome::Unspecified)),
-        Release::OfferQuery(_) => {}
+        Release::Requeue(mail) => refuse(*mail, CallError::NotLeader { hint: None }),
+        Release::OfferQuery(_) | Release::CountQuarantined => {}
     }
 }
 
-async fn read(reader: &EventReader, slot: Slot, wanted: Wanted) -> Option<EventPage> {
+async fn read(around: &Surroundings, slot: Slot, wanted: Wanted) -> Option<EventPage> {
+    let reader = EventReader { store: Arc::clone(&around.store), tasks: around.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         match reader.read(slot, wanted.clone()).await {
             Ok(page) => return Some(page),
+            Err(ReadError::Store(error)) => around.unreadable(&error),
             Err(error) => tracing::warn!(%error, "events cannot be read"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -344,29 +369,24 @@ impl Delivery {
         Some(Wanted { run_id, first, end, max_events, reverse: false })
     }
 
-    fn with(self, page: EventPage) -> Self {
+    /// Adds the events that [`Delivery::wanted`] named.
+    ///
+    /// # Errors
+    /// Why an activity's input cannot be read. The activity must not run without it.
+    fn add_events(&mut self, page: EventPage) -> Result<(), String> {
         match self {
-            Self::Workflow(mut workflow) => {
-                workflow.events = Some(page);
-                Self::Workflow(workflow)
-            }
-            Self::Query(mut query) => {
-                query.events = Some(page);
-                Self::Query(query)
-            }
-            Self::Activity(mut activity) => {
+            Self::Workflow(workflow) => workflow.events = Some(page),
+            Self::Query(query) => query.events = Some(page),
+            Self::Activity(activity) => {
                 let event = activity.token.as_ref().map_or(0, |token| token.scheduled_event_id);
-                let histories = page.batches.into_iter().filter_map(|batch| History::decode(batch).ok());
-                let found = histories.flat_map(|history| history.events).find(|e| e.event_id == event);
-                let scheduled = found.and_then(|event| match event.attributes {
-                    Some(Attributes::ActivityTaskScheduledEventAttributes(attributes)) => Some(attributes),
-                    _ => None,
-                });
-                // An event that is not there leaves the activity without input: say so to the worker.
-                activity.scheduled = Some(scheduled.unwrap_or_default());
-                Self::Activity(activity)
+                let found = find_event(page, event).map_err(|error| report_undecodable("history", &error))?;
+                let Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) = found else {
+                    return Err(format!("the history lacks the scheduled event {event} of an activity"));
+                };
+                activity.scheduled = Some(scheduled);
             }
         }
+        Ok(())
     }
 
     fn task(self) -> deliver::Task {

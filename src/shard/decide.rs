@@ -1,9 +1,9 @@
 //! One message: load what is missing, take the step, note what it changes.
 
 mod claim;
+mod guard;
 mod query;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bristlecone_machine as machine;
@@ -15,19 +15,20 @@ use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
-use super::actor::{Actor, Fetch, refuse};
+use super::actor::{Actor, Fetch, is_wake, refuse};
+use super::erase::Target;
+use super::freshness::Lookup;
 use super::live::Entry;
 use super::mailbox::{Body, Mail, QueryNews, Respond};
 use super::queries::{Waiter, WaitingQuery};
-use super::{CallError, ChainKey, rows};
+use super::rows::WrittenHistory;
+use super::{CallError, ChainKey};
 use crate::meta::NamespaceEntry;
 
 /// Readers that wait for one chain's histories to grow.
 const WAITERS_MAX: usize = 10_000;
 /// When a chain is woken again whose wake failed.
 const WAKE_AGAIN_NANOS: i64 = 1_000_000_000;
-/// Steps of one chain that may fail before it is put out of service.
-const FAILURES_MAX: u32 = 2;
 
 /// What a step did that concerns those who wait.
 #[derive(Debug, Default)]
@@ -42,7 +43,10 @@ impl Actor {
     pub fn decide(&mut self, mail: Mail) {
         let key = ChainKey::of(&mail.chain);
         match self.chains.get(&key) {
-            Some(Entry { live: Some(live), waiting: None }) => live.awaited = false,
+            Some(Entry { live: Some(live), waiting: None }) => {
+                live.awaited = false;
+                self.passed_barrier = std::mem::take(&mut live.passed_barrier);
+            }
             // It was forgotten, or is being fetched, since the message was taken.
             _ => return self.admit(mail),
         }
@@ -57,7 +61,10 @@ impl Actor {
         if self.fetch_missing_runs(&key, &mail) {
             return self.admit(mail);
         }
-        let Mail { chain, body, deadline } = mail;
+        if !self.passed_barrier && !self.namespace_takes(&mail) {
+            return self.await_barrier(&key, mail);
+        }
+        let Some(Mail { chain, body, deadline }) = self.screen(&key, mail) else { return };
         match body {
             Body::Input { input, respond } => self.decide_input(&key, chain, *input, respond, deadline),
             Body::Query { request, respond } => {
@@ -84,6 +91,15 @@ impl Actor {
             }
             body @ Body::Mend { .. } => self.admit(Mail { chain, body, deadline }),
         }
+    }
+
+    /// Whether the message's namespace, as this node knows it, exists and is in a state to take it.
+    fn namespace_takes(&self, mail: &Mail) -> bool {
+        let meta = self.around.meta.borrow();
+        meta.namespace_by_id(&mail.chain.namespace_id).is_some_and(|namespace| match &mail.body {
+            Body::Input { input, .. } => takes(namespace, input),
+            _ => true,
+        })
     }
 
     /// Starts to fetch runs that the message needs; whether there were any.
@@ -136,23 +152,13 @@ impl Actor {
         let (mut reply, noted) = match self.step(key, &chain, &input, caller) {
             Ok(done) => done,
             Err(error) => {
-                if let Respond::To(respond) = respond {
-                    drop(respond.send(Err(error)));
-                } else if matches!(input.kind, Some(input::Kind::Wake(_))) {
-                    let again = self.now() + WAKE_AGAIN_NANOS;
-                    self.deadlines.again(key, again);
-                } else if let (Some(input::Kind::Answer(answer)), CallError::Busy) = (&input.kind, &error) {
-                    // Nobody else would ask for it, and what follows waits for it.
-                    self.outbox.again(key, answer.sequence);
-                }
-                return;
+                let mail = Mail { chain, body: Body::Input { input: Box::new(input), respond }, deadline };
+                return self.input_failed(key, mail, error);
             }
         };
         self.settle_queries(key, &chain, &mut input, &reply, &noted);
-        match &input.kind {
-            Some(input::Kind::Answer(answer)) => self.outbox.again(key, answer.sequence),
-            Some(input::Kind::Release(_)) => self.outbox.all_again(key),
-            _ => {}
+        if let Some(input::Kind::Answer(answer)) = &input.kind {
+            self.outbox.again(key, answer.sequence);
         }
         if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
             && completed.next.is_some()
@@ -168,6 +174,36 @@ impl Actor {
         }
     }
 
+    /// Deals with an input whose step was discarded.
+    fn input_failed(&mut self, key: &ChainKey, mail: Mail, error: CallError) {
+        match error {
+            CallError::StaleMetadata => {
+                // It was counted as decided.
+                self.waking += usize::from(is_wake(&mail.body));
+                self.await_barrier(key, mail);
+            }
+            // A deletion must succeed even if the core cannot carry it out.
+            CallError::Quarantined(_) if Target::of_deletion(&mail.body).is_some() => self.erase(key, mail),
+            CallError::Quarantined(_) => refuse(mail, error),
+            _ => self.retry_later(key, mail, error),
+        }
+    }
+
+    /// Rejects a message for now. Wakes and outbox answers have no sender to retry them, so that is arranged here.
+    pub(super) fn retry_later(&mut self, key: &ChainKey, mail: Mail, error: CallError) {
+        if let Body::Input { input, .. } = &mail.body {
+            match &input.kind {
+                Some(input::Kind::Wake(_)) => {
+                    let again = self.now() + WAKE_AGAIN_NANOS;
+                    self.deadlines.again(key, again);
+                }
+                Some(input::Kind::Answer(answer)) => self.outbox.again(key, answer.sequence),
+                _ => {}
+            }
+        }
+        refuse(mail, error);
+    }
+
     /// Takes the step of the core and writes what it changes into the batch.
     fn step(
         &mut self,
@@ -180,15 +216,19 @@ impl Actor {
         let meta = self.around.meta.borrow().clone();
         let namespace = meta.namespace_by_id(&id.namespace_id);
         let Some(namespace) = namespace.filter(|entry| takes(entry, input)) else {
+            if !self.passed_barrier {
+                return Err(CallError::StaleMetadata);
+            }
             return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), Noted::default()));
         };
+        let lookup = Lookup::new(&meta);
         let settings = self.around.dynamic.of(&namespace.record.name);
         let stamp = Stamp {
             now,
             seed: self.around.entropy.next(),
             limits: &settings.core,
             namespace: &namespace.for_machine,
-            namespaces: &*meta,
+            namespaces: &lookup,
             caller_timeout_ms,
         };
         let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
@@ -196,25 +236,20 @@ impl Actor {
         if live.chain.id.namespace != namespace.record.name {
             live.chain.id.namespace.clone_from(&namespace.record.name);
         }
-        let quarantined = live.chain.record.as_ref().map(|record| record.quarantined.clone()).unwrap_or_default();
-        if !quarantined.is_empty() && !matches!(input.kind, Some(input::Kind::Release(_) | input::Kind::Raze(_))) {
-            return Err(CallError::Quarantined(quarantined));
-        }
-        let chain = &live.chain;
-        let step = match catch_unwind(AssertUnwindSafe(|| machine::step(chain, input, &stamp))) {
-            Ok(step) => step,
-            Err(panic) => return Err(self.step_failed(key, &panic_message(&*panic))),
+        let was_quarantined = match live.quarantine_reason() {
+            Some(reason) if !input.kind.as_ref().is_some_and(machine::ends_quarantine) => {
+                return Err(CallError::Quarantined(reason.to_string()));
+            }
+            reason => reason.is_some(),
         };
-        live.failures = 0;
+        let step = self.guarded_step(key, input, &stamp)?;
         self.ready.charge_step(input, &step);
-        let before = self.pending.rows.bytes_len();
-        // Only what copies a history can be more than an entry of the log takes.
-        if matches!(input.kind, Some(input::Kind::Reset(_)))
-            && before + rows::bytes(key.slot(), id, &step.rows) > self.group.mutation_bytes_max()
-        {
-            let rejection = reply::invalid_argument("The history up to the reset point is too large to be copied.");
-            return Ok((reply::rejected(rejection), Noted::default()));
+        if lookup.missed() && !self.passed_barrier {
+            return Err(CallError::StaleMetadata);
         }
+        let before = self.pending.rows.bytes_len();
+        let (step, written) = self.append_step(key, input, step)?;
+        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = live.chain.current().is_some_and(|run| run.speculative.is_some());
         self.size_warnings.look(&live.chain, &step, &settings.warn);
         self.pending.tally.note(&namespace.record.name, &step);
@@ -222,9 +257,11 @@ impl Actor {
             self.backlog.speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
-        let mut noted = self.note_rows(key, id, step.rows);
+        let mut noted = self.note_rows(key, id, step.rows, written);
         if writes && let Some(live) = self.chains.loaded(key) {
             live.in_flight = true;
+            live.failures = 0;
+            live.faults.erasure = None;
             self.pending.touched.push(key.clone());
         }
         if let Some(next) = step.next
@@ -241,6 +278,9 @@ impl Actor {
             let soft = machine::deadline(&live.chain).soft;
             self.deadlines.set_soft(key, soft);
         }
+        if was_quarantined && self.chains.loaded(key).is_some_and(|live| live.quarantine_reason().is_none()) {
+            self.quarantine_ended(key);
+        }
         if noted.history_grew {
             self.pending.grown.push(key.clone());
         }
@@ -251,8 +291,8 @@ impl Actor {
         Ok((step.reply, noted))
     }
 
-    /// Notes in memory what the rows say, and appends them to the batch.
-    fn note_rows(&mut self, key: &ChainKey, id: &ChainId, rows: Vec<Row>) -> Noted {
+    /// Notes in memory what the rows, which are in the batch already, say.
+    fn note_rows(&mut self, key: &ChainKey, id: &ChainId, rows: Vec<Row>, written: Vec<WrittenHistory>) -> Noted {
         let mut noted = Noted::default();
         let slot = key.slot();
         for row in rows {
@@ -272,11 +312,6 @@ impl Actor {
                     // Its rows can be read until the batch is applied.
                     if let Some(live) = self.chains.loaded(key) {
                         live.unknown_runs.insert(run_id.clone());
-                        // One that this very step closed has more rows than are known here.
-                        if let Some(run) = live.chain.runs.get(run_id).filter(|run| !run.is_running()) {
-                            rows::purge(slot, run, &mut self.pending.rows);
-                            continue;
-                        }
                     }
                 }
                 Row::History { events, .. } => {
@@ -285,29 +320,11 @@ impl Actor {
                 }
                 _ => {}
             }
-            if let Some(written) = rows::write(slot, id, row, &mut self.pending.rows) {
-                self.chains.push_recent(key, written);
-            }
+        }
+        for history in written {
+            self.chains.push_recent(key, history);
         }
         noted
-    }
-
-    fn step_failed(&mut self, key: &ChainKey, reason: &str) -> CallError {
-        tracing::error!(workflow = key.workflow_id(), reason, "a step failed");
-        let Some(live) = self.chains.loaded(key) else { return CallError::Busy };
-        live.failures += 1;
-        if live.failures < FAILURES_MAX {
-            return CallError::Busy;
-        }
-        // The chain goes out of service until an operator releases it; the shard goes on.
-        let mut record = live.chain.record.clone().unwrap_or_default();
-        record.quarantined = reason.to_string();
-        live.chain.record = Some(record.clone());
-        let id = live.chain.id.clone();
-        live.in_flight = true;
-        rows::write(key.slot(), &id, Row::Chain(Some(record)), &mut self.pending.rows);
-        self.pending.touched.push(key.clone());
-        CallError::Quarantined(reason.to_string())
     }
 
     /// Answers a reader, or lets it wait for more events.
@@ -370,11 +387,6 @@ fn valid_until(body: &Body) -> Option<UnixNanos> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    text.unwrap_or("the step panicked").to_string()
 }
 
 fn is_another_run(before: &Chain, now: &Chain) -> bool {

@@ -11,12 +11,13 @@ use std::sync::Arc;
 
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::History;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::{Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
-use prost::Message;
+use prost::{DecodeError, Message};
 
 /// Bytes of events in one page; one larger batch still goes, alone.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -55,6 +56,19 @@ impl EventReader {
         let store = Arc::clone(&self.store);
         self.tasks.blocking(move || page(&*store, slot, &wanted)).await
     }
+}
+
+/// The attributes of one event of a page; `None` if the page does not hold it.
+///
+/// # Errors
+/// A batch cannot be decoded.
+pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, DecodeError> {
+    for batch in page.batches {
+        if let Some(event) = History::decode(batch)?.events.into_iter().find(|event| event.event_id == event_id) {
+            return Ok(event.attributes);
+        }
+    }
+    Ok(None)
 }
 
 fn page(store: &dyn StateStore, slot: Slot, wanted: &Wanted) -> Result<EventPage, ReadError> {

@@ -1,10 +1,11 @@
 //! One replica of a shard on this node: while it leads, epoch after epoch.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::chain::{ChainId, Wake, input};
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Clock;
@@ -19,12 +20,14 @@ use super::backlog::Backlog;
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
 use super::live::Chains;
-use super::mailbox::Mailbox;
+use super::load::report_undecodable;
+use super::mailbox::{Mail, Mailbox};
 use super::outbox::Outbox;
 use super::queries::Queries;
 use super::reoffer::Reoffers;
 use super::retention;
 use super::sizes::SizeWarnings;
+use super::status::Monitor;
 use super::{CallError, ChainKey, Shard, Surroundings};
 
 /// How far ahead deadlines are read at the beginning of an epoch.
@@ -38,6 +41,7 @@ pub struct Host {
     reoffer: Arc<Reoffers>,
     leads: watch::Sender<bool>,
     stop: watch::Receiver<bool>,
+    monitor: Arc<Monitor>,
 }
 
 pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
@@ -45,14 +49,16 @@ pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
     let reoffer = Arc::new(Reoffers::default());
     let (leads, leading) = watch::channel(false);
     let (stopping, stop) = watch::channel(false);
+    let monitor = Arc::new(Monitor::default());
     let shard = Shard {
         group: group.clone(),
         mailbox: mailbox.clone(),
         reoffer: Arc::clone(&reoffer),
         leads: leading,
         stop: Arc::new(stopping),
+        monitor: Arc::clone(&monitor),
     };
-    (shard, Host { around, group, mailbox, reoffer, leads, stop })
+    (shard, Host { around, group, mailbox, reoffer, leads, stop, monitor })
 }
 
 impl Host {
@@ -97,6 +103,7 @@ impl Host {
         };
         let started = Instant::now();
         let Some(mut actor) = self.recover(epoch).await else { return };
+        self.monitor.epoch_began();
         self.leads.send_replace(true);
         tracing::info!(
             group = self.group.id(),
@@ -107,6 +114,7 @@ impl Host {
         );
         let over = actor.run().await;
         self.leads.send_replace(false);
+        self.monitor.epoch_ended(self.group.id(), over);
         tracing::info!(group = self.group.id(), reason = %over, "the epoch is over");
         let outcome = match over {
             Over::Handover | Over::NotLeader => CallError::NotLeader { hint: self.group.leadership().borrow().leader },
@@ -139,7 +147,7 @@ impl Host {
             outbox.added(&sender, sequence, send);
         }
         let first_query = self.around.entropy.next() as u64;
-        Some(Actor {
+        let mut actor = Actor {
             around: Arc::clone(&self.around),
             group: self.group.clone(),
             mailbox: self.mailbox.clone(),
@@ -168,7 +176,20 @@ impl Host {
             sweep_at: Some(Instant::now() + retention::EVERY),
             waking: 0,
             stop: self.stop.clone(),
-        })
+            sweep_after: None,
+            passed_barrier: false,
+            monitor: Arc::clone(&self.monitor),
+            recount: Default::default(),
+        };
+        actor.count_quarantined();
+        // Loading such a sender fails, which quarantines it.
+        for sender in recovered.corrupt_senders {
+            let (namespace_id, workflow_id) = (sender.namespace_id().to_string(), sender.workflow_id().to_string());
+            let chain = ChainId { namespace_id, workflow_id, namespace: String::new() };
+            actor.admit(Mail::unanswered(chain, input::Kind::Wake(Wake {})));
+            actor.waking += 1;
+        }
+        Some(actor)
     }
 }
 
@@ -176,6 +197,8 @@ struct Recovered {
     backlog: Backlog,
     deadlines: deadlines::Found,
     sends: Vec<(ChainKey, u64, bristlecone_proto::chain::Send)>,
+    /// Entities with an outbox row that cannot be decoded.
+    corrupt_senders: BTreeSet<ChainKey>,
 }
 
 impl Recovered {
@@ -183,17 +206,24 @@ impl Recovered {
         let slots: Vec<Slot> = slots.collect();
         let backlog = Backlog::read(store, &slots)?;
         let deadlines = deadlines::scan(store, &slots, now + HORIZON_NANOS)?;
-        let mut sends = Vec::new();
+        let (mut sends, mut corrupt_senders) = (Vec::new(), BTreeSet::new());
         for slot in slots {
             store.scan(&keys::outbox(slot), Direction::Forward, &mut |key, value| {
-                if let Ok((_, keys::Key::Outbox { namespace, workflow, sequence })) = keys::Key::parse(key)
-                    && let Ok(send) = bristlecone_proto::chain::Send::decode(value)
-                {
-                    sends.push((ChainKey::new(&namespace.to_string(), &workflow), sequence, send));
+                if let Ok((_, keys::Key::Outbox { namespace, workflow, sequence })) = keys::Key::parse(key) {
+                    let sender = ChainKey::new(&namespace.to_string(), &workflow);
+                    match bristlecone_proto::chain::Send::decode(value) {
+                        Ok(send) => sends.push((sender, sequence, send)),
+                        Err(error) => {
+                            report_undecodable("outbox", &error);
+                            corrupt_senders.insert(sender);
+                        }
+                    }
                 }
                 std::ops::ControlFlow::Continue(())
             })?;
         }
-        Ok(Self { backlog, deadlines, sends })
+        // Their other messages must not overtake the one that cannot be sent.
+        sends.retain(|(sender, ..)| !corrupt_senders.contains(sender));
+        Ok(Self { backlog, deadlines, sends, corrupt_senders })
     }
 }

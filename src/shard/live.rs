@@ -15,6 +15,7 @@ use prost::Message;
 use super::ChainKey;
 use super::history::covered;
 use super::mailbox::Mail;
+use super::quarantine::Faults;
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
 use super::updates::WaitingUpdate;
@@ -46,6 +47,9 @@ pub struct Live {
     pub awaited: bool,
     /// Run ids that were looked for and do not exist.
     pub unknown_runs: BTreeSet<String>,
+    pub faults: Faults,
+    /// The next message has waited for a metadata read barrier.
+    pub passed_barrier: bool,
 }
 
 impl Live {
@@ -60,6 +64,8 @@ impl Live {
             in_flight: false,
             awaited: true,
             unknown_runs: BTreeSet::new(),
+            faults: Faults::default(),
+            passed_barrier: false,
         }
     }
 
@@ -203,11 +209,6 @@ impl Chains {
         runs.filter(|(_, run)| run.soft_start.is_some() && run.speculative.is_none())
             .map(|(live, run)| (run.id.clone(), live.chain.id.clone()))
             .collect()
-    }
-
-    /// Takes the chain out of memory.
-    pub fn remove(&mut self, key: &ChainKey) -> Option<Entry> {
-        self.young.remove(key).or_else(|| self.old.remove(key))
     }
 
     /// Takes everything out.

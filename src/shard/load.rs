@@ -1,6 +1,11 @@
 //! From stored rows back to a chain: what the reader task fetches before a step.
+//!
+//! # Contract
+//! Runs are keyed by slot and run id only, and a slot is shared by all namespaces. [`run`] is the only way a run id
+//! from a request reaches a run, and it returns nothing but the runs of the given namespace and workflow id.
 
 use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine::chain::ReceiptKey;
 use bristlecone_machine::load::Loader;
@@ -8,7 +13,9 @@ use bristlecone_machine::{Chain, Row, Run};
 use bristlecone_proto::chain::{ChainId, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use bristlecone_storage::state::keys::{self, ChainRow, Key, RunRow, Slot};
+use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::runtime::panic_message;
+use bristlecone_storage::state::keys::{self, Attribute, ChainRow, Id, IndexValue, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
@@ -20,8 +27,8 @@ use super::rows::WrittenHistory;
 pub enum LoadError {
     #[error(transparent)]
     Store(#[from] Error),
-    /// The rows contradict each other or cannot be decoded: the chain is out of service.
-    #[error("damaged rows: {0}")]
+    /// The rows contradict each other or cannot be decoded: the entity is quarantined.
+    #[error("corrupt rows: {0}")]
     Damaged(String),
 }
 
@@ -29,43 +36,111 @@ pub enum LoadError {
 pub fn chain(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId) -> Result<Chain, LoadError> {
     let mut loader = Loader::new(id.clone());
     let mut known = false;
-    scan(rows, &keys::chain_rows(slot, &id.namespace_id, &id.workflow_id), |key, value| {
+    scan(rows, "workflow", &keys::chain_rows(slot, &id.namespace_id, &id.workflow_id), |key, value| {
         known = true;
         loader.row(chain_row(key, value)?);
         Ok(())
     })?;
     if known {
-        scan(rows, &keys::outbox_of(slot, &id.namespace_id, &id.workflow_id), |key, value| {
+        scan(rows, "outbox", &keys::outbox_of(slot, &id.namespace_id, &id.workflow_id), |key, value| {
             if let Key::Outbox { sequence, .. } = key {
                 loader.row(Row::Send { sequence, send: Some(Send::decode(value)?.into()) });
             }
             Ok(())
         })?;
     }
-    Ok(loader.finish())
+    assemble(loader)
 }
 
 /// One run with everything that it waits for, and its first batch of events; `None` when there is no such run of this
-/// chain.
+/// chain. A run of another namespace is `None`, even if its rows are corrupt.
 pub fn run(
     rows: &(impl Read + ?Sized),
     slot: Slot,
     id: &ChainId,
     run_id: &str,
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
+    let found = run_in_any_namespace(rows, slot, id, run_id);
+    let is_owned = match &found {
+        Ok(None) | Err(LoadError::Store(_)) => return found,
+        Ok(Some((run, _))) if !run.head.namespace_id.is_empty() => run.head.namespace_id == id.namespace_id,
+        Ok(Some(_)) | Err(LoadError::Damaged(_)) => owns(rows, slot, id, run_id)?,
+    };
+    if is_owned || planted::has(Bug::RunOwnerUnchecked) { found } else { Ok(None) }
+}
+
+/// Whether a run belongs to the entity, judged by rows whose keys name the namespace. This works for runs that cannot
+/// be decoded, and for runs created before heads recorded their namespace.
+pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId, run_id: &str) -> Result<bool, Error> {
+    if record(rows, slot, id)?.is_some_and(|record| record.current_run_id == run_id) {
+        return Ok(true);
+    }
+    Ok(listed_workflow(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.workflow_id))
+}
+
+/// The entity's own row; `None` if it is absent or cannot be decoded.
+pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId) -> Result<Option<record::Chain>, Error> {
+    let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record).encode(slot);
+    Ok(rows.get(&key)?.and_then(|value| record::Chain::decode(value).ok()))
+}
+
+/// The workflow id under which a namespace lists a run. If the visibility record cannot be decoded, the keys of the
+/// index by workflow id tell it.
+pub fn listed_workflow(
+    rows: &(impl Read + ?Sized),
+    slot: Slot,
+    namespace_id: &str,
+    run_id: &str,
+) -> Result<Option<String>, Error> {
+    let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
+    let Some(value) = rows.get(&key.encode(slot))? else { return Ok(None) };
+    match record::Visibility::decode(value) {
+        Ok(listed) => return Ok(Some(listed.workflow_id)),
+        Err(error) => drop(report_undecodable("visibility", &error)),
+    }
+    let mut found = None;
+    rows.scan(&keys::index(slot, namespace_id, &Attribute::WorkflowId), Direction::Forward, &mut |key, _| {
+        match Key::parse(key) {
+            Ok((_, Key::Index { value: IndexValue::Keyword { value }, run, .. })) if run == Id::new(run_id) => {
+                found = Some(value.into_owned());
+                ControlFlow::Break(())
+            }
+            _ => ControlFlow::Continue(()),
+        }
+    })?;
+    Ok(found)
+}
+
+/// Logs and counts a row that cannot be decoded. Returns a description for callers and operators.
+pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
+    // The full text names every enclosing field: kilobytes, if the nesting is too deep.
+    let text = error.to_string();
+    let cause = text.rsplit(": ").next().unwrap_or_default();
+    tracing::error!(table, cause, "a stored row cannot be decoded");
+    metrics::counter!("storage_undecodable_rows", "table" => table).increment(1);
+    format!("a {table} row cannot be decoded: {cause}")
+}
+
+/// As [`run`], without checking the namespace. Never for a run id that comes from a request.
+pub(super) fn run_in_any_namespace(
+    rows: &(impl Read + ?Sized),
+    slot: Slot,
+    id: &ChainId,
+    run_id: &str,
+) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
     let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else { return Ok(None) };
-    let events = History::decode(bytes.clone()).map_err(damaged)?.events;
+    let events = History::decode(bytes.clone()).map_err(|error| damaged("history", &error))?.events;
     let end_event_id = 1 + events.len() as i64;
     let first = WrittenHistory { run_id: run_id.to_string(), first_event_id: 1, end_event_id, bytes };
     let mut loader = Loader::new(id.clone());
     loader.row(Row::History { run_id: run_id.to_string(), first_event_id: 1, events });
-    scan(rows, &keys::run_rows(slot, run_id), |key, value| {
+    scan(rows, "run", &keys::run_rows(slot, run_id), |key, value| {
         if let Key::Run { row, .. } = key {
             loader.row(run_row(run_id, row, value)?);
         }
         Ok(())
     })?;
-    let mut chain = loader.finish();
+    let mut chain = assemble(loader)?;
     let Some(run) = chain.runs.remove(run_id) else {
         return Err(LoadError::Damaged(format!(
             "run {run_id} has a history and no head, or does not begin with its start"
@@ -76,7 +151,14 @@ pub fn run(
     Ok((run.started.workflow_id == id.workflow_id).then_some((run, first)))
 }
 
-fn chain_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
+/// Derived state is computed from stored values here. If that panicked in a reader task, it would end every node that
+/// leads the shard.
+fn assemble(loader: Loader) -> Result<Chain, LoadError> {
+    catch_unwind(AssertUnwindSafe(|| loader.finish()))
+        .map_err(|panic| LoadError::Damaged(format!("loading panicked: {}", panic_message(&*panic))))
+}
+
+pub(super) fn chain_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
     let Key::Chain { row, .. } = key else { return Ok(Row::Chain(None)) };
     Ok(match row {
         ChainRow::Record => Row::Chain(Some(record::Chain::decode(value)?)),
@@ -128,13 +210,14 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
 
 fn scan(
     rows: &(impl Read + ?Sized),
+    table: &'static str,
     range: &KeyRange,
     mut visit: impl FnMut(Key<'_>, Bytes) -> Result<(), DecodeError>,
 ) -> Result<(), LoadError> {
     let mut failed = None;
     rows.scan(range, Direction::Forward, &mut |key, value| {
         let outcome = match Key::parse(key) {
-            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)).map_err(damaged),
+            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)).map_err(|error| damaged(table, &error)),
             Err(error) => Err(LoadError::Damaged(error.to_string())),
         };
         match outcome {
@@ -148,6 +231,6 @@ fn scan(
     failed.map_or(Ok(()), Err)
 }
 
-fn damaged(error: DecodeError) -> LoadError {
-    LoadError::Damaged(error.to_string())
+fn damaged(table: &'static str, error: &DecodeError) -> LoadError {
+    LoadError::Damaged(report_undecodable(table, error))
 }

@@ -357,6 +357,7 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::Reset(_)
         | input::Kind::Purge(_)
         | input::Kind::Release(_)
+        | input::Kind::Quarantine(_)
         | input::Kind::Raze(_)
         | input::Kind::PauseWorkflow(_)
         | input::Kind::UnpauseWorkflow(_)

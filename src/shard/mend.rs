@@ -42,8 +42,13 @@ impl Actor {
             return Ok(());
         }
         let store = &*self.around.store;
+        let (savepoint, limits) = (self.pending.rows.savepoint(), self.batch_limits());
         let mended = match mend {
             Mend::Listings(listings) => listings.iter().try_for_each(|listing| {
+                // The caller audits the slot again and asks for the rest.
+                if self.pending.bytes() >= limits.full {
+                    return Ok(());
+                }
                 match listed(store, slot, listing, &mut self.pending.rows) {
                     // It says so whenever it is asked for anything.
                     Err(LoadError::Damaged(_)) => Ok(()),
@@ -54,6 +59,10 @@ impl Actor {
             Mend::Counts { namespace_id } => counts(store, slot, namespace_id, &mut self.pending.rows),
         };
         mended.map_err(|error| self.storage(&error))?;
+        if let Err(error) = limits.check(&self.pending.rows, 0) {
+            tracing::error!(slot, %error, "visibility rows cannot be repaired");
+            self.pending.rows.roll_back(savepoint);
+        }
         self.pending.reply(respond, Reply::default());
         Ok(())
     }

@@ -13,6 +13,9 @@
 //! ready.rs     the work budget of a batch           start_rate.rs the rate limit for scheduled starts
 //! reoffer.rs   requests to offer tasks again
 //! tally.rs     what batches add to metrics          sizes.rs      warnings of workflows that grow large
+//! limits.rs    what fits into a batch               quarantine.rs entities that cannot be decided
+//! erase.rs     deleting without decoding            freshness.rs  waiting for current metadata
+//! status.rs    whether the shard can commit
 //! ```
 //!
 //! # Contract
@@ -30,13 +33,17 @@ mod backlog;
 mod commit;
 mod deadlines;
 mod decide;
+mod erase;
+mod freshness;
 pub mod history;
 mod host;
+mod limits;
 mod live;
 pub mod load;
 mod mailbox;
 mod mend;
 mod outbox;
+mod quarantine;
 mod queries;
 mod ready;
 mod reoffer;
@@ -45,6 +52,7 @@ pub mod rows;
 mod search;
 mod sizes;
 mod start_rate;
+mod status;
 mod tally;
 mod updates;
 mod visibility;
@@ -120,9 +128,12 @@ pub enum CallError {
     /// It may or may not have been carried out.
     #[error("the outcome is unknown")]
     Unknown,
-    /// The chain is damaged and out of service.
+    /// The entity is quarantined, for this reason.
     #[error("{0}")]
     Quarantined(String),
+    /// Surely not carried out: the answer depends on metadata that may be outdated.
+    #[error("the shard's leader cannot confirm that its copy of the cluster's metadata is current; retry")]
+    StaleMetadata,
 }
 
 /// What every shard of a node works with.
@@ -171,6 +182,7 @@ pub struct Shard {
     reoffer: Arc<reoffer::Reoffers>,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
+    monitor: Arc<status::Monitor>,
 }
 
 impl Shard {

@@ -17,8 +17,6 @@ use super::mailbox::Mail;
 
 /// Work units at which a batch is closed: about 20 ms of CPU.
 pub const BATCH_WORK: usize = 20_000;
-/// Bytes of rows at which a batch is closed; one larger step still goes, as the last.
-const BATCH_BYTES: usize = 1 << 20;
 /// Work units that every message costs.
 const MESSAGE_WORK: usize = 10;
 /// Bytes of inputs, replies and rows per work unit.
@@ -79,11 +77,11 @@ impl Ready {
         self.batch = Batch { of_deferred, ..Batch::default() };
     }
 
-    /// The next message for the batch, whose rows now take `bytes`; `None` ends the batch.
-    pub fn next(&mut self, bytes: usize) -> Option<Mail> {
+    /// The next message for the batch, whose rows now take `bytes` and which is closed at `full` bytes; `None` ends it.
+    pub fn next(&mut self, bytes: usize, full: usize) -> Option<Mail> {
         let written = bytes.saturating_sub(std::mem::replace(&mut self.batch.bytes, bytes));
         self.charge(written / BYTES_PER_WORK);
-        if self.batch.work >= BATCH_WORK || bytes >= BATCH_BYTES {
+        if self.batch.work >= BATCH_WORK || bytes >= full {
             self.defer_heaviest();
             return None;
         }
@@ -167,7 +165,7 @@ mod tests {
     fn batch(ready: &mut Ready) -> Vec<String> {
         ready.begin_batch();
         let mut decided = Vec::new();
-        while let Some(Mail { chain, .. }) = ready.next(0) {
+        while let Some(Mail { chain, .. }) = ready.next(0, 1_000) {
             ready.charge(if ["x", "y"].contains(&chain.namespace_id.as_str()) { BATCH_WORK } else { 1 });
             decided.push(chain.namespace_id + &chain.workflow_id);
         }
@@ -204,6 +202,6 @@ mod tests {
         ready.extend((0..10_000).map(|number| mail("a", number)));
         assert_eq!(batch(&mut ready).len(), BATCH_WORK.div_ceil(MESSAGE_WORK + 1));
         ready.begin_batch();
-        assert!(ready.next(0).is_some() && ready.next(BATCH_BYTES).is_none());
+        assert!(ready.next(0, 1_000).is_some() && ready.next(1_000, 1_000).is_none());
     }
 }

@@ -2,19 +2,20 @@
 //!
 //! # Contract
 //! A sweep reads the end of each namespace's listing, where the runs that closed first stand; it never reads
-//! what is to stay. The namespace's retention of now counts, not the one of when the run closed. What a sweep
-//! leaves over, the next one finds: nothing of it is remembered.
+//! what is to stay. The namespace's retention of now counts, not the one of when the run closed. A sweep that
+//! is full continues behind the last run it found, so runs that cannot be purged do not block the others.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bristlecone_proto::chain::ChainId;
-use bristlecone_proto::record::Visibility;
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, Slot};
+use bristlecone_storage::state::keys::{self, Attribute, IndexValue, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
-use prost::Message;
+use bytes::Bytes;
+
+use super::load;
 
 /// How often a shard sweeps.
 pub const EVERY: Duration = Duration::from_secs(60);
@@ -34,64 +35,84 @@ pub struct Expired {
     pub run_id: String,
 }
 
-/// Finds runs that closed longer ago than their namespace keeps them, at most [`RUNS_MAX`].
+/// Where a full sweep stopped: the last index row that it took.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Position {
+    slot: Slot,
+    namespace_id: String,
+    key: Bytes,
+}
+
+#[derive(Debug, Default)]
+pub struct Swept {
+    pub expired: Vec<Expired>,
+    /// `None`: all slots are done.
+    pub next: Option<Position>,
+}
+
+/// Finds runs that closed longer ago than their namespace keeps them, at most [`RUNS_MAX`], behind `after`.
 /// `retentions` is in nanoseconds, by namespace id; 0 keeps for ever.
 pub fn sweep(
     rows: &(impl Read + ?Sized),
     slots: &[Slot],
-    retentions: &HashMap<String, i64>,
+    retentions: &BTreeMap<String, i64>,
     now: UnixNanos,
-) -> Result<Vec<Expired>, Error> {
-    let mut expired = Vec::new();
-    let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return Ok(expired) };
+    after: Option<&Position>,
+) -> Result<Swept, Error> {
+    let mut swept = Swept::default();
+    let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return Ok(swept) };
     let mut listings = rows.cursor(&keys::slot_range(*first, last + 1))?;
-    for slot in slots {
+    let mut room = RUNS_MAX;
+    for &slot in slots {
         for (namespace_id, retention) in retentions.iter().filter(|(_, retention)| **retention > 0) {
+            if after.is_some_and(|after| (slot, namespace_id) < (after.slot, &after.namespace_id)) {
+                continue;
+            }
+            let mut listing = keys::index_of(slot, namespace_id, &Attribute::All, &IndexValue::Absent);
+            if let Some(after) = after.filter(|after| listing.contains(&after.key)) {
+                listing.end = after.key.clone();
+            }
             let oldest_kept = now.saturating_sub(*retention);
-            let listing = keys::index_of(*slot, namespace_id, &Attribute::All, &IndexValue::Absent);
             let mut runs = Vec::new();
             listings.scan(&listing, Direction::Reverse, &mut |key, _| match Key::parse(key) {
                 Ok((_, Key::Index { close, run, .. })) if close != keys::OPEN && close.0 < oldest_kept => {
                     runs.push(run.to_string());
-                    if expired.len() + runs.len() < RUNS_MAX {
-                        ControlFlow::Continue(())
-                    } else {
-                        ControlFlow::Break(())
+                    room -= 1;
+                    if room > 0 {
+                        return ControlFlow::Continue(());
                     }
+                    let key = Bytes::copy_from_slice(key);
+                    swept.next = Some(Position { slot, namespace_id: namespace_id.clone(), key });
+                    ControlFlow::Break(())
                 }
                 _ => ControlFlow::Break(()),
             })?;
             for run_id in runs {
-                let record = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(&run_id) };
-                let Some(record) = rows.get(&record.encode(*slot))? else { continue };
-                let Ok(record) = Visibility::decode(record) else { continue };
-                let chain = ChainId {
-                    namespace_id: namespace_id.clone(),
-                    workflow_id: record.workflow_id,
-                    namespace: String::new(),
-                };
-                expired.push(Expired { chain, run_id });
+                let Some(workflow_id) = load::listed_workflow(rows, slot, namespace_id, &run_id)? else { continue };
+                let chain = ChainId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
+                swept.expired.push(Expired { chain, run_id });
             }
-            if expired.len() >= RUNS_MAX {
-                return Ok(expired);
+            if room == 0 {
+                return Ok(swept);
             }
         }
     }
-    Ok(expired)
+    Ok(swept)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use bristlecone_machine::stamp::timestamp;
+    use bristlecone_proto::record::Visibility;
     use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore};
     use bristlecone_storage::vfs::ModelVfs;
     use std::sync::Arc;
 
     const NAMESPACE: &str = "2b1f0d7a-3f0c-4f4e-9c2b-0a4f8d1c5e6f";
 
-    fn run(number: u8, closed: Option<i64>) -> (String, Visibility) {
-        let run_id = format!("00000000-0000-4000-8000-0000000000{number:02}");
+    fn run(number: usize, closed: Option<i64>) -> (String, Visibility) {
+        let run_id = format!("00000000-0000-4000-8000-{number:012}");
         let record = Visibility {
             workflow_id: format!("w{number}"),
             run_id: run_id.clone(),
@@ -112,13 +133,34 @@ mod tests {
         }
         store.write(&[batch.finish().expect("a batch")]).expect("it applies");
         let found = |retention, now| {
-            let retentions = HashMap::from([(NAMESPACE.to_string(), retention)]);
-            let expired = sweep(&store, &[6, 7, 8], &retentions, now).expect("rows");
+            let retentions = BTreeMap::from([(NAMESPACE.to_string(), retention)]);
+            let expired = sweep(&store, &[6, 7, 8], &retentions, now, None).expect("rows").expired;
             expired.into_iter().map(|expired| expired.chain.workflow_id).collect::<Vec<_>>()
         };
         assert_eq!(found(300, 401), ["w4", "w1"]);
         assert_eq!(found(300, 400), ["w4"]);
         assert_eq!(found(300, 10_000), ["w4", "w1", "w2"]);
         assert!(found(0, 10_000).is_empty());
+    }
+
+    #[test]
+    fn runs_that_are_never_purged_do_not_hide_the_others() {
+        const RUNS: usize = 2 * RUNS_MAX + 500;
+        let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
+        let mut batch = BatchBuilder::default();
+        for number in 0..RUNS {
+            let (run_id, record) = run(number, Some(100));
+            let slot = if number < RUNS_MAX + 200 { 6 } else { 8 };
+            super::super::visibility::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
+        }
+        store.write(&[batch.finish().expect("a batch")]).expect("it applies");
+        let retentions = BTreeMap::from([(NAMESPACE.to_string(), 1)]);
+        let (mut found, mut after) = (std::collections::BTreeSet::new(), None);
+        for _ in 0..3 {
+            let swept = sweep(&store, &[6, 7, 8], &retentions, 10_000, after.as_ref()).expect("rows");
+            found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
+            after = swept.next;
+        }
+        assert_eq!((found.len(), after), (RUNS, None));
     }
 }

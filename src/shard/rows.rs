@@ -8,11 +8,12 @@ use bristlecone_machine::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::node;
-use bristlecone_proto::temporal::api::history::v1::History;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, RunRow, Slot, Text};
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::message;
 
 use super::visibility;
 
@@ -32,7 +33,7 @@ pub struct WrittenHistory {
 }
 
 /// Appends what a row comes to; a batch of events is handed back for the chain's recent history.
-pub fn write(slot: Slot, id: &ChainId, row: Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
+pub fn write(slot: Slot, id: &ChainId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
     match row {
         Row::Chain(record) => {
             let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record);
@@ -50,45 +51,55 @@ pub fn write(slot: Slot, id: &ChainId, row: Row, batch: &mut BatchBuilder) -> Op
             let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::ScheduleResult);
             put_or_delete(slot, &key, result.as_deref(), batch);
         }
-        Row::Head { run_id, head } => put_or_delete(slot, &Key::run(&run_id, RunRow::Head), head.as_deref(), batch),
+        Row::Head { run_id, head } => put_or_delete(slot, &Key::run(run_id, RunRow::Head), head.as_deref(), batch),
         Row::Fields { run_id, fields } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::Fields), fields.as_deref(), batch);
+            put_or_delete(slot, &Key::run(run_id, RunRow::Fields), fields.as_deref(), batch);
         }
         Row::Activity { run_id, scheduled_event_id: event, activity } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::Activity { event }), activity.as_deref(), batch);
+            put_or_delete(slot, &Key::run(run_id, RunRow::Activity { event: *event }), activity.as_deref(), batch);
         }
         Row::Timer { run_id, started_event_id: event, timer } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::Timer { event }), timer.as_deref(), batch);
+            put_or_delete(slot, &Key::run(run_id, RunRow::Timer { event: *event }), timer.as_deref(), batch);
         }
         Row::Child { run_id, initiated_event_id: event, child } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::Child { event }), child.as_deref(), batch);
+            put_or_delete(slot, &Key::run(run_id, RunRow::Child { event: *event }), child.as_deref(), batch);
         }
         Row::ExternalSignal { run_id, initiated_event_id: event, external } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::ExternalSignal { event }), external.as_deref(), batch);
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::ExternalSignal { event: *event }),
+                external.as_deref(),
+                batch,
+            );
         }
         Row::ExternalCancel { run_id, initiated_event_id: event, external } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::ExternalCancel { event }), external.as_deref(), batch);
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::ExternalCancel { event: *event }),
+                external.as_deref(),
+                batch,
+            );
         }
         Row::Buffered { run_id, arrival, event } => {
-            put_or_delete(slot, &Key::run(&run_id, RunRow::Buffered { arrival }), event.as_deref(), batch);
+            put_or_delete(slot, &Key::run(run_id, RunRow::Buffered { arrival: *arrival }), event.as_deref(), batch);
         }
         Row::SignalRequest { run_id, request_id, seen } => {
-            let key = Key::run(&run_id, RunRow::SignalRequest { request: Text::from(request_id.as_str()) });
+            let key = Key::run(run_id, RunRow::SignalRequest { request: Text::from(request_id.as_str()) });
             put_or_delete(slot, &key, seen.then_some(&()), batch);
         }
         Row::Update { run_id, update_id, update } => {
-            let key = Key::run(&run_id, RunRow::Update { update: Text::from(update_id.as_str()) });
+            let key = Key::run(run_id, RunRow::Update { update: Text::from(update_id.as_str()) });
             put_or_delete(slot, &key, update.as_deref(), batch);
         }
         Row::History { run_id, first_event_id, events } => {
-            return Some(write_history(slot, run_id, first_event_id, History { events }, batch));
+            return Some(write_history(slot, run_id, *first_event_id, events, batch));
         }
         Row::Task { key, task } => {
-            put_or_delete(slot, &task_key(&id.namespace_id, &key), task.as_ref(), batch);
+            put_or_delete(slot, &task_key(&id.namespace_id, key), task.as_ref(), batch);
         }
         Row::Deadline { due, armed } => {
             let key = Key::Deadline {
-                due,
+                due: *due,
                 namespace: Id::new(&id.namespace_id),
                 workflow: Text::from(id.workflow_id.as_str()),
             };
@@ -98,7 +109,7 @@ pub fn write(slot: Slot, id: &ChainId, row: Row, batch: &mut BatchBuilder) -> Op
             let key = Key::Outbox {
                 namespace: Id::new(&id.namespace_id),
                 workflow: Text::from(id.workflow_id.as_str()),
-                sequence,
+                sequence: *sequence,
             };
             put_or_delete(slot, &key, send.as_deref(), batch);
         }
@@ -111,12 +122,12 @@ pub fn write(slot: Slot, id: &ChainId, row: Row, batch: &mut BatchBuilder) -> Op
             put_or_delete(slot, &Key::chain(&id.namespace_id, &id.workflow_id, row), receipt.as_deref(), batch);
         }
         Row::Visibility { run_id, before, now } => {
-            visibility::write(slot, &id.namespace_id, &run_id, before.as_ref(), now.as_ref(), batch);
+            visibility::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
         }
         Row::ForgetCounts => batch.delete_range(&keys::run_counts(slot, &id.namespace_id)),
         Row::PurgeRun { run_id } => {
-            batch.delete_range(&keys::run_rows(slot, &run_id));
-            batch.delete_range(&keys::history_rows(slot, &run_id));
+            batch.delete_range(&keys::run_rows(slot, run_id));
+            batch.delete_range(&keys::history_rows(slot, run_id));
         }
     }
     None
@@ -170,26 +181,20 @@ pub fn task_kind(kind: TaskKind) -> node::TaskKind {
     }
 }
 
-/// Bytes that these rows take in a batch.
-pub fn bytes(slot: Slot, id: &ChainId, rows: &[Row]) -> usize {
-    let mut batch = BatchBuilder::new();
-    for row in rows {
-        write(slot, id, row.clone(), &mut batch);
-    }
-    batch.bytes_len()
-}
-
 fn write_history(
     slot: Slot,
-    run_id: String,
+    run_id: &str,
     first_event_id: i64,
-    history: History,
+    events: &[HistoryEvent],
     batch: &mut BatchBuilder,
 ) -> WrittenHistory {
-    let bytes = Bytes::from(history.encode_to_vec());
-    batch.put(&Key::history(&run_id, first_event_id).encode(slot), &bytes);
-    let end_event_id = first_event_id + history.events.len() as i64;
-    WrittenHistory { run_id, first_event_id, end_event_id, bytes }
+    // The encoding of a `History`, without moving the events into one.
+    const EVENTS_FIELD: u32 = 1;
+    let mut encoded = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, events));
+    message::encode_repeated(EVENTS_FIELD, events, &mut encoded);
+    batch.put(&Key::history(run_id, first_event_id).encode(slot), &encoded);
+    let end_event_id = first_event_id + events.len() as i64;
+    WrittenHistory { run_id: run_id.to_string(), first_event_id, end_event_id, bytes: encoded.into() }
 }
 
 fn put_or_delete(slot: Slot, key: &Key<'_>, row: Option<&impl Message>, batch: &mut BatchBuilder) {

@@ -305,7 +305,8 @@ impl<'a> Search<'a> {
 
     fn candidate(&mut self, record: &[u8]) -> Result<(), SearchError> {
         self.cost += RECORD_COST;
-        let Ok(run) = Visibility::decode(record) else { return Ok(()) };
+        let decoded = Visibility::decode(record).map_err(|error| super::load::report_undecodable("visibility", &error));
+        let Ok(run) = decoded else { return Ok(()) };
         if !self.filter.matches(&run) {
             return Ok(());
         }

@@ -17,6 +17,12 @@ pub enum Bug {
     VoteNotKept,
     /// Reads are answered without confirming leadership.
     ReadWithoutBarrier,
+    /// A run is loaded by its id without checking which namespace owns it.
+    RunOwnerUnchecked,
+    /// A step joins the batch without being measured against the store's limits.
+    StepNotMeasured,
+    /// A node answers that a namespace does not exist without catching up with the metadata first.
+    StaleMetadataFinal,
     /// Request ids are not looked at.
     DedupOff,
     /// A new leader does not look for deadlines.
@@ -61,6 +67,9 @@ impl Bug {
         Self::AckBeforeSync,
         Self::VoteNotKept,
         Self::ReadWithoutBarrier,
+        Self::RunOwnerUnchecked,
+        Self::StepNotMeasured,
+        Self::StaleMetadataFinal,
         Self::DedupOff,
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,

@@ -4,17 +4,24 @@
 //! # Contract
 //! No other code of the project reads a wall clock, draws randomness or spawns a task or thread.
 //! Monotonic time is tokio's (`tokio::time::Instant`), which the simulation pauses.
+//!
+//! Tasks are supervised: a panic in one is reported by [`Tasks::failed`], which ends the node. Only
+//! [`Tasks::spawn_request`] is exempt.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, Location};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 
 /// Unix time in nanoseconds.
@@ -57,9 +64,17 @@ struct Inner {
     running: Mutex<Running>,
     /// In a simulation: while it is set no task gets on; tasks that would are listed.
     paused: Mutex<Option<Vec<Waker>>>,
+    /// The first failure of a supervised task.
+    failure: watch::Sender<Option<String>>,
 }
 
 impl Inner {
+    fn fail(&self, reason: String) {
+        self.failure.send_modify(|first| {
+            first.get_or_insert(reason);
+        });
+    }
+
     fn holds_back(&self, context: &Context<'_>) -> bool {
         match &mut *self.paused.lock() {
             Some(waiting) => {
@@ -100,7 +115,7 @@ impl Tasks {
 
     fn new(threads: bool) -> Self {
         let (stopped, running, paused) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
-        Self { inner: Arc::new(Inner { threads, stopped, running, paused }) }
+        Self { inner: Arc::new(Inner { threads, stopped, running, paused, failure: watch::Sender::new(None) }) }
     }
 
     /// Whether blocking work may have threads of its own.
@@ -109,6 +124,8 @@ impl Tasks {
     }
 
     /// Runs a task until it ends or [`Tasks::stop`] is called. Must be called inside a tokio runtime.
+    /// A panic in the task is reported by [`Tasks::failed`].
+    #[track_caller]
     pub fn spawn<F>(&self, task: F) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,
@@ -117,7 +134,51 @@ impl Tasks {
     }
 
     /// As [`Tasks::spawn`], for a task whose result is waited for.
+    #[track_caller]
     pub fn spawn_joined<F>(&self, task: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let (inner, origin) = (Arc::clone(&self.inner), Location::caller());
+        // Combinators, because an async block would store the task twice.
+        self.start(AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
+            outcome.unwrap_or_else(|panic| {
+                inner.fail(format!("the task spawned at {origin} panicked: {}", panic_message(&*panic)));
+                std::panic::resume_unwind(panic)
+            })
+        }))
+    }
+
+    /// Runs a task that must last as long as the node: [`Tasks::failed`] reports its end or panic under `name`.
+    pub fn spawn_service<F>(&self, name: &'static str, task: F) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let inner = Arc::clone(&self.inner);
+        let watched = AssertUnwindSafe(task).catch_unwind().map(move |outcome| match outcome {
+            Ok(()) => inner.fail(format!("the {name} task ended unexpectedly")),
+            Err(panic) => inner.fail(format!("the {name} task panicked: {}", panic_message(&*panic))),
+        });
+        self.start(watched).abort_handle()
+    }
+
+    /// Runs a task that serves one request. A panic fails only that request: if it ended the node, retries of the
+    /// request would end one node after another.
+    pub fn spawn_request<F>(&self, task: F) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.start(task).abort_handle()
+    }
+
+    /// Resolves with the reason once a supervised task has panicked or a service has ended.
+    pub async fn failed(&self) -> String {
+        let mut failure = self.inner.failure.subscribe();
+        // The sender lives in `self`, so the wait ends only with a reason.
+        failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+    }
+
+    fn start<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
@@ -189,11 +250,47 @@ impl Tasks {
     }
 }
 
+/// The text of a caught panic.
+pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("no message")
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    async fn failure_after(spawn: impl FnOnce(&Tasks)) -> Option<String> {
+        let tasks = Tasks::single_threaded();
+        spawn(&tasks);
+        tokio::time::timeout(Duration::from_secs(60), tasks.failed()).await.ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn panics_and_ended_services_are_reported() {
+        let reason = failure_after(|tasks| drop(tasks.spawn(async { panic!("boom") }))).await.expect("reported");
+        assert!(reason.contains("runtime.rs") && reason.ends_with("panicked: boom"), "{reason}");
+        let reason = failure_after(|tasks| drop(tasks.spawn_service("clock", async {}))).await;
+        assert_eq!(reason.as_deref(), Some("the clock task ended unexpectedly"));
+        let reason = failure_after(|tasks| drop(tasks.spawn_service("clock", async { panic!("boom") }))).await;
+        assert_eq!(reason.as_deref(), Some("the clock task panicked: boom"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finished_and_stopped_tasks_and_failed_requests_are_not_reported() {
+        let reason = failure_after(|tasks| {
+            tasks.spawn(async {});
+            tasks.spawn_request(async { panic!("boom") });
+        });
+        assert_eq!(reason.await, None);
+        let reason = failure_after(|tasks| {
+            tasks.spawn_service("clock", std::future::pending());
+            tasks.stop();
+        });
+        assert_eq!(reason.await, None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_paused_node_does_nothing_until_it_goes_on() {

@@ -17,6 +17,8 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],
         // Half of the slots are without rows.
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
+        Bug::RunOwnerUnchecked | Bug::StaleMetadataFinal => &["B-9"],
+        Bug::StepNotMeasured => &["B-10"],
         Bug::WallClock => &["B-6"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
         // Rows that no log can bring back.

@@ -19,11 +19,24 @@ pub(in crate::cli) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let view = ClusterView::new(client::status(&mut args.target.connect(ASK_TIME).await?).await?);
     match args.target.output {
-        Output::Json => say(format_args!("{:#}", json!({ "healthy": view.healthy, "problems": view.problems }))),
-        Output::Table if view.healthy => say("healthy"),
-        Output::Table => view.problems.iter().for_each(say),
+        Output::Json => {
+            let ClusterView { healthy, problems, quarantined_workflows, .. } = &view;
+            let health =
+                json!({ "healthy": healthy, "problems": problems, "quarantined_workflows": quarantined_workflows });
+            say(format_args!("{health:#}"));
+        }
+        Output::Table => {
+            let verdict = if view.healthy { vec!["healthy".to_string()] } else { view.problems.clone() };
+            verdict.into_iter().chain(warning(&view)).for_each(say);
+        }
     }
     Ok(outcome(&view))
+}
+
+/// What needs an operator's attention although the cluster may be healthy.
+pub(super) fn warning(view: &ClusterView) -> Option<String> {
+    let count = view.quarantined_workflows;
+    (count > 0).then(|| format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"))
 }
 
 pub(super) fn outcome(view: &ClusterView) -> Outcome {
@@ -47,6 +60,9 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     let name = format!("{} {}", group.kind, group.id);
     if group.leader.is_none() {
         problems.push(format!("{name} has no leader"));
+    }
+    if !group.problem.is_empty() {
+        problems.push(format!("{name} cannot commit: {}", group.problem));
     }
     if !group.quarantined.is_empty() {
         let nodes = list(&group.quarantined);
@@ -76,7 +92,7 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
 pub(super) mod tests {
     use super::*;
     use bristlecone_proto::admin::ClusterStatusResponse;
-    use bristlecone_proto::node::{NodeStatus, StatusReply};
+    use bristlecone_proto::node::{NodeStatus, ShardStatus, StatusReply};
     use bristlecone_proto::raft::GroupStatus;
     use bristlecone_proto::record::{Cluster, Member, Shard, member::State};
 
@@ -105,6 +121,7 @@ pub(super) mod tests {
         let reply = |node_id| StatusReply {
             node: Some(NodeStatus { node_id, ready: true, uptime, ..NodeStatus::default() }),
             groups: vec![group(META_GROUP, 2, node_id), group(META_GROUP + 1, 1, node_id)],
+            shards: Vec::new(),
         };
         ClusterStatusResponse {
             cluster: Some(Cluster { replication_factor: 3, ..Cluster::default() }),
@@ -132,6 +149,20 @@ pub(super) mod tests {
             problems_of(status),
             ["node 1 is unreachable", "shard 2 has no leader", "shard 2 has 2 of 3 replicas"]
         );
+    }
+
+    #[test]
+    fn a_shard_that_cannot_commit_is_a_problem_and_quarantined_workflows_are_a_warning() {
+        let view = |shard: ShardStatus| {
+            let mut status = three_nodes();
+            status.nodes.get_mut(&1).expect("the leader").shards = vec![ShardStatus { group_id: 2, ..shard }];
+            ClusterView::new(status)
+        };
+        let stuck = view(ShardStatus { problem: "its actor is stuck".into(), ..ShardStatus::default() });
+        assert_eq!(stuck.problems, ["shard 2 cannot commit: its actor is stuck"]);
+        let quarantined = view(ShardStatus { quarantined_count: 3, ..ShardStatus::default() });
+        assert!(quarantined.healthy);
+        assert!(warning(&quarantined).is_some_and(|warning| warning.contains("quarantined workflows: 3")));
     }
 
     #[test]

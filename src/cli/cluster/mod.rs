@@ -3,7 +3,7 @@
 //! ```text
 //! client.rs   whom to ask, and how      view.rs   the answer, as people and programs read it
 //! health.rs (what is wrong), status.rs, members.rs, join.rs, drain.rs (and undrain), leave.rs, remove.rs,
-//! transfer_leader.rs, release.rs, undelete.rs
+//! transfer_leader.rs, quarantined.rs, release.rs, undelete.rs
 //! ```
 
 pub(super) mod client;
@@ -12,6 +12,7 @@ mod health;
 mod join;
 mod leave;
 mod members;
+mod quarantined;
 mod release;
 mod remove;
 mod status;
@@ -51,7 +52,9 @@ pub(super) enum Command {
     Remove(remove::Args),
     /// Hands the leadership of a group to one of its replicas.
     TransferLeader(transfer_leader::Args),
-    /// Lets a workflow go on that is out of service because steps of it failed.
+    /// List quarantined workflows, schedules and standalone activities, with the reason for each.
+    Quarantined(quarantined::Args),
+    /// Release a quarantined workflow.
     Release(release::Args),
     /// Brings a deleted namespace back, with all that it had, before the delay of its deletion is over.
     Undelete(undelete::Args),
@@ -69,6 +72,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
+            Command::Quarantined(args) => quarantined::run(args).await,
             Command::Release(args) => release::run(args).await,
             Command::Undelete(args) => undelete::run(args).await,
         }

@@ -55,6 +55,9 @@ fn render(view: &ClusterView) -> String {
     for problem in &view.problems {
         text += &format!("\n! {problem}");
     }
+    if let Some(warning) = health::warning(view) {
+        text += &format!("\n{warning}");
+    }
     text += if view.healthy { "\nhealthy\n" } else { "\n" };
     text
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bristlecone_proto::admin::ClusterStatusResponse;
-use bristlecone_proto::node::StatusReply;
+use bristlecone_proto::node::{ShardStatus, StatusReply};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
@@ -25,6 +25,8 @@ pub(super) struct ClusterView {
     pub(super) replication_factor: u32,
     pub(super) healthy: bool,
     pub(super) problems: Vec<String>,
+    /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
+    pub(super) quarantined_workflows: u64,
     pub(super) nodes: Vec<NodeView>,
     pub(super) groups: Vec<GroupView>,
 }
@@ -68,6 +70,9 @@ pub(super) struct GroupView {
     pub(super) wanted: Vec<u64>,
     /// Replicas that lost entries which they had acknowledged.
     pub(super) quarantined: Vec<u64>,
+    /// Why the leader cannot commit; empty when it can.
+    pub(super) problem: String,
+    pub(super) quarantined_workflows: u64,
     /// Last index of the leader's log.
     pub(super) last_index: u64,
     /// By node that answers: applied index and the hash of what is applied.
@@ -93,6 +98,7 @@ impl ClusterView {
             replication_factor: cluster.replication_factor,
             healthy: true,
             problems: Vec::new(),
+            quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
             nodes: nodes.collect(),
             groups,
         };
@@ -203,6 +209,7 @@ impl GroupView {
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
         let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
+        let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
         let replica = |(node, group): &(u64, &GroupStatus)| {
             (*node, ReplicaView { applied_index: group.applied_index, state_hash: group.state_hash })
         };
@@ -219,10 +226,17 @@ impl GroupView {
             learners: best.learners,
             wanted: shard.map(|shard| shard.replicas.clone()).unwrap_or_default(),
             quarantined: best.quarantined,
+            problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
+            quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
             last_index: best.last_index,
             replicas: reports.iter().map(replica).collect(),
         }
     }
+}
+
+/// What a node reports of a shard that it leads.
+pub(super) fn shard_status(status: &ClusterStatusResponse, node: u64, group_id: u64) -> Option<&ShardStatus> {
+    status.nodes.get(&node)?.shards.iter().find(|shard| shard.group_id == group_id)
 }
 
 fn groups(status: &ClusterStatusResponse) -> Vec<GroupView> {

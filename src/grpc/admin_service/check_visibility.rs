@@ -24,6 +24,7 @@ pub(super) async fn check_visibility(
     let namespace_id = if namespace.is_empty() {
         String::new()
     } else {
+        admin.cluster.parts().meta.catch_up().await?;
         let view = admin.cluster.meta();
         let known = view.namespace(&namespace);
         known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()

@@ -15,6 +15,7 @@ pub(super) async fn release_workflow(
     by: Instant,
 ) -> Result<ReleaseWorkflowResponse> {
     let ReleaseWorkflowRequest { namespace, workflow_id } = request;
+    admin.cluster.parts().meta.catch_up().await?;
     let view = admin.cluster.meta();
     let known = view.namespace(&namespace);
     let known = known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?;

@@ -14,6 +14,7 @@ pub(super) async fn undelete_namespace(
     by: Instant,
 ) -> Result<UndeleteNamespaceResponse> {
     let name = request.namespace;
+    admin.cluster.parts().meta.catch_up().await?;
     let view = admin.cluster.meta();
     let meant: Vec<_> = view
         .namespaces()

@@ -9,7 +9,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesR
 
 use crate::filter;
 use crate::grpc::call::Call;
-use crate::grpc::search_attributes::most_of;
+use crate::grpc::search_attributes::{check_name, most_of};
 use crate::grpc::{Edge, Result, errors};
 
 pub async fn handle(
@@ -31,6 +31,7 @@ fn check(new: &BTreeMap<String, i32>) -> Result<()> {
         return Err(reply::invalid_argument("SearchAttributes are not set on request."));
     }
     for (name, number) in new {
+        check_name(name)?;
         if filter::is_reserved(name) {
             return Err(reply::invalid_argument(format!("Search attribute {name} is reserved by system.")));
         }

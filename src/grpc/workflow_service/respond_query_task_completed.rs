@@ -15,7 +15,7 @@ pub async fn handle(
     call: Call,
     mut request: RespondQueryTaskCompletedRequest,
 ) -> Result<RespondQueryTaskCompletedResponse> {
-    let token: QueryTaskToken = edge.open_task(&request.task_token)?;
+    let token: QueryTaskToken = edge.open_task(&request.task_token, &request.namespace)?;
     let namespace = edge.token_namespace(&token.namespace_id, &request.namespace)?;
     let settings = edge.cluster().settings_of(&namespace.record.name);
     if !validate::payloads_fit(request.query_result.as_ref(), &settings.core) {

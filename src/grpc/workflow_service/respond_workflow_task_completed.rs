@@ -20,7 +20,7 @@ pub async fn handle(
     call: Call,
     mut request: RespondWorkflowTaskCompletedRequest,
 ) -> Result<RespondWorkflowTaskCompletedResponse> {
-    let mut token: WorkflowTaskToken = edge.open_task(&request.task_token)?;
+    let mut token: WorkflowTaskToken = edge.open_task(&request.task_token, &request.namespace)?;
     let namespace = edge.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let build = request.worker_version_stamp.as_ref().map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));

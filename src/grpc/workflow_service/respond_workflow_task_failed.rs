@@ -15,7 +15,7 @@ pub async fn handle(
     call: Call,
     mut request: RespondWorkflowTaskFailedRequest,
 ) -> Result<RespondWorkflowTaskFailedResponse> {
-    let token: WorkflowTaskToken = edge.open_task(&request.task_token)?;
+    let token: WorkflowTaskToken = edge.open_task(&request.task_token, &request.namespace)?;
     let namespace = edge.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     // The opened token travels on in its place.

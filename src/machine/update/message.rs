@@ -150,6 +150,8 @@ fn resurrect(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Resu
              automatically by retries"
         )));
     };
+    // The id becomes part of a key, and this request has not been through admission.
+    validate::length(id, "UpdateId", draft.at().limits).map_err(bad)?;
     check_total(draft.run(run_id), draft.at().limits).map_err(CommandFailure::refused)?;
     draft.soft_mut(run_id).admitted.push(Admitted { id: id.into(), request: Arc::new(request), sent: true });
     Ok(())

@@ -45,11 +45,15 @@ const INTERNAL: [&str; 6] = [
 pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &Stamp<'_>) {
     attributes.indexed_fields.retain(|name, payload| {
         let had = had.indexed_fields.get(name);
-        match type_of(name, at) {
+        let keeps = match type_of(name, at) {
             _ if is_ours(name) => true,
             None => had.is_none(),
             Some(value_type) => fits(payload, value_type) || had.is_none_or(|had| had.data != payload.data),
+        };
+        if !keeps {
+            at.namespaces.note_missing();
         }
+        keeps
     });
 }
 
@@ -58,6 +62,7 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Re
     let Some(attributes) = attributes else { return Ok(()) };
     // What a namespace does not know is said first, as by a server that stores attributes under other names.
     if let Some(name) = attributes.indexed_fields.keys().find(|name| !is_ours(name) && type_of(name, at).is_none()) {
+        at.namespaces.note_missing();
         let namespace = &at.namespace.name;
         return Err(format!("Namespace {namespace} has no mapping defined for search attribute {name}"));
     }
@@ -70,6 +75,8 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Re
             return Err(format!("{name} attribute can't be set in SearchAttributes"));
         };
         if !fits(payload, value_type) {
+            // It may have been defined again with another type.
+            at.namespaces.note_missing();
             let type_name = crate::command::camel(value_type.as_str_name().trim_start_matches("INDEXED_VALUE_TYPE_"));
             let text = String::from_utf8_lossy(&payload.data);
             let value = json::parse(&text).map_or_else(|| text.to_string(), |value| value.to_string());

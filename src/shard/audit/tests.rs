@@ -77,9 +77,9 @@ fn stored() -> ModelStore {
     let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
     write(&store, |batch| {
         let record = record::Chain { current_run_id: OPEN_RUN.into(), ..record::Chain::default() };
-        rows::write(slot(), &chain(), Row::Chain(Some(record)), batch);
+        rows::write(slot(), &chain(), &Row::Chain(Some(record)), batch);
         for row in [run(OPEN_RUN, false), run(CLOSED_RUN, true)].concat() {
-            rows::write(slot(), &chain(), row, batch);
+            rows::write(slot(), &chain(), &row, batch);
         }
     });
     for run_id in [OPEN_RUN, CLOSED_RUN] {
@@ -203,7 +203,7 @@ fn older_runs_are_their_chains_when_the_latest_was_deleted() {
     write(&store, |batch| {
         visibility::write(slot(), NAMESPACE, OPEN_RUN, Some(&listed(&store, OPEN_RUN)), None, batch);
         for row in [Row::PurgeRun { run_id: OPEN_RUN.into() }, Row::Chain(None)] {
-            rows::write(slot(), &chain(), row, batch);
+            rows::write(slot(), &chain(), &row, batch);
         }
     });
     let whole = hash(&store);

@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::level::{FlowId, Level, Wanted};
 use super::{Backlog, Place};
+use crate::shard::load::report_undecodable;
 
 /// Rows of one priority of a queue that are wanted, and then those that were found.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl Backlog {
             rows.scan(&keys::tasks(*slot), Direction::Forward, &mut |key, value| {
                 if let Ok((_, Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. })) =
                     Key::parse(key)
-                    && let Ok(task) = Task::decode(value)
+                    && let Some(task) = decode(value)
                 {
                     let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
                     let level = backlog.level(QueueKey { namespace_id, name, kind: kind.into() }, priority);
@@ -72,7 +73,7 @@ impl Refill {
                     Ok((_, Key::Task { priority, scheduled, run, event, .. }))
                         if priority == self.priority && scheduled <= until =>
                     {
-                        if let Ok(task) = Task::decode(value) {
+                        if let Some(task) = decode(value) {
                             self.meet(Place { scheduled, run_id: run.to_string().into(), event }, task);
                         }
                         ControlFlow::Continue(())
@@ -115,4 +116,8 @@ impl Refill {
             return;
         }
     }
+}
+
+fn decode(value: &[u8]) -> Option<Task> {
+    Task::decode(value).map_err(|error| report_undecodable("task", &error)).ok()
 }

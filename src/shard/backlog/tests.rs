@@ -43,7 +43,7 @@ impl Shard {
         let (key, mut batch) = (key(priority, number), BatchBuilder::new());
         self.backlog.row("n", &key, task.clone());
         let chain = ChainId { namespace_id: "n".into(), ..ChainId::default() };
-        rows::write((number % i64::from(SLOTS)) as Slot, &chain, Row::Task { key, task }, &mut batch);
+        rows::write((number % i64::from(SLOTS)) as Slot, &chain, &Row::Task { key, task }, &mut batch);
         self.store.write(&[batch.finish().unwrap()]).unwrap();
     }
 

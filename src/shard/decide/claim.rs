@@ -22,7 +22,7 @@ impl Actor {
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                self.backlog.take(&chain.namespace_id, task_key(&claim));
+                self.backlog.take(&chain.namespace_id, claim.task_key());
                 let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
                 let delivery = WorkflowDelivery { started: Some(started), events: None, queries };
                 (Outcome::Started, Some(Delivery::Workflow(Box::new(delivery))))
@@ -30,7 +30,7 @@ impl Actor {
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
             _ => {
                 let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
-                self.backlog.stale(&chain.namespace_id, &task_key(&claim), attempt, stamp);
+                self.backlog.stale(&chain.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
             }
         };
@@ -66,14 +66,17 @@ impl Actor {
     }
 }
 
-fn task_key(claim: &Claim) -> TaskKey {
-    let kind = if claim.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };
-    TaskKey {
-        kind,
-        queue: claim.queue.name.clone(),
-        priority: u8::try_from(claim.task.priority).unwrap_or(u8::MAX),
-        scheduled: claim.task.scheduled_time.as_ref().map_or(0, nanos),
-        run_id: claim.task.run_id.clone(),
-        scheduled_event_id: claim.task.scheduled_event_id,
+impl Claim {
+    /// The key of the claimed task's row.
+    pub fn task_key(&self) -> TaskKey {
+        let kind = if self.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };
+        TaskKey {
+            kind,
+            queue: self.queue.name.clone(),
+            priority: u8::try_from(self.task.priority).unwrap_or(u8::MAX),
+            scheduled: self.task.scheduled_time.as_ref().map_or(0, nanos),
+            run_id: self.task.run_id.clone(),
+            scheduled_event_id: self.task.scheduled_event_id,
+        }
     }
 }

@@ -6,6 +6,7 @@
 //! a simulation can end it there.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread;
 
@@ -37,7 +38,11 @@ pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, chain: u6
     }
     thread::Builder::new().name("log-writer".to_owned()).spawn(move || writer.run_on_thread())?;
     let shared = Arc::clone(shared);
-    thread::Builder::new().name("log-keeper".to_owned()).spawn(move || keeper::run(&shared))?;
+    thread::Builder::new().name("log-keeper".to_owned()).spawn(move || {
+        if catch_unwind(AssertUnwindSafe(|| keeper::run(&shared))).is_err() {
+            shared.stop(&LogError::Poisoned("its segment GC thread panicked".into()), Vec::new());
+        }
+    })?;
     Ok(())
 }
 

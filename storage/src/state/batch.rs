@@ -174,9 +174,35 @@ pub struct BatchBuilder {
     refused: Option<Malformed>,
 }
 
+/// A point that a [`BatchBuilder`] can be rolled back to.
+#[derive(Debug, Clone, Copy)]
+pub struct Savepoint {
+    bytes: usize,
+    ops: usize,
+    refused: Option<Malformed>,
+}
+
 impl BatchBuilder {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    pub fn savepoint(&self) -> Savepoint {
+        Savepoint { bytes: self.bytes.len(), ops: self.ops, refused: self.refused }
+    }
+
+    /// Removes the operations added since `savepoint`, along with any limit that they broke.
+    pub fn roll_back(&mut self, savepoint: Savepoint) {
+        self.bytes.truncate(savepoint.bytes);
+        // The removed operations may have been huge.
+        self.bytes.shrink_to_fit();
+        self.ops = savepoint.ops;
+        self.refused = savepoint.refused;
+    }
+
+    /// The first key or range added so far that breaks a limit.
+    pub fn malformed(&self) -> Option<Malformed> {
+        self.refused
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {

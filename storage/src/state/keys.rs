@@ -65,6 +65,8 @@ tagged! {
         0x22 => Deadline { due: i64, namespace: Id<'a>, workflow: Text<'a> },
         /// `chain.Send`.
         0x23 => Outbox { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
+        /// Index of quarantined entities; the value is the reason, as text.
+        0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
         /// `Visibility`.
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// Listings: by attribute and value, then open runs, then closed ones, the latest first.

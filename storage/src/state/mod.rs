@@ -28,7 +28,7 @@ pub mod rocks;
 mod snapshot;
 mod store;
 
-pub use batch::{Batch, BatchBuilder, Malformed, Op};
+pub use batch::{Batch, BatchBuilder, Malformed, Op, Savepoint};
 pub use error::{Error, Result};
 pub use hash::state_hash;
 #[cfg(any(test, feature = "simulation"))]

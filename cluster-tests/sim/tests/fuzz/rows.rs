@@ -76,7 +76,7 @@ fn stored() -> Vec<Row> {
 fn rows() {
     let mut batch = BatchBuilder::new();
     for row in stored() {
-        write(SLOT, &id(), row, &mut batch);
+        write(SLOT, &id(), &row, &mut batch);
     }
     let own = vec![batch.finish().expect("small").bytes().to_vec()];
     let target = Target { name: "rows", own, words: &[], inputs: 40_000, bytes: 1 << 20 };

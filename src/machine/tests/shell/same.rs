@@ -83,6 +83,7 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
 /// What history tells of a run's scalars.
 fn told_head(run: &Run) -> record::Head {
     let mut head = record::Head {
+        namespace_id: String::new(),
         priority_levels: 0,
         transitions: 0,
         sticky: None,

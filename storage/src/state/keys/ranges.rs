@@ -87,6 +87,11 @@ pub fn outbox_of(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange 
     Prefix::new(slot, 0x23).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
 }
 
+/// The index of the slot's quarantined entities.
+pub fn quarantined(slot: Slot) -> KeyRange {
+    Prefix::new(slot, 0x24).range()
+}
+
 /// Records and receipts of all chains of the namespace.
 pub fn chains_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).range()

@@ -109,6 +109,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         task_key(),
         queues.prop_map(|(namespace, kind, queue, version)| Key::TaskCount { namespace, kind, queue, version }),
         (number(), id(), text()).prop_map(|(due, namespace, workflow)| Key::Deadline { due, namespace, workflow }),
+        (id(), text()).prop_map(|(namespace, workflow)| Key::Quarantine { namespace, workflow }),
         (id(), text(), any::<u64>()).prop_map(|(namespace, workflow, sequence)| Key::Outbox {
             namespace,
             workflow,

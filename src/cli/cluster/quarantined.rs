@@ -1,0 +1,46 @@
+//! `bristlecone cluster quarantined`: lists quarantined workflows, schedules and standalone activities.
+
+use serde_json::json;
+
+use super::super::Outcome;
+use super::client::{self, ASK_TIME, Target};
+use super::view::{ClusterView, shard_status};
+use super::{Output, table};
+use crate::cli::say::say;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let status = client::status(&mut args.target.connect(ASK_TIME).await?).await?;
+    let view = ClusterView::new(status.clone());
+    let mut workflows = Vec::new();
+    for group in view.groups.iter().filter(|group| group.kind == "shard") {
+        let shard = group.leader.and_then(|leader| shard_status(&status, leader, group.id));
+        let shard = shard.ok_or_else(|| anyhow::anyhow!("shard {} has no leader; retry later", group.id))?;
+        workflows.extend(&shard.quarantined);
+    }
+    let count = view.quarantined_workflows;
+    match args.target.output {
+        Output::Json => {
+            let listed = workflows.iter().map(|workflow| {
+                json!({ "namespace": workflow.namespace, "workflow_id": workflow.workflow_id, "reason": workflow.reason })
+            });
+            say(format_args!("{:#}", json!({ "count": count, "workflows": listed.collect::<Vec<_>>() })));
+        }
+        Output::Table => {
+            let mut rows = table(&["NAMESPACE", "WORKFLOW", "REASON"]);
+            for workflow in &workflows {
+                rows.add_row([&workflow.namespace, &workflow.workflow_id, &workflow.reason]);
+            }
+            say(&rows);
+            if count > workflows.len() as u64 {
+                say(format_args!("showing {} of {count}", workflows.len()));
+            }
+        }
+    }
+    Ok(Outcome::Done)
+}

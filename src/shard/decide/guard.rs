@@ -1,0 +1,123 @@
+//! Contains a step that panics, breaks an invariant or does not fit into the store: only its own entity is affected.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bristlecone_machine::{self as machine, Chain, Stamp, Step, reply};
+use bristlecone_proto::chain::{Input, input::Kind};
+use bristlecone_storage::runtime::panic_message;
+
+use crate::shard::actor::Actor;
+use crate::shard::erase::Target;
+use crate::shard::limits::Unwritable;
+use crate::shard::rows::WrittenHistory;
+use crate::shard::{CallError, ChainKey};
+
+/// Failed steps, with no successful write in between, after which an entity is quarantined.
+const FAILURES_MAX: u32 = 2;
+/// One in so many steps has its invariants checked, which takes time in proportion to the entity's state.
+const CHECK_ONE_IN: u128 = 64;
+/// With debug assertions, every step of an entity with at most so many rows is checked.
+const ALWAYS_CHECKED_ROWS: usize = 256;
+
+impl Actor {
+    /// Runs the core on an entity that is in memory.
+    ///
+    /// # Errors
+    /// The step panicked or its result breaks an invariant: `Busy` at first, then `Quarantined`.
+    pub(super) fn guarded_step(&mut self, key: &ChainKey, input: &Input, stamp: &Stamp<'_>) -> Result<Step, CallError> {
+        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
+        // An operator must be able to release or delete an entity whose invariants are broken.
+        let is_exempt = input.kind.as_ref().is_some_and(machine::ends_quarantine);
+        let is_checked = !is_exempt && (live.failures > 0 || is_sampled(&live.chain, stamp.seed));
+        let attempt = || {
+            let step = machine::step(&live.chain, input, stamp);
+            match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
+                Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
+                Some(Ok(())) | None => Ok(step),
+            }
+        };
+        let reason = match catch_unwind(AssertUnwindSafe(attempt)) {
+            Ok(Ok(step)) => return Ok(step),
+            Ok(Err(violation)) => violation,
+            Err(panic) => format!("a step panicked: {}", panic_message(&*panic)),
+        };
+        tracing::error!(namespace_id = key.namespace_id(), workflow = key.workflow_id(), reason, "step failed");
+        metrics::counter!("shard_steps_failed").increment(1);
+        live.failures += 1;
+        if live.failures < FAILURES_MAX && Target::of_input(input).is_none() {
+            return Err(CallError::Busy);
+        }
+        Err(self.quarantine(key, &reason))
+    }
+
+    /// Appends the step's rows to the batch. If the store would not take them, the step is replaced by a rejection.
+    ///
+    /// # Errors
+    /// `Quarantined`: the rows do not fit and the input cannot be rejected.
+    pub(super) fn append_step(
+        &mut self,
+        key: &ChainKey,
+        input: &Input,
+        step: Step,
+    ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
+        if step.rows.is_empty() {
+            return Ok((step, Vec::new()));
+        }
+        let limits = self.batch_limits();
+        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
+        let error = match limits.append(key.slot(), &live.chain, &step.rows, &mut self.pending.rows) {
+            Ok(written) => return Ok((step, written)),
+            Err(error) => error,
+        };
+        metrics::counter!("shard_steps_over_limit").increment(1);
+        if live.chain.record.is_some() && input.kind.as_ref().is_some_and(cannot_be_rejected) {
+            return Err(self.quarantine(key, &format!("a step exceeds a storage limit: {error}")));
+        }
+        tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
+        let rejection = reply::invalid_argument(match (&input.kind, &error) {
+            (Some(Kind::Reset(_)), Unwritable::TooLarge { .. }) => {
+                "The history up to the reset point is too large to be copied.".to_string()
+            }
+            _ => format!("The request exceeds a storage limit ({error})."),
+        });
+        let mut step = machine::reject(&live.chain, input, rejection);
+        if limits.append(key.slot(), &live.chain, &step.rows, &mut self.pending.rows).is_err() {
+            // Not even the receipt fits, so every redelivery is rejected as well.
+            (step.next, step.rows) = (None, Vec::new());
+        }
+        Ok((step, Vec::new()))
+    }
+}
+
+fn is_sampled(chain: &Chain, seed: u128) -> bool {
+    let rows = || -> usize {
+        let of_runs = chain.runs.values().map(|run| run.due.len() + run.children.len() + run.signal_requests.len());
+        of_runs.sum::<usize>() + chain.sends.len()
+    };
+    seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
+}
+
+/// Whether a rejection would be lost, or the input would come back for ever. Clients can handle a rejection, and so
+/// can the senders of starts, signals and cancellations, which record it as a failure.
+fn cannot_be_rejected(kind: &Kind) -> bool {
+    machine::ends_quarantine(kind)
+        || matches!(
+            kind,
+            Kind::Wake(_)
+                | Kind::Harden(_)
+                | Kind::Purge(_)
+                | Kind::Answer(_)
+                | Kind::Forget(_)
+                | Kind::StartWorkflowTask(_)
+                | Kind::StartActivity(_)
+                | Kind::UndoWorkflowTaskStart(_)
+                | Kind::UndoActivityStart(_)
+                | Kind::StickyUnavailable(_)
+                | Kind::ParentRecorded(_)
+                | Kind::ChildClosed(_)
+                | Kind::ParentClosed(_)
+                | Kind::AwaitChild(_)
+                | Kind::ScheduledWatch(_)
+                | Kind::ScheduledClosed(_)
+        )
+}

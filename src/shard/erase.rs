@@ -1,0 +1,311 @@
+//! Deletes a run, or a quarantined entity, by its keys alone. It is the fallback when the core cannot delete it.
+//!
+//! # Contract
+//! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to
+//! a batch. Nothing has to decode. Outbox rows and receipts that do decode are kept, so acknowledged messages are still
+//! delivered exactly once. Parents, children and schedules are not told that the run has ended.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+
+use bristlecone_machine::load::Loader;
+use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::{Chain, Row, reply};
+use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::chain::{ChainId, Input, Send};
+use bristlecone_proto::{node, record};
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::keys::{self, Attribute, ChainRow, Id, IndexValue, Key, Slot};
+use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
+use bytes::Bytes;
+use prost::Message;
+
+use super::actor::{Actor, Event, Over, refuse};
+use super::commit::Release;
+use super::limits::Unwritable;
+use super::mailbox::{Body, Mail, Respond};
+use super::{CallError, ChainKey, audit, load, rows, visibility};
+
+/// What a message asks to delete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// The current run, or the schedule.
+    Current,
+    Run(String),
+    /// All that is left of the entity, its messages too: its namespace is being removed.
+    Everything,
+}
+
+/// The plan of one deletion.
+#[derive(Debug)]
+pub struct Erasure {
+    target: Target,
+    rows: BatchBuilder,
+    run_ids: BTreeSet<String>,
+    tasks: Vec<TaskKey>,
+    /// Sequences of the outbox rows that are deleted.
+    sends: Vec<u64>,
+    /// What is left of the entity; `None` when only a closed run is deleted.
+    left: Option<Chain>,
+}
+
+impl Target {
+    pub fn of_input(input: &Input) -> Option<Self> {
+        let run_id = match input.kind.as_ref()? {
+            Kind::Delete(request) => request.workflow_execution.as_ref().map_or("", |execution| &execution.run_id),
+            Kind::DeleteStandalone(request) => &request.run_id,
+            Kind::DeleteSchedule(_) => "",
+            Kind::Raze(_) => return Some(Self::Everything),
+            _ => return None,
+        };
+        Some(if run_id.is_empty() { Self::Current } else { Self::Run(run_id.to_string()) })
+    }
+
+    /// The target of a deletion that an operator asked for.
+    pub fn of_deletion(body: &Body) -> Option<Self> {
+        let Body::Input { input, .. } = body else { return None };
+        Self::of_input(input)
+    }
+
+    /// The target of a deletion by retention.
+    pub fn of_purge(body: &Body) -> Option<Self> {
+        let Body::Input { input, .. } = body else { return None };
+        let Some(Kind::Purge(purge)) = &input.kind else { return None };
+        Some(Self::Run(purge.run_id.clone()))
+    }
+
+    pub fn names_a_run(&self) -> bool {
+        matches!(self, Self::Run(_))
+    }
+}
+
+impl Actor {
+    /// Carries out a deletion. The message comes here twice: to have it planned, and with the plan.
+    pub fn erase(&mut self, key: &ChainKey, mail: Mail) {
+        let now = self.now();
+        let target = Target::of_deletion(&mail.body).or_else(|| Target::of_purge(&mail.body));
+        let (Some(target), Some(entry)) = (target, self.chains.get(key)) else { return refuse(mail, CallError::Busy) };
+        let Some(live) = entry.live.as_deref_mut() else { return refuse(mail, CallError::Busy) };
+        if live.in_flight {
+            return self.pending.release(Release::Requeue(Box::new(mail)));
+        }
+        if let Some(erasure) = live.faults.erasure.take().filter(|erasure| erasure.target == target) {
+            return self.apply_erasure(key, *erasure, mail);
+        }
+        // Of an entity that is in service, only a closed run is deleted this way.
+        let is_quarantined = live.quarantine_reason().is_some();
+        let (key, id) = (key.clone(), mail.chain.clone());
+        entry.waiting = Some(VecDeque::from([mail]));
+        self.read_rows(move |store| {
+            let erasure = plan(&*store.view(), key.slot(), &id, target, is_quarantined, now);
+            Event::Erasure(key, erasure.map(Box::new))
+        });
+    }
+
+    pub fn erasure_planned(&mut self, key: &ChainKey, erasure: Result<Box<Erasure>, Error>) -> Result<(), Over> {
+        let Some(entry) = self.chains.get(key) else { return Ok(()) };
+        let waiting = entry.waiting.take().unwrap_or_default();
+        let erasure = erasure.map_err(|error| self.storage(&error))?;
+        if let Some(live) = self.chains.loaded(key) {
+            live.faults.erasure = Some(erasure);
+            live.awaited = true;
+        }
+        self.ready.extend(waiting);
+        Ok(())
+    }
+
+    fn apply_erasure(&mut self, key: &ChainKey, erasure: Erasure, mail: Mail) {
+        let Erasure { target, rows, run_ids, tasks, sends, left } = erasure;
+        let answer = match target {
+            Target::Run(run_id) if run_ids.is_empty() => {
+                reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
+            }
+            _ => {
+                if let Err(error) = self.append_erasure(rows) {
+                    return refuse(
+                        mail,
+                        CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
+                    );
+                }
+                let (namespace_id, workflow) = (key.namespace_id(), key.workflow_id());
+                tracing::warn!(
+                    namespace_id,
+                    workflow,
+                    ?run_ids,
+                    lost_messages = sends.len(),
+                    "deleted without decoding"
+                );
+                for task in &tasks {
+                    self.backlog.row(namespace_id, task, None);
+                }
+                for sequence in sends {
+                    self.outbox.removed(key, sequence);
+                }
+                self.forget_erased(key, run_ids, left);
+                reply::done()
+            }
+        };
+        if let Body::Input { respond: Respond::To(respond), .. } = mail.body {
+            self.pending.reply(respond, answer);
+        }
+    }
+
+    fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
+        let rows = rows.finish().map_err(Unwritable::Key)?;
+        let (limits, batch) = (self.batch_limits(), &mut self.pending.rows);
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        batch.append(&rows);
+        limits.check(batch, start).inspect_err(|_| batch.roll_back(savepoint))
+    }
+
+    /// Makes memory agree with the batch.
+    fn forget_erased(&mut self, key: &ChainKey, run_ids: BTreeSet<String>, left: Option<Chain>) {
+        let Some(live) = self.chains.loaded(key) else { return };
+        live.in_flight = true;
+        live.failures = 0;
+        self.pending.touched.push(key.clone());
+        for run_id in run_ids {
+            live.chain.runs.remove(&run_id);
+            live.faults.corrupt_runs.remove(&run_id);
+            // Its rows can be read until the batch is applied.
+            live.unknown_runs.insert(run_id);
+        }
+        if let Some(left) = left {
+            live.chain = left;
+            live.faults.corrupt = None;
+            self.quarantine_ended(key);
+        }
+    }
+}
+
+fn plan(
+    store: &dyn Read,
+    slot: Slot,
+    id: &ChainId,
+    target: Target,
+    is_quarantined: bool,
+    now: UnixNanos,
+) -> Result<Erasure, Error> {
+    let (rows, run_ids) = (BatchBuilder::new(), BTreeSet::new());
+    let mut erasure = Erasure { target, rows, run_ids, tasks: Vec::new(), sends: Vec::new(), left: None };
+    let current = current_runs(store, slot, id)?;
+    let is_whole = match &erasure.target {
+        Target::Current | Target::Everything => true,
+        Target::Run(run_id) if !load::owns(store, slot, id, run_id)? => return Ok(erasure),
+        Target::Run(run_id) => {
+            erasure.run_ids.insert(run_id.clone());
+            current.contains(run_id)
+        }
+    };
+    if is_whole && is_quarantined {
+        erasure.run_ids.extend(current);
+        erasure.plan_entity(store, slot, id, now)?;
+    }
+    erasure.plan_runs(store, slot, id)?;
+    Ok(erasure)
+}
+
+/// The run that the entity's own row names, and whatever is listed as open under its id, schedules included. If the
+/// row names none because it is corrupt, the run that closed last.
+fn current_runs(store: &dyn Read, slot: Slot, id: &ChainId) -> Result<BTreeSet<String>, Error> {
+    let record = load::record(store, slot, id)?;
+    let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record).encode(slot);
+    let is_corrupt = record.is_none() && store.get(&key)?.is_some();
+    let mut runs: BTreeSet<String> =
+        record.map(|record| record.current_run_id).filter(|run_id| !run_id.is_empty()).into_iter().collect();
+    let workflow_id = IndexValue::Keyword { value: id.workflow_id.as_str().into() };
+    let listed = keys::index_of(slot, &id.namespace_id, &Attribute::WorkflowId, &workflow_id);
+    store.scan(&listed, Direction::Forward, &mut |key, _| match Key::parse(key) {
+        Ok((_, Key::Index { close, run, .. })) if close == keys::OPEN || (is_corrupt && runs.is_empty()) => {
+            runs.insert(run.to_string());
+            ControlFlow::Continue(())
+        }
+        _ => ControlFlow::Break(()),
+    })?;
+    Ok(runs)
+}
+
+impl Erasure {
+    /// Deletes the runs' state, history, tasks and visibility rows.
+    fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &ChainId) -> Result<(), Error> {
+        let namespace_id = id.namespace_id.as_str();
+        for run_id in &self.run_ids {
+            rows::write(slot, id, &Row::PurgeRun { run_id: run_id.clone() }, &mut self.rows);
+            let listed = audit::record(store, slot, namespace_id, run_id)?;
+            visibility::write(slot, namespace_id, run_id, listed.as_ref(), None, &mut self.rows);
+            if listed.is_none() {
+                // Without the record its index rows have to be searched for, and its counter is unknown.
+                visit(store, &keys::indexes(slot, namespace_id), |raw, key, _| {
+                    if matches!(key, Some(Key::Index { run, .. }) if run == Id::new(run_id)) {
+                        self.rows.single_delete(raw);
+                    }
+                })?;
+            }
+        }
+        visit(store, &keys::tasks(slot), |raw, key, _| {
+            if let Some(Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. }) = key
+                && namespace == Id::new(namespace_id)
+                && self.run_ids.contains(&run.to_string())
+            {
+                self.rows.delete(raw);
+                let kind = if kind == node::TaskKind::Activity as u8 { TaskKind::Activity } else { TaskKind::Workflow };
+                let (queue, run_id) = (queue.into_owned(), run.to_string());
+                self.tasks.push(TaskKey { kind, queue, priority, scheduled, run_id, scheduled_event_id: event });
+            }
+        })
+    }
+
+    /// Deletes the entity's own rows and deadline, and the messages that cannot be kept.
+    fn plan_entity(&mut self, store: &dyn Read, slot: Slot, id: &ChainId, now: UnixNanos) -> Result<(), Error> {
+        let keeps_messages = self.target != Target::Everything;
+        let mut left = Loader::new(id.clone());
+        visit(store, &keys::chain_rows(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
+            match key.and_then(|key| load::chain_row(key, Bytes::copy_from_slice(value)).ok()) {
+                Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
+                _ => self.rows.delete(raw),
+            }
+        })?;
+        let mut last_kept = None;
+        visit(store, &keys::outbox_of(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
+            let Some(Key::Outbox { sequence, .. }) = key else { return self.rows.delete(raw) };
+            match Send::decode(value) {
+                Ok(send) if keeps_messages => {
+                    last_kept = Some(sequence);
+                    left.row(Row::Send { sequence, send: Some(send.into()) });
+                }
+                _ => {
+                    self.rows.delete(raw);
+                    self.sends.push(sequence);
+                }
+            }
+        })?;
+        if let Some(last) = last_kept {
+            // Sequences begin with the time, so that none is ever used twice.
+            let next_send = u64::try_from(now).unwrap_or(0).max(last.saturating_add(1));
+            let record = Row::Chain(Some(record::Chain { next_send, ..record::Chain::default() }));
+            rows::write(slot, id, &record, &mut self.rows);
+            left.row(record);
+        }
+        visit(store, &keys::deadlines(slot), |raw, key, _| {
+            if let Some(Key::Deadline { namespace, workflow, .. }) = key
+                && namespace == Id::new(&id.namespace_id)
+                && workflow == id.workflow_id
+            {
+                self.rows.delete(raw);
+            }
+        })?;
+        if !keeps_messages {
+            rows::write(slot, id, &Row::ForgetCounts, &mut self.rows);
+        }
+        self.left = Some(left.finish());
+        Ok(())
+    }
+}
+
+/// Shows each row of a range: its key as stored, its key parsed if it is of a known kind, and its value.
+fn visit(store: &dyn Read, range: &KeyRange, mut row: impl FnMut(&[u8], Option<Key<'_>>, &[u8])) -> Result<(), Error> {
+    store.scan(range, Direction::Forward, &mut |key, value| {
+        row(key, Key::parse(key).ok().map(|(_, parsed)| parsed), value);
+        ControlFlow::Continue(())
+    })
+}

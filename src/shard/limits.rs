@@ -1,0 +1,135 @@
+//! Measures a step against the store's limits before it joins the batch.
+//!
+//! # Contract
+//! A batch that breaks a limit ends the epoch for every entity in the shard, so rows enter a batch only through here.
+//! A batch is closed once it has [`BatchLimits::full`] bytes, and a step may add at most an entry minus twice that.
+//! So whether a step fits does not depend on the other steps in its batch, and room is left to quarantine it.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bristlecone_machine::{Chain, Row};
+use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::runtime::panic_message;
+use bristlecone_storage::state::keys::Slot;
+use bristlecone_storage::state::{BatchBuilder, Malformed};
+
+use super::actor::Actor;
+use super::rows::{self, WrittenHistory};
+
+/// Bytes at which a batch is closed, unless log entries are very small.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Sizes in bytes, derived from the largest entry of the log.
+#[derive(Debug, Clone, Copy)]
+pub struct BatchLimits {
+    /// No further step is decided for a batch of this size.
+    pub full: usize,
+    step_max: usize,
+    entry_max: usize,
+}
+
+/// Why rows cannot be written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unwritable {
+    #[error(transparent)]
+    Key(Malformed),
+    #[error("more than {max} bytes in one transaction")]
+    TooLarge { max: usize },
+    #[error("encoding panicked: {0}")]
+    Panicked(String),
+}
+
+impl BatchLimits {
+    pub fn new(entry_max: usize) -> Self {
+        let full = BATCH_BYTES.min(entry_max / 8);
+        Self { full, step_max: entry_max - 2 * full, entry_max }
+    }
+
+    /// Appends an entity's rows to the batch, all or none. Returns the batches of events among them.
+    ///
+    /// # Errors
+    /// The limit that the rows break; the batch is unchanged.
+    pub fn append(
+        self,
+        slot: Slot,
+        chain: &Chain,
+        rows: &[Row],
+        batch: &mut BatchBuilder,
+    ) -> Result<Vec<WrittenHistory>, Unwritable> {
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let mut written = Vec::new();
+        let write_all = || {
+            rows.iter().try_for_each(|row| {
+                written.extend(write(slot, chain, row, batch));
+                self.check(batch, start)
+            })
+        };
+        let outcome = catch_unwind(AssertUnwindSafe(write_all))
+            .unwrap_or_else(|panic| Err(Unwritable::Panicked(panic_message(&*panic).to_string())));
+        outcome.inspect_err(|_| batch.roll_back(savepoint)).map(|()| written)
+    }
+
+    /// Checks what was added to the batch since it had `start` bytes.
+    ///
+    /// # Errors
+    /// The limit that is broken.
+    pub fn check(self, batch: &BatchBuilder, start: usize) -> Result<(), Unwritable> {
+        match batch.malformed() {
+            _ if planted::has(Bug::StepNotMeasured) => Ok(()),
+            Some(malformed) => Err(Unwritable::Key(malformed)),
+            None if batch.bytes_len() > self.entry_max.min(start + self.step_max) => {
+                Err(Unwritable::TooLarge { max: self.step_max })
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Actor {
+    pub fn batch_limits(&self) -> BatchLimits {
+        BatchLimits::new(self.group.mutation_bytes_max())
+    }
+
+    pub fn is_batch_full(&self) -> bool {
+        self.pending.bytes() >= self.batch_limits().full
+    }
+}
+
+fn write(slot: Slot, chain: &Chain, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
+    // A run that this very step closed has more rows than `chain` knows: it is removed by range.
+    if let Row::PurgeRun { run_id } = row
+        && let Some(run) = chain.runs.get(run_id).filter(|run| !run.is_running())
+    {
+        rows::purge(slot, run, batch);
+        return None;
+    }
+    rows::write(slot, &chain.id, row, batch)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::chain::ChainId;
+
+    use super::*;
+
+    fn signal(request_id_bytes: usize) -> Row {
+        Row::SignalRequest { run_id: "run".into(), request_id: "x".repeat(request_id_bytes), seen: true }
+    }
+
+    #[test]
+    fn a_step_that_breaks_a_limit_leaves_the_batch_as_it_was() {
+        let (limits, chain) = (BatchLimits::new(64_000), Chain::new(ChainId::default()));
+        let mut batch = BatchBuilder::new();
+        limits.append(1, &chain, &[signal(10)], &mut batch).expect("small");
+        let before = batch.clone().finish().expect("well-formed");
+
+        let long_key = limits.append(1, &chain, &[signal(10), signal(17_000)], &mut batch);
+        assert!(matches!(long_key, Err(Unwritable::Key(_))), "{long_key:?}");
+        let too_large = limits.append(1, &chain, &vec![signal(10_000); 5], &mut batch);
+        assert_eq!(too_large.err(), Some(Unwritable::TooLarge { max: 48_000 }));
+        assert_eq!(batch.clone().finish(), Ok(before));
+
+        limits.append(1, &chain, &vec![signal(10_000); 4], &mut batch).expect("it fits");
+        assert_eq!(batch.finish().map(|batch| batch.len()), Ok(5));
+    }
+}

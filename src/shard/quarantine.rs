@@ -1,0 +1,295 @@
+//! Entities that cannot be decided: their rows are corrupt, or their steps fail or exceed a storage limit.
+//!
+//! # Contract
+//! The reason is stored in the entity's own row and in an index, from which operators list them. A quarantined entity
+//! can be released or deleted and takes nothing else. It costs the shard nothing: it is not woken and its task rows are
+//! removed, until a release restores both. Its other rows are kept. Messages from other entities stay in their senders'
+//! outboxes.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+
+use bristlecone_machine::row::TaskKey;
+use bristlecone_machine::{self as machine, Chain, Row, reply};
+use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::node::QuarantinedWorkflow;
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_storage::state::keys::{self, Id, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, Read};
+
+use super::actor::{Actor, Event, Over, explicit_run, is_wake, refuse};
+use super::commit::Release;
+use super::erase::{Erasure, Target};
+use super::live::Live;
+use super::mailbox::{Body, Mail, Respond};
+use super::{CallError, ChainKey};
+
+/// Bytes that are kept of a reason.
+const REASON_BYTES_MAX: usize = 512;
+/// Quarantined entities that a shard names in its status; the others are only counted.
+const LISTED_MAX: usize = 100;
+
+/// What is wrong with an entity in memory.
+#[derive(Debug, Default)]
+pub struct Faults {
+    /// Why its rows could not be loaded. Only its own row is in memory then, if that could be decoded.
+    pub corrupt: Option<String>,
+    /// The same for closed runs, by run id. They do not quarantine the entity.
+    pub corrupt_runs: BTreeMap<String, String>,
+    /// The index of quarantined entities has its row.
+    is_indexed: bool,
+    /// The plan for the deletion that is next in line; void once the entity changes.
+    pub erasure: Option<Box<Erasure>>,
+}
+
+/// A shard's quarantined entities.
+#[derive(Debug, Clone, Default)]
+pub struct Quarantined {
+    pub count: u64,
+    /// At most [`LISTED_MAX`], with namespace ids in place of names.
+    pub first: Vec<QuarantinedWorkflow>,
+}
+
+/// Keeps at most one scan of the index in flight.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub enum Recount {
+    #[default]
+    Idle,
+    Running,
+    /// The index changed during the scan.
+    Outdated,
+}
+
+impl Faults {
+    pub fn corrupt(reason: String) -> Self {
+        Self { corrupt: Some(reason), ..Self::default() }
+    }
+
+    /// Adds what a further read found.
+    pub fn merge(&mut self, found: Self) {
+        self.corrupt = self.corrupt.take().or(found.corrupt);
+        self.corrupt_runs.extend(found.corrupt_runs);
+        self.is_indexed |= found.is_indexed;
+    }
+
+    /// Notes whether the index has an entity that was just loaded. Reads nothing for a healthy one.
+    pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, chain: &Chain) -> Result<(), Error> {
+        if self.corrupt.is_some() || stored_reason(chain).is_some() {
+            self.is_indexed = rows.get(&index_key(slot, &chain.id.namespace_id, &chain.id.workflow_id))?.is_some();
+        }
+        Ok(())
+    }
+}
+
+impl Live {
+    /// Why the entity is quarantined, if it is.
+    pub fn quarantine_reason(&self) -> Option<&str> {
+        self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.chain))
+    }
+}
+
+impl Actor {
+    /// Deals with a message that the core must not see because its entity is quarantined or its run corrupt.
+    /// Returns all others.
+    pub fn screen(&mut self, key: &ChainKey, mail: Mail) -> Option<Mail> {
+        let Some(live) = self.chains.loaded(key) else { return Some(mail) };
+        if let Some(reason) = live.quarantine_reason().map(str::to_string) {
+            // Found corrupt just now, or quarantined before there was an index.
+            if !live.faults.is_indexed {
+                self.quarantine(key, &reason);
+            }
+            return self.screen_quarantined(key, mail, reason);
+        }
+        if let Body::Input { input, .. } = &mail.body
+            && let Some(Kind::Quarantine(request)) = &input.kind
+        {
+            let error = live.chain.record.is_some().then(|| self.quarantine(key, &request.reason));
+            refuse(mail, error.unwrap_or(CallError::Busy));
+            return None;
+        }
+        if live.faults.corrupt_runs.is_empty() {
+            return Some(mail);
+        }
+        let Some(reason) = explicit_run(&mail.body).and_then(|run_id| live.faults.corrupt_runs.get(&run_id).cloned())
+        else {
+            return Some(mail);
+        };
+        match &mail.body {
+            body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, mail),
+            // To the shard and to other entities, a closed run that cannot be read is the same as one that is gone.
+            Body::Input { input, respond } if input.origin.is_some() || !matches!(respond, Respond::To(_)) => {
+                return Some(mail);
+            }
+            _ => refuse(mail, CallError::Quarantined(reason)),
+        }
+        None
+    }
+
+    fn screen_quarantined(&mut self, key: &ChainKey, mail: Mail, reason: String) -> Option<Mail> {
+        let live = self.chains.loaded(key)?;
+        let is_corrupt = live.faults.corrupt.is_some();
+        if let Some(target) = Target::of_deletion(&mail.body) {
+            // The core is tried first, because it notifies parents and children.
+            let core_finds_it = live.chain.current().is_some() || live.chain.schedule.is_some() || target.names_a_run();
+            let names_corrupt_run =
+                explicit_run(&mail.body).is_some_and(|run| live.faults.corrupt_runs.contains_key(&run));
+            if core_finds_it && !is_corrupt && !names_corrupt_run && live.faults.erasure.is_none() {
+                return Some(mail);
+            }
+            self.erase(key, mail);
+            return None;
+        }
+        match mail.body {
+            Body::Input { respond: Respond::Claim(claim), .. } if claim.task.query_id == 0 => {
+                self.remove_tasks(key, vec![claim.task_key()]);
+                self.pending.release(Release::Claim { claim, outcome: Outcome::Stale, delivery: None });
+            }
+            Body::Input { input, respond: Respond::To(respond) }
+                if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) =>
+            {
+                let message = format!("the workflow cannot be released, only deleted: {reason}");
+                self.pending.reply(respond, reply::rejected(reply::failed_precondition(message)));
+            }
+            Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(mail),
+            Body::Input { respond: Respond::Claim(_), .. }
+            | Body::AnswerQuery { .. }
+            | Body::OfQuery { .. }
+            | Body::Mend { .. } => return Some(mail),
+            _ => {
+                self.waking = self.waking.saturating_sub(usize::from(is_wake(&mail.body)));
+                refuse(mail, CallError::Quarantined(reason));
+            }
+        }
+        None
+    }
+
+    /// Quarantines an entity that is in memory. Returns the error for its callers.
+    pub fn quarantine(&mut self, key: &ChainKey, reason: &str) -> CallError {
+        let reason = reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
+        let error = CallError::Quarantined(reason.to_string());
+        let limits = self.batch_limits();
+        let Some(live) = self.chains.loaded(key).filter(|live| !live.faults.is_indexed) else { return error };
+        tracing::error!(
+            namespace_id = key.namespace_id(),
+            workflow = key.workflow_id(),
+            reason,
+            "workflow quarantined"
+        );
+        metrics::counter!("workflow_quarantines").increment(1);
+        let (batch, slot) = (&mut self.pending.rows, key.slot());
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        batch.put(&index_key(slot, key.namespace_id(), key.workflow_id()), reason.as_bytes());
+        // An own row that cannot be decoded is left as it is: it quarantines the entity at every load.
+        if live.chain.record.is_some() || live.faults.corrupt.is_none() {
+            let record = live.chain.record.get_or_insert_default();
+            reason.clone_into(&mut record.quarantined);
+            batch.put_row(slot, &Key::chain(key.namespace_id(), key.workflow_id(), keys::ChainRow::Record), record);
+        }
+        if let Err(error) = limits.check(batch, start) {
+            tracing::error!(%error, "the quarantine cannot be stored; it lasts while the workflow is in memory");
+            batch.roll_back(savepoint);
+        }
+        live.faults.is_indexed = true;
+        live.in_flight = true;
+        live.drop_unwritten_state(&error);
+        let tasks = machine::waiting_tasks(&live.chain).into_iter().map(|(task, _)| task).collect();
+        self.remove_tasks(key, tasks);
+        self.deadlines.set_soft(key, None);
+        self.pending.touched.push(key.clone());
+        self.pending.release(Release::CountQuarantined);
+        error
+    }
+
+    /// The batch releases or deletes a quarantined entity: its timers and messages go on.
+    pub fn quarantine_ended(&mut self, key: &ChainKey) {
+        let now = self.now();
+        let Some(live) = self.chains.loaded(key) else { return };
+        live.faults.is_indexed = false;
+        self.pending.rows.delete(&index_key(key.slot(), key.namespace_id(), key.workflow_id()));
+        self.pending.release(Release::CountQuarantined);
+        self.deadlines.again(key, now);
+        self.outbox.all_again(key);
+        for (sequence, send) in live.chain.sends.iter() {
+            self.outbox.added(key, *sequence, send.clone());
+        }
+    }
+
+    /// Removes task rows, which would otherwise fill their queue's offer window for good.
+    fn remove_tasks(&mut self, key: &ChainKey, tasks: Vec<TaskKey>) {
+        let limits = self.batch_limits();
+        let Some(live) = self.chains.loaded(key) else { return };
+        let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
+        // If they are too many for this batch, each is removed when it is claimed.
+        if limits.append(key.slot(), &live.chain, &rows, &mut self.pending.rows).is_ok() {
+            for task in &tasks {
+                self.backlog.row(key.namespace_id(), task, None);
+            }
+        }
+    }
+
+    /// Has a reader task scan the index of quarantined entities, for the shard's status.
+    pub fn count_quarantined(&mut self) {
+        if self.recount != Recount::Idle {
+            self.recount = Recount::Outdated;
+            return;
+        }
+        self.recount = Recount::Running;
+        let slots = self.slots.clone();
+        self.read_rows(move |store| Event::Quarantined(scan_index(store, slots)));
+    }
+
+    pub fn quarantined_counted(&mut self, found: Result<Quarantined, Error>) -> Result<(), Over> {
+        if std::mem::take(&mut self.recount) == Recount::Outdated {
+            self.count_quarantined();
+        }
+        self.monitor.set_quarantined(found.map_err(|error| self.storage(&error))?);
+        Ok(())
+    }
+}
+
+impl Live {
+    /// Fails waiting callers and forgets what is only in memory, as a change of leader would. Otherwise a quarantined
+    /// entity could never be evicted.
+    fn drop_unwritten_state(&mut self, error: &CallError) {
+        let queries = self.queries.drain(..).map(|query| query.respond);
+        let updates = self.updates.drain(..).map(super::updates::WaitingUpdate::into_respond);
+        for respond in queries.chain(updates).chain(self.waiters.drain(..).map(|waiter| waiter.respond)) {
+            // The caller may be gone.
+            drop(respond.send(Err(error.clone())));
+        }
+        for run in self.chain.runs.values_mut().map(Arc::make_mut) {
+            (run.soft_start, run.speculative) = (None, None);
+            run.admitted.clear();
+        }
+    }
+}
+
+fn stored_reason(chain: &Chain) -> Option<&str> {
+    chain.record.as_ref().map(|record| record.quarantined.as_str()).filter(|reason| !reason.is_empty())
+}
+
+fn index_key(slot: Slot, namespace_id: &str, workflow_id: &str) -> Vec<u8> {
+    Key::Quarantine { namespace: Id::new(namespace_id), workflow: workflow_id.into() }.encode(slot)
+}
+
+fn scan_index(rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<Quarantined, Error> {
+    let mut found = Quarantined::default();
+    let mut cursor = rows.cursor(&keys::slot_range(slots.start, slots.end))?;
+    for slot in slots {
+        cursor.scan(&keys::quarantined(slot), Direction::Forward, &mut |key, reason| {
+            found.count += 1;
+            if found.first.len() < LISTED_MAX
+                && let Ok((_, Key::Quarantine { namespace, workflow })) = Key::parse(key)
+            {
+                found.first.push(QuarantinedWorkflow {
+                    namespace: namespace.to_string(),
+                    workflow_id: workflow.into_owned(),
+                    reason: String::from_utf8_lossy(reason).into_owned(),
+                });
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(found)
+}

@@ -1,0 +1,150 @@
+//! Whether a shard can commit, for readiness and `cluster health`.
+//!
+//! # Contract
+//! Raft can keep leading while the actor is missing, stuck or failing. So the judgement is made by the observer, from
+//! marks that the actor leaves, and never depends on the actor reporting its own failure.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bristlecone_proto::node::{QuarantinedWorkflow, ShardStatus};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Shard;
+use super::actor::Over;
+use super::quarantine::Quarantined;
+use crate::meta::MetaView;
+
+/// How long a leader may be without an actor: as long as calls wait for a leader.
+const NO_ACTOR_MAX: Duration = Duration::from_secs(2);
+/// How long one turn of the actor may take. A commit times out well before.
+const TURN_MAX: Duration = Duration::from_secs(5);
+/// So many failed epochs within [`FAILURE_WINDOW`] mean that commits keep failing.
+const FAILURES_MAX: usize = 3;
+const FAILURE_WINDOW: Duration = Duration::from_secs(10);
+
+/// The marks that a shard's actor leaves.
+#[derive(Debug, Default)]
+pub struct Monitor(Mutex<Marks>);
+
+#[derive(Debug, Default)]
+struct Marks {
+    has_actor: bool,
+    /// When this node was first seen to lead without an actor.
+    no_actor_since: Option<Instant>,
+    /// `None` while the actor waits for work.
+    turn_began: Option<Instant>,
+    /// When the last [`FAILURES_MAX`] epochs failed.
+    failures: VecDeque<Instant>,
+    quarantined: Quarantined,
+}
+
+impl Shard {
+    /// Why the shard cannot commit although this node leads it. To be polled regularly.
+    pub fn problem(&self) -> Option<String> {
+        self.monitor.problem(self.group.leadership().borrow().is_local)
+    }
+
+    /// The shard's status; `None` unless this node leads it.
+    pub fn status(&self, meta: &MetaView) -> Option<ShardStatus> {
+        if !self.group.leadership().borrow().is_local {
+            return None;
+        }
+        let problem = self.problem().unwrap_or_default();
+        let Quarantined { count, first } = self.monitor.0.lock().quarantined.clone();
+        let named = |workflow: QuarantinedWorkflow| match meta.namespace_by_id(&workflow.namespace) {
+            Some(entry) => QuarantinedWorkflow { namespace: entry.record.name.clone(), ..workflow },
+            None => workflow,
+        };
+        let quarantined = first.into_iter().map(named).collect();
+        Some(ShardStatus { group_id: self.group.id(), problem, quarantined_count: count, quarantined })
+    }
+}
+
+impl Monitor {
+    pub fn epoch_began(&self) {
+        let mut marks = self.0.lock();
+        (marks.has_actor, marks.no_actor_since) = (true, None);
+    }
+
+    pub fn epoch_ended(&self, group_id: u64, reason: Over) {
+        let mut marks = self.0.lock();
+        (marks.has_actor, marks.turn_began) = (false, None);
+        match reason {
+            Over::NotLeader | Over::Handover => {}
+            Over::Unknown | Over::Storage => {
+                metrics::counter!("shard_epochs_failed", "group" => group_id.to_string()).increment(1);
+                marks.failures.push_back(Instant::now());
+                if marks.failures.len() > FAILURES_MAX {
+                    marks.failures.pop_front();
+                }
+            }
+        }
+    }
+
+    pub fn turn_began(&self) {
+        self.0.lock().turn_began = Some(Instant::now());
+    }
+
+    pub fn idle(&self) {
+        self.0.lock().turn_began = None;
+    }
+
+    pub fn set_quarantined(&self, quarantined: Quarantined) {
+        self.0.lock().quarantined = quarantined;
+    }
+
+    fn problem(&self, leads: bool) -> Option<String> {
+        let mut marks = self.0.lock();
+        if !leads {
+            marks.no_actor_since = None;
+            return None;
+        }
+        if marks.failures.iter().filter(|at| at.elapsed() < FAILURE_WINDOW).count() >= FAILURES_MAX {
+            return Some(format!("at least {FAILURES_MAX} commits failed in the last {FAILURE_WINDOW:?}"));
+        }
+        if marks.has_actor {
+            let stuck = marks.turn_began.map(|at| at.elapsed()).filter(|time| *time > TURN_MAX)?;
+            return Some(format!("its actor has made no progress for {} s", stuck.as_secs()));
+        }
+        let waited = marks.no_actor_since.get_or_insert_with(Instant::now).elapsed();
+        (waited > NO_ACTOR_MAX).then(|| format!("its leader has had no actor for {} s", waited.as_secs()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_or_stuck_actor_is_a_problem_and_an_idle_one_is_not() {
+        let monitor = Monitor::default();
+        assert_eq!(monitor.problem(true), None);
+        advance(Duration::from_secs(3)).await;
+        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has had no actor for 3 s"));
+        assert_eq!(monitor.problem(false), None);
+        monitor.epoch_began();
+        monitor.turn_began();
+        advance(Duration::from_secs(6)).await;
+        assert_eq!(monitor.problem(true).as_deref(), Some("its actor has made no progress for 6 s"));
+        monitor.idle();
+        advance(Duration::from_secs(60)).await;
+        assert_eq!(monitor.problem(true), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn epochs_that_keep_failing_are_a_problem_until_that_stops() {
+        let monitor = Monitor::default();
+        for reason in [Over::Unknown, Over::Handover, Over::NotLeader, Over::Storage, Over::Unknown] {
+            assert_eq!(monitor.problem(true), None);
+            monitor.epoch_ended(2, reason);
+            monitor.epoch_began();
+        }
+        assert_eq!(monitor.problem(true).as_deref(), Some("at least 3 commits failed in the last 10s"));
+        advance(FAILURE_WINDOW).await;
+        assert_eq!(monitor.problem(true), None);
+    }
+}
