@@ -9,6 +9,7 @@
 //! linear.rs   calls and answers of each workflow id, in time
 //! updates.rs  updates and resets         fitting.rs  which promise finds which planted bug
 //! schedules.rs  schedules, and what was asked of them
+//! tenants.rs  other namespaces: foreign run ids, inputs at the size limits
 //! ```
 //!
 //! # Contract
@@ -39,6 +40,7 @@ pub mod run;
 mod schedules;
 mod script;
 mod tally;
+mod tenants;
 mod trace;
 mod updates;
 mod wire;

@@ -290,6 +290,7 @@ impl SimNode {
         let address = |port: u16| std::net::SocketAddr::from((ip(self.number), port));
         let usual = NodeConfig::development(address(7233));
         let mut limits = usual.settings.core.clone();
+        limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
         if options.mixed && self.number.is_multiple_of(2) {
             limits.history_events_suggest = 8;
             limits.soft_start_ms_max = 100;

@@ -89,6 +89,8 @@ pub struct Options {
     pub updated: u64,
     pub reset: u64,
     pub schedules: u64,
+    /// Further namespaces; see `tenants.rs`.
+    pub tenants: u64,
     /// One workflow signals another all the while.
     pub ringing: bool,
     /// The power also goes where it hardly ever would by chance; see `nemesis.rs`.
@@ -123,7 +125,7 @@ impl Options {
             faults,
             fault_pause_ms: rng.between(800..=6_000),
             workers: rng.between(2..=3),
-            workflows: rng.between(8..=24),
+            workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },
             sticky: rng.per_mille(500),
             lost,
             answers_lost,
@@ -133,6 +135,7 @@ impl Options {
             updated: if more.per_mille(500) { more.between(200..=1_000) } else { 0 },
             reset: 400,
             schedules: if scheduled.per_mille(350) { scheduled.between(1..=2) } else { 0 },
+            tenants: if Rng::of(seed, "tenants").per_mille(400) { 6 } else { 0 },
             // In these words no seed draws it that is known for what it finds without it.
             ringing: Rng::of(seed, "a ringer sounds").per_mille(400),
             rare_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),

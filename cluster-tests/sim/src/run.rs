@@ -17,7 +17,7 @@ use super::options::Options;
 use super::rng::Rng;
 use super::worker::{Kind, Poller};
 use super::world::World;
-use super::{clients, nemesis, schedules, updates};
+use super::{clients, nemesis, schedules, tenants, updates};
 
 /// How long a healthy cluster may take to form, to agree, to come back.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -94,12 +94,17 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         }
     });
     let crowd = crowd(world);
+    let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
     safety(world).await;
     if !world.ledger.has_failed() {
         nemesis::heal(world);
         world.ledger.known.lock().calm_since = Some(Instant::now());
         b3_wakes::wait(world).await;
     }
+    while !tenants.is_finished() && !world.ledger.has_failed() {
+        sleep(Duration::from_millis(250)).await;
+    }
+    tenants.abort();
     for task in crowd {
         task.abort();
     }

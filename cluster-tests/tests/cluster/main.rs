@@ -3,8 +3,10 @@
 mod bench;
 mod connections;
 mod damage;
+mod isolation;
 mod life;
 mod listings;
+mod quarantine;
 mod refusals;
 mod release;
 mod stalls;

@@ -7,9 +7,11 @@
 //! b4_once.rs       completions, starts, open runs                 b5_reads.rs      reads never go back
 //! b4_schedules.rs  each time of a schedule once
 //! b5_linear.rs     one order of all calls                         b6_timers.rs     never early, hardly late
+//! b9_isolation.rs  namespaces are isolated                        b10_limits.rs    no input poisons a shard
 //! replay.rs        the past decides the same again
 //! ```
 
+pub(crate) mod b10_limits;
 pub mod b1_durable;
 pub mod b2_histories;
 pub mod b2_listings;
@@ -21,4 +23,5 @@ pub mod b4_schedules;
 pub mod b5_linear;
 pub mod b5_reads;
 pub mod b6_timers;
+pub(crate) mod b9_isolation;
 pub mod replay;

@@ -1,0 +1,82 @@
+//! B-9: a run cannot be read or changed through another namespace, even one that shares its slot; and no node denies a
+//! namespace whose registration was acknowledged.
+
+use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DeleteWorkflowExecutionRequest, DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest,
+    SignalWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
+};
+use bristlecone_storage::state::keys::slot_of;
+use futures::future::join_all;
+use tonic::Code;
+
+use crate::tenants::{Client, Tenant, call, execution, timed};
+use crate::world::World;
+
+/// Asks every node once, including those that are cut off or behind. They may fail, but not for good.
+pub async fn known_everywhere(world: &World, namespace: &str) {
+    let asks = world.nodes().into_iter().map(|node| async move {
+        let request =
+            DescribeWorkflowExecutionRequest { namespace: namespace.into(), execution: execution("none", "") };
+        let number = node.number;
+        let outcome = world.service_of(node).describe_workflow_execution(timed(request)).await;
+        if outcome.is_err_and(|status| status.code() == Code::NotFound && status.message().starts_with("Namespace")) {
+            world.violated(format!("B-9: node {number} denies the registered namespace {namespace}"));
+        }
+    });
+    join_all(asks).await;
+    world.tally.count("new namespace asked of every node");
+}
+
+/// Starts a run of `owner` under an id that has the same slot in both namespaces, and has `intruder` use its run id.
+pub async fn foreign_run(client: &mut Client, owner: &Tenant, intruder: &Tenant) -> Option<()> {
+    let mut ids = (0_u64..).map(|number| format!("{}-{number}", intruder.name));
+    let workflow_id = ids.find(|id| slot_of(&owner.id, id) == slot_of(&intruder.id, id))?;
+    let started = call!(client, "B-3", start_workflow_execution, owner.start(&workflow_id));
+    let run = execution(&workflow_id, &client.succeeded("B-9", "a start", started)?.run_id);
+    if client.rng.per_mille(500) {
+        let started = call!(client, "B-3", start_workflow_execution, intruder.start(&workflow_id));
+        client.succeeded("B-9", "a start under an id that another namespace uses", started)?;
+    }
+
+    let history = |tenant: &Tenant| GetWorkflowExecutionHistoryRequest {
+        namespace: tenant.name.clone(),
+        execution: run.clone(),
+        ..Default::default()
+    };
+    let (namespace, workflow_execution) = (|| intruder.name.clone(), || run.clone());
+    let describe = DescribeWorkflowExecutionRequest { namespace: namespace(), execution: run.clone() };
+    let signal = SignalWorkflowExecutionRequest {
+        namespace: namespace(),
+        workflow_execution: workflow_execution(),
+        signal_name: "intrusion".into(),
+        ..Default::default()
+    };
+    let terminate = TerminateWorkflowExecutionRequest {
+        namespace: namespace(),
+        workflow_execution: workflow_execution(),
+        ..Default::default()
+    };
+    let delete = DeleteWorkflowExecutionRequest { namespace: namespace(), workflow_execution: workflow_execution() };
+    let errors = [
+        ("read", call!(client, "B-3", get_workflow_execution_history, history(intruder))?.err()),
+        ("described", call!(client, "B-3", describe_workflow_execution, describe)?.err()),
+        ("signaled", call!(client, "B-3", signal_workflow_execution, signal)?.err()),
+        ("terminated", call!(client, "B-3", terminate_workflow_execution, terminate)?.err()),
+        ("deleted", call!(client, "B-3", delete_workflow_execution, delete)?.err()),
+    ];
+    for (what, error) in errors {
+        if error.as_ref().is_none_or(|status| status.code() != Code::NotFound) {
+            client.world.violated(format!("B-9: {workflow_id} is {what} through another namespace: {error:?}"));
+        }
+    }
+
+    let read = call!(client, "B-3", get_workflow_execution_history, history(owner));
+    let events = client.succeeded("B-9", "the owner's read", read)?.history.unwrap_or_default().events;
+    let types: Vec<EventType> = events.iter().map(|event| event.event_type()).collect();
+    if types != [EventType::WorkflowExecutionStarted, EventType::WorkflowTaskScheduled] {
+        client.world.violated(format!("B-9: another namespace changed {workflow_id}: {types:?}"));
+    }
+    client.world.tally.count("run id tried in another namespace");
+    Some(())
+}

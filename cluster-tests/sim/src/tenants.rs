@@ -1,0 +1,138 @@
+//! Other tenants beside the main workload: they register namespaces, use each other's run ids, and send inputs at the
+//! store's size limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::temporal::api::common::v1::{WorkflowExecution, WorkflowType};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeNamespaceRequest, RegisterNamespaceRequest, StartWorkflowExecutionRequest,
+};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Request, Response, Status};
+
+use super::invariants::{b9_isolation, b10_limits};
+use super::rng::Rng;
+use super::script;
+use super::wire::Service;
+use super::worker::is_passing;
+use super::world::World;
+
+/// The limit on ids in these runs: high enough for an id to exceed the store's limit on keys.
+pub const ID_BYTES_MAX: usize = 20_000;
+const CALL_TIME: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a healed cluster may take to give a definite response.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone)]
+pub struct Tenant {
+    pub name: String,
+    pub id: String,
+}
+
+/// A client that retries on any node.
+#[derive(Debug)]
+pub struct Client {
+    pub world: Arc<World>,
+    pub rng: Rng,
+}
+
+/// Calls an RPC through a [`Client`] until the response is definite; see [`Client::call`].
+macro_rules! call {
+    ($client:expr, $promise:expr, $rpc:ident, $request:expr) => {{
+        let request = $request;
+        $client.call($promise, request, |mut service, request| async move { service.$rpc(request).await }).await
+    }};
+}
+pub(crate) use call;
+
+impl Client {
+    /// Retries until the response is a success or a final error. `None`: the healed cluster gave neither, which
+    /// violates `promise`.
+    pub async fn call<Q: Clone, A, W>(
+        &mut self,
+        promise: &str,
+        request: Q,
+        rpc: impl Fn(Service, Request<Q>) -> W,
+    ) -> Option<Result<A, Status>>
+    where
+        W: Future<Output = Result<Response<A>, Status>>,
+    {
+        let mut healed = None;
+        loop {
+            let status = match rpc(self.world.service(&mut self.rng), timed(request.clone())).await {
+                Err(status) if is_passing(&status) => status,
+                definite => return Some(definite.map(Response::into_inner)),
+            };
+            if self.world.weather.is_calm() && healed.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+                self.world.violated(format!("{promise}: a tenant's call never gets a definite response: {status}"));
+                return None;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The value of a call that must succeed.
+    pub fn succeeded<A>(&self, promise: &str, what: &str, outcome: Option<Result<A, Status>>) -> Option<A> {
+        outcome?.map_err(|status| self.world.violated(format!("{promise}: {what} failed: {status}"))).ok()
+    }
+}
+
+/// Registers one tenant after another. Ends early on a violation.
+pub async fn run(world: Arc<World>) -> Option<()> {
+    let mut client = Client { rng: Rng::of(world.options.seed, "tenants"), world: Arc::clone(&world) };
+    let mut previous: Option<Tenant> = None;
+    for number in 0..world.options.tenants {
+        sleep(client.rng.millis(0..=6_000)).await;
+        let tenant = register(&mut client, format!("tenant-{number}")).await?;
+        if let Some(owner) = &previous {
+            b9_isolation::foreign_run(&mut client, owner, &tenant).await?;
+        }
+        b10_limits::at_the_limit(&mut client, &tenant).await?;
+        previous = Some(tenant);
+    }
+    Some(())
+}
+
+async fn register(client: &mut Client, name: String) -> Option<Tenant> {
+    let request = RegisterNamespaceRequest {
+        namespace: name.clone(),
+        workflow_execution_retention_period: script::millis(3 * 24 * 3_600_000),
+        ..RegisterNamespaceRequest::default()
+    };
+    match call!(client, "B-3", register_namespace, request) {
+        // An earlier attempt got through.
+        Some(Err(status)) if status.code() == Code::AlreadyExists => {}
+        outcome => drop(client.succeeded("B-9", "registering a namespace", outcome)?),
+    }
+    b9_isolation::known_everywhere(&client.world, &name).await;
+    let request = DescribeNamespaceRequest { namespace: name.clone(), ..DescribeNamespaceRequest::default() };
+    let described = call!(client, "B-3", describe_namespace, request);
+    let id = client.succeeded("B-9", "describing a registered namespace", described)?.namespace_info?.id;
+    Some(Tenant { name, id })
+}
+
+impl Tenant {
+    /// A request to start a workflow that no worker picks up.
+    pub fn start(&self, workflow_id: &str) -> StartWorkflowExecutionRequest {
+        StartWorkflowExecutionRequest {
+            namespace: self.name.clone(),
+            workflow_id: workflow_id.to_string(),
+            workflow_type: Some(WorkflowType { name: "idle".into() }),
+            task_queue: Some(script::queue()),
+            request_id: workflow_id.to_string(),
+            ..StartWorkflowExecutionRequest::default()
+        }
+    }
+}
+
+pub fn execution(workflow_id: &str, run_id: &str) -> Option<WorkflowExecution> {
+    Some(WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() })
+}
+
+pub fn timed<Q>(message: Q) -> Request<Q> {
+    let mut request = Request::new(message);
+    request.set_timeout(CALL_TIME);
+    request
+}
