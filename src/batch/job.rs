@@ -183,7 +183,9 @@ pub fn described(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatchOp
         let activity = workflow.pending_activities.first();
         let progress: Progress =
             read(activity.and_then(|activity| activity.heartbeat_details.as_ref())).unwrap_or_default();
-        (progress.total_estimate, progress.success_count, progress.error_count)
+        // Workflows can come to match while the job runs.
+        let total = progress.total_estimate.max(progress.success_count + progress.error_count);
+        (total, progress.success_count, progress.error_count)
     };
     DescribeBatchOperationResponse {
         operation_type: kind(&text(memo.get(TYPE_MEMO))).into(),

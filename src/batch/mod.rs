@@ -5,6 +5,7 @@
 //! job.rs       a job as a workflow, and what it says  run.rs       the job's activity: pages, progress, retries
 //! progress.rs  how far a job has come                 operate.rs   the operation on one execution
 //! pace.rs      operations per second                  reset.rs     where an execution is reset to
+//! targets.rs   the executions of a job
 //! ```
 //!
 //! # Contract
@@ -13,7 +14,7 @@
 //! for the namespace's retention and purged like one, and its id is taken like one's.
 //!
 //! The nodes are the workers of the jobs' task queue: the node that brokers the queue begins to poll it when
-//! tasks are offered. The activity reads a page of the listing, notes it in a heartbeat, works it off and
+//! tasks are offered. The activity reads a page of a scan by workflow id, notes it in a heartbeat, works it off and
 //! notes what is left every second.
 //!
 //! | dies | what is left | what recovers it |
@@ -22,8 +23,9 @@
 //! | the leader of the job's shard | all of that | the next leader; the activity repeats its heartbeats |
 //! | the leader of an execution's shard | the operation's outcome is unknown | it is repeated |
 //!
-//! An operation may be sent again after any of these. It is carried out once all the same: signals, resets
-//! and requests to cancel carry a request id made of job and execution, and the others do nothing twice.
+//! An operation may be sent again after any of these. It is carried out once all the same: the scan passes
+//! each workflow once, and a workflow remembers the jobs that changed it (`src/machine/batch.rs`). Counts are saved
+//! together with the pending executions, so each is counted once.
 
 #![allow(deprecated, reason = "the API gives some of what today's tools send new names")]
 
@@ -34,6 +36,7 @@ mod progress;
 mod request;
 mod reset;
 mod run;
+mod targets;
 mod worker;
 
 pub use job::{ALL_JOBS, OPEN_JOBS, described, start_request, state};

@@ -17,7 +17,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     update_activity_options_request,
 };
 
+use super::progress::Target;
 use super::reset;
+use super::targets::Targets;
 use crate::grpc::workflow_service as api;
 use crate::grpc::{Call, Edge};
 
@@ -37,29 +39,60 @@ impl From<Rejection> for Failed {
 }
 
 /// One job's operation, on whichever execution.
-#[derive(Debug, Clone, Copy)]
 pub struct Operator<'a> {
+    /// Makes its calls on behalf of the job: see [`crate::cluster::Cluster::for_batch_job`].
     pub edge: &'a Edge,
     /// Name of the job's own namespace, whatever the request says.
     pub namespace: &'a str,
     /// Run id of the job: with the execution's it makes request ids.
     pub job_run_id: &'a str,
     pub request: &'a StartBatchOperationRequest,
+    pub targets: &'a Targets<'a>,
 }
 
 impl Operator<'_> {
-    /// Carries the operation out. An execution that is not there any more, or is closed, needs nothing.
+    /// Carries the operation out. A workflow that is not there any more, or is closed, needs nothing.
     ///
     /// # Errors
     /// Why not.
-    pub async fn operate(&self, execution: &WorkflowExecution) -> Result<(), Failed> {
-        match self.attempt(execution).await {
-            Err(Failed::For(rejection)) if rejection.code == code::NOT_FOUND => Ok(()),
-            // Nothing else makes this one right.
-            Err(Failed::For(rejection)) if rejection.message.contains("is not present in task queue") => {
-                Err(Failed::Finally(rejection.message))
+    pub async fn operate(&self, target: &Target) -> Result<(), Failed> {
+        /// How often a workflow may move on to another run between a lookup and the operation.
+        const LOOKUPS_MAX: u32 = 100;
+        let mut runs = vec![target.clone()];
+        for _ in 0..LOOKUPS_MAX {
+            let mut found = false;
+            // The current run goes last: without it the earlier ones cannot be attributed to the workflow.
+            for run in runs.iter().rev() {
+                found = self.apply(&run.execution()).await?;
             }
-            outcome => outcome,
+            // Deleting a run succeeds even if it has continued as new.
+            if found && !self.targets.deletes() {
+                return Ok(());
+            }
+            let successors = self.targets.successors(target).await?;
+            if successors.is_empty() || successors == runs {
+                return Ok(());
+            }
+            runs = successors;
+        }
+        Err(Failed::Finally("the workflow starts new runs too quickly".into()))
+    }
+
+    /// Applies the operation to one run. `false`: it found no such run, or no open one.
+    async fn apply(&self, execution: &WorkflowExecution) -> Result<bool, Failed> {
+        match self.attempt(execution).await {
+            Ok(()) => Ok(true),
+            Err(Failed::For(rejection)) => match rejection.code {
+                code::ALREADY_EXISTS => Ok(true),
+                code::NOT_FOUND => Ok(false),
+                code::INVALID_ARGUMENT => Err(Failed::Finally(rejection.message)),
+                // Nothing else makes this one right.
+                _ if rejection.message.contains("is not present in task queue") => {
+                    Err(Failed::Finally(rejection.message))
+                }
+                _ => Err(Failed::For(rejection)),
+            },
+            Err(failed) => Err(failed),
         }
     }
 

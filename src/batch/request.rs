@@ -1,14 +1,18 @@
 //! What a batch job may ask for.
 
+use std::collections::BTreeMap;
+
 use bristlecone_machine::reply::{invalid_argument, plain};
 use bristlecone_proto::chain::Rejection;
 use bristlecone_proto::temporal::api::batch::v1::{
     BatchOperationReset, BatchOperationUpdateActivityOptions, batch_operation_reset_activities,
     batch_operation_unpause_activities, batch_operation_update_activity_options,
 };
-use bristlecone_proto::temporal::api::enums::v1::{BatchOperationType, ResetType};
+use bristlecone_proto::temporal::api::enums::v1::{BatchOperationType, ResetType, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+
+use crate::filter::{Check, Filter, FilterError, Query, Value};
 
 /// Refuses a request that makes no sense.
 ///
@@ -126,27 +130,40 @@ pub fn identity(operation: &Operation) -> &str {
     }
 }
 
-/// The query of a job as it is carried out: only open executions are operated, and only those with paused
-/// activities are unpaused. `None`: the job names its executions.
-pub fn query(request: &StartBatchOperationRequest) -> Option<String> {
+/// The filter of a job as it is carried out: only open executions are operated, and only those with paused
+/// activities are unpaused. `None`: the job names its executions. `custom` holds the namespace's search attributes.
+///
+/// # Errors
+/// The query is invalid, or does not select executions.
+pub fn filter(
+    request: &StartBatchOperationRequest,
+    custom: &BTreeMap<String, i32>,
+) -> Result<Option<Filter>, FilterError> {
     use batch_operation_unpause_activities::Activity as A;
     if request.visibility_query.is_empty() {
-        return None;
+        return Ok(None);
     }
-    let mut query = format!("({})", request.visibility_query);
+    // To a listing a blank query means all executions. Here it is far more likely a variable that was not set.
+    if Query::parse(&request.visibility_query)? == Query::default() {
+        return Err(FilterError::Invalid("the query is blank".into()));
+    }
+    let mut filter = Filter::parse(&request.visibility_query, custom)?;
+    if filter.group_by_status {
+        return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
+    }
+    filter.order_by.clear();
     match &request.operation {
-        Some(Operation::UnpauseActivitiesOperation(unpause)) => match &unpause.activity {
-            Some(A::Type(name)) => {
-                let name = name.replace('\\', "\\\\").replace('\'', "\\'");
-                query.push_str(&format!(" AND (TemporalPauseInfo = 'property:activityType={name}')"));
-            }
-            _ => query.push_str(" AND (TemporalPauseInfo IS NOT NULL)"),
-        },
-        Some(Operation::DeletionOperation(_) | Operation::ResetOperation(_)) | None => return Some(query),
+        Some(Operation::UnpauseActivitiesOperation(unpause)) => {
+            let paused = match &unpause.activity {
+                Some(A::Type(name)) => Check::Equal(Value::Text(format!("property:activityType={name}"))),
+                _ => Check::Present,
+            };
+            filter = filter.and("TemporalPauseInfo", paused);
+        }
+        Some(Operation::DeletionOperation(_) | Operation::ResetOperation(_)) | None => return Ok(Some(filter)),
         Some(_) => {}
     }
-    query.push_str(" AND (ExecutionStatus='Running')");
-    Some(query)
+    Ok(Some(filter.and("ExecutionStatus", Check::Equal(Value::Status(WorkflowExecutionStatus::Running)))))
 }
 
 /// Some mistakes have no code of their own.
@@ -206,24 +223,28 @@ mod tests {
 
     #[test]
     fn queries_are_narrowed_to_what_the_operation_is_for() {
-        let of = |operation| query(&job(operation));
-        assert_eq!(of(terminate()).as_deref(), Some("(WorkflowType='T') AND (ExecutionStatus='Running')"));
+        let of = |query: &str, operation| {
+            let request = StartBatchOperationRequest { visibility_query: query.into(), ..job(operation) };
+            let filter = filter(&request, &BTreeMap::new()).map_err(|error| error.to_string())?;
+            Ok::<_, String>(filter.map(|filter| filter.to_string()).unwrap_or_default())
+        };
+        let asked = "NOT TemporalNamespaceDivision IS NOT NULL AND WorkflowType = 'T'";
+        for query in ["WorkflowType='T'", "WorkflowType='T' ORDER BY StartTime;", "WorkflowType='T' -- all of them"] {
+            assert_eq!(of(query, terminate()), Ok(format!("ExecutionStatus = 'Running' AND ({asked})")));
+        }
         let delete = Operation::DeletionOperation(BatchOperationDeletion::default());
-        assert_eq!(of(delete).as_deref(), Some("(WorkflowType='T')"));
+        assert_eq!(of("WorkflowType='T'", delete), Ok(asked.into()));
         let activity = Some(batch_operation_unpause_activities::Activity::Type("it's".into()));
         let unpause = BatchOperationUnpauseActivities { activity, ..BatchOperationUnpauseActivities::default() };
         assert_eq!(
-            of(Operation::UnpauseActivitiesOperation(unpause)).as_deref(),
-            Some(
-                "(WorkflowType='T') AND (TemporalPauseInfo = 'property:activityType=it\\'s') AND \
-                 (ExecutionStatus='Running')"
-            )
+            of("WorkflowType='T'", Operation::UnpauseActivitiesOperation(unpause)),
+            Ok(format!(
+                "ExecutionStatus = 'Running' AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"
+            ))
         );
-        let named = StartBatchOperationRequest {
-            visibility_query: String::new(),
-            executions: vec![WorkflowExecution::default()],
-            ..job(terminate())
-        };
-        assert_eq!(query(&named), None);
+        assert_eq!(of("", terminate()), Ok(String::new()));
+        for query in [" ", "/* none */", "GROUP BY ExecutionStatus"] {
+            assert!(of(query, terminate()).is_err(), "{query:?}");
+        }
     }
 }

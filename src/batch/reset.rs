@@ -36,6 +36,14 @@ pub async fn point(
     operation: &BatchOperationReset,
     execution: &WorkflowExecution,
 ) -> Result<Point, Failed> {
+    // The point belongs to one run, which must not be replaced by the next before it is reset.
+    let mut execution = execution.clone();
+    if execution.run_id.is_empty() {
+        let chain = chain_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
+        let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
+        execution.run_id = edge.cluster().history_end(&chain, head, None, Call::own().answer_by()).await?.run_id;
+    }
+    let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
     let event_id = match target {
         Some(Some(Target::FirstWorkflowTask(()))) => task(edge, namespace, execution, Which::First).await?,

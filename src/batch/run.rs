@@ -5,24 +5,21 @@ use std::time::Duration;
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::chain::Rejection;
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    CountWorkflowExecutionsRequest, ListWorkflowExecutionsRequest, PollActivityTaskQueueResponse,
-    RecordActivityTaskHeartbeatRequest, StartBatchOperationRequest,
+    PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,
 };
-use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::operate::{Failed, Operator};
 use super::pace::Pace;
-use super::progress::{Progress, json, payloads, read};
+use super::progress::{Progress, Target, json, payloads, read};
+use super::targets::Targets;
 use super::{job, request};
 use crate::grpc::workflow_service as api;
 use crate::grpc::{Call, Edge};
 
-/// Executions that a heartbeat names.
-const PAGE_EXECUTIONS: usize = 100;
 /// How often progress is noted.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
 /// How often one execution is tried again.
@@ -49,12 +46,23 @@ pub async fn run(edge: &Edge, namespace: &str, task: &PollActivityTaskQueueRespo
     let limits = &settings.core;
     let asked = f64::from(request.max_operations_per_second);
     let most = f64::from(limits.batch_rps);
+    let entry = match edge.namespace(namespace) {
+        Ok(entry) => entry,
+        Err(rejection) => return End::Failed(rejection),
+    };
+    let filter = match request::filter(&request, &entry.record.search_attributes) {
+        Ok(filter) => filter,
+        Err(error) => return End::Refused(format!("invalid query: {error}")),
+    };
+    let targets = Targets { cluster: edge.cluster(), namespace_id: &entry.record.id, request: &request, filter };
+    let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
+    let of_job = Edge::new(edge.cluster().for_batch_job(job_run_id));
     let run = Run {
         edge,
         namespace,
         task,
-        request: &request,
-        query: request::query(&request),
+        targets: &targets,
+        operator: Operator { edge: &of_job, namespace, job_run_id, request: &request, targets: &targets },
         pace: Pace::new(if asked > 0.0 { asked.min(most) } else { most }),
         at_once: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
     };
@@ -68,8 +76,8 @@ struct Run<'a> {
     edge: &'a Edge,
     namespace: &'a str,
     task: &'a PollActivityTaskQueueResponse,
-    request: &'a StartBatchOperationRequest,
-    query: Option<String>,
+    targets: &'a Targets<'a>,
+    operator: Operator<'a>,
     pace: Pace,
     at_once: usize,
 }
@@ -80,7 +88,7 @@ impl Run<'_> {
         let mut progress = match known {
             // An attempt that ended while it counted has nothing to tell.
             Some(progress) if progress != Progress::default() => progress,
-            _ => Progress { total_estimate: self.estimate().await?, ..Progress::default() },
+            _ => self.noting(&Progress::default(), self.targets.begin()).await?.map_err(listing_failed)?,
         };
         self.note(&progress).await?;
         loop {
@@ -88,59 +96,36 @@ impl Run<'_> {
                 if progress.is_last {
                     return Ok(progress);
                 }
-                self.next_page(&mut progress).await?;
+                if self.targets.filter.is_some() && progress.cursor.is_none() {
+                    progress = self.restart(&progress).await?;
+                    continue;
+                }
+                progress = self.noting(&progress, self.targets.next_page(&progress)).await?.map_err(listing_failed)?;
                 self.note(&progress).await?;
             }
             self.work_off(&mut progress).await?;
         }
     }
 
-    async fn estimate(&self) -> Result<i64, End> {
-        let Some(query) = &self.query else {
-            return Ok(i64::try_from(self.request.executions.len()).unwrap_or(i64::MAX));
-        };
-        let count = CountWorkflowExecutionsRequest { namespace: self.namespace.to_owned(), query: query.clone() };
-        let counting = api::count_workflow_executions::handle(self.edge.clone(), Call::own(), count);
-        let counted = self.noting(&Progress::default(), counting).await?;
-        counted.map(|counted| counted.count).map_err(listing_failed)
-    }
-
-    /// The executions that come next, and where to go on after them.
-    async fn next_page(&self, progress: &mut Progress) -> Result<(), End> {
-        let pair = |execution: &WorkflowExecution| (execution.workflow_id.clone(), execution.run_id.clone());
-        // Another attempt begins with this page, too.
-        let before = progress.clone();
-        let page = usize::try_from(progress.current_page).unwrap_or(usize::MAX);
-        progress.current_page += 1;
-        let Some(query) = &self.query else {
-            let begin = page.saturating_mul(PAGE_EXECUTIONS);
-            let executions = &self.request.executions;
-            progress.pending = executions.iter().skip(begin).take(PAGE_EXECUTIONS).map(pair).collect();
-            progress.is_last = begin.saturating_add(PAGE_EXECUTIONS) >= executions.len();
-            return Ok(());
-        };
-        let list = ListWorkflowExecutionsRequest {
-            namespace: self.namespace.to_owned(),
-            page_size: i32::try_from(PAGE_EXECUTIONS).unwrap_or(i32::MAX),
-            next_page_token: Bytes::from(progress.page_token.clone()),
-            query: query.clone(),
-        };
-        let listing = api::list_workflow_executions::handle(self.edge.clone(), Call::own(), list);
-        let listed = self.noting(&before, listing).await?.map_err(listing_failed)?;
-        progress.pending = listed.executions.iter().filter_map(|info| info.execution.as_ref()).map(pair).collect();
-        progress.is_last = listed.next_page_token.is_empty();
-        progress.page_token = listed.next_page_token.to_vec();
-        Ok(())
+    /// Continues a job that an earlier version began, from the start: its position in a listing means nothing to a scan.
+    async fn restart(&self, before: &Progress) -> Result<Progress, End> {
+        let begun = self.noting(before, self.targets.begin()).await?.map_err(listing_failed)?;
+        match self.targets.request.operation {
+            // That version left no trace of the job on the workflows that it reset.
+            Some(Operation::ResetOperation(_)) if before.current_page > 0 => {
+                Err(End::Refused("the batch reset was interrupted by an upgrade and cannot resume safely".into()))
+            }
+            // What was done no longer matches, so it is not counted again.
+            Some(Operation::TerminationOperation(_) | Operation::DeletionOperation(_)) => {
+                Ok(Progress { total_estimate: before.total_estimate, success_count: before.success_count, ..begun })
+            }
+            _ => Ok(begun),
+        }
     }
 
     /// Operates what is left of the page, and notes it from time to time.
     async fn work_off(&self, progress: &mut Progress) -> Result<(), End> {
-        let left: Vec<WorkflowExecution> = progress
-            .pending
-            .iter()
-            .map(|(workflow_id, run_id)| WorkflowExecution { workflow_id: workflow_id.clone(), run_id: run_id.clone() })
-            .collect();
-        let mut left = left.into_iter();
+        let mut left = progress.pending.clone().into_iter();
         let mut under_way: FuturesUnordered<_> = left.by_ref().take(self.at_once).map(|it| self.one(it)).collect();
         let mut ticks = interval(NOTE_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -148,8 +133,8 @@ impl Run<'_> {
         loop {
             tokio::select! {
                 done = under_way.next() => match done {
-                    Some((execution, succeeded)) => {
-                        progress.done(&execution, succeeded);
+                    Some((target, succeeded)) => {
+                        progress.done(&target, succeeded);
                         under_way.extend(left.next().map(|it| self.one(it)));
                     }
                     None => return Ok(()),
@@ -160,33 +145,26 @@ impl Run<'_> {
     }
 
     /// One execution, as often as it takes.
-    async fn one(&self, execution: WorkflowExecution) -> (WorkflowExecution, bool) {
-        let job_run_id = self.task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-        let operator = Operator { edge: self.edge, namespace: self.namespace, job_run_id, request: self.request };
-        for attempt in 0..=RETRIES_MAX {
+    async fn one(&self, target: Target) -> (Target, bool) {
+        let mut attempt = 0;
+        let reason = loop {
             self.pace.wait().await;
-            match operator.operate(&execution).await {
-                Ok(()) => return (execution, true),
-                Err(Failed::Finally(reason)) => {
-                    let workflow_id = &execution.workflow_id;
-                    tracing::info!(workflow_id, reason, "an operation of a batch job failed");
-                    return (execution, false);
-                }
-                Err(Failed::For(rejection)) => {
-                    tracing::debug!(
-                        workflow_id = execution.workflow_id,
-                        attempt,
-                        reason = rejection.message,
-                        "an operation of a batch job failed"
-                    );
-                    // A shard without a leader will have one soon.
-                    if rejection.code == code::UNAVAILABLE {
-                        sleep(NOTE_EVERY.min(Duration::from_millis(20) * attempt)).await;
-                    }
-                }
+            let rejection = match self.operator.operate(&target).await {
+                Ok(()) => return (target, true),
+                Err(Failed::Finally(reason)) => break reason,
+                Err(Failed::For(rejection)) if attempt == RETRIES_MAX => break rejection.message,
+                Err(Failed::For(rejection)) => rejection,
+            };
+            let (workflow_id, reason) = (&target.workflow_id, &rejection.message);
+            tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
+            attempt += 1;
+            // Give an election or an overloaded node time.
+            if matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED) {
+                sleep(NOTE_EVERY.min(Duration::from_millis(20) * attempt)).await;
             }
-        }
-        (execution, false)
+        };
+        tracing::info!(workflow_id = target.workflow_id, reason, "batch operation failed");
+        (target, false)
     }
 
     /// Waits for a search, which may take longer than the job goes without a heartbeat.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{ListPage, ListShards, NotLeader, list_page, request, response};
+use bristlecone_proto::node::{ListPage, ListShards, NotLeader, Scan, list_page, request, response};
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -65,6 +65,31 @@ impl Cluster {
         Ok(total)
     }
 
+    /// The next matches of a scan, from the shard that holds its position: fewer than twice `page_size`, and perhaps
+    /// none. The scan is over when the page's `next` has reached the scan's `end_slot`.
+    pub async fn scan(
+        &self,
+        namespace_id: &str,
+        filter: &Filter,
+        scan: Scan,
+        page_size: u32,
+        deadline: Instant,
+    ) -> Result<ListPage> {
+        let slot = Slot::try_from(scan.from.as_ref().map_or(0, |from| from.slot)).unwrap_or(Slot::MAX);
+        let group_id = self.meta().shard_of(slot).map(|shard| shard.group_id);
+        let list = ListShards {
+            namespace_id: namespace_id.to_owned(),
+            query: filter.to_string(),
+            page_size,
+            group_id: group_id.ok_or_else(|| unavailable("no shard holds the position of the scan"))?,
+            scan: Some(scan),
+            ..ListShards::default()
+        };
+        let page = self.ask_shard_list(list, deadline).await?;
+        // A node of an earlier version answers with an ordinary listing.
+        if page.next.is_some() { Ok(page) } else { Err(unavailable("the shard's leader cannot serve the scan")) }
+    }
+
     async fn ask_shards(
         &self,
         namespace_id: &str,
@@ -84,7 +109,7 @@ impl Cluster {
                 after: after.clone(),
                 count_only,
                 group_id,
-                remains: false,
+                ..ListShards::default()
             };
             self.ask_shard_list(list, deadline)
         });

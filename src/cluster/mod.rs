@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::chain::{
-    ChainId, HistoryEnd, HistoryHead, Input, QueryTaskToken, Rejection, Reply, input, reply::Kind as ReplyKind,
+    ChainId, HistoryEnd, HistoryHead, Input, Origin, QueryTaskToken, Rejection, Reply, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::node::{
     AwaitHistory, DescribeQueue, EventPage, HistoryRead, MetaReply, QueryAnswer, QueueDescription, QueueKey, Request,
@@ -67,6 +67,8 @@ pub type Result<T> = std::result::Result<T, Rejection>;
 #[derive(Debug, Clone)]
 pub struct Cluster {
     inner: Arc<Parts>,
+    /// The batch job on whose behalf calls are made; 0 for none.
+    batch_job: u64,
 }
 
 /// What the cluster's front is made of.
@@ -119,12 +121,19 @@ pub struct NodeInfo {
 
 impl Cluster {
     pub fn new(parts: Parts) -> Self {
-        Self { inner: Arc::new(parts) }
+        Self { inner: Arc::new(parts), batch_job: 0 }
+    }
+
+    /// A handle whose calls change each workflow at most once for this batch job. A repeated operation is rejected
+    /// with `ALREADY_EXISTS`.
+    pub fn for_batch_job(&self, job_run_id: &str) -> Self {
+        Self { inner: Arc::clone(&self.inner), batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1) }
     }
 
     /// Sends an input to a chain and waits for its reply; a `rejected` reply comes back as `Err`.
     pub async fn call(&self, chain: &ChainId, input: input::Kind, deadline: Instant) -> Result<ReplyKind> {
-        let input = Input { kind: Some(input), origin: None };
+        let origin = (self.batch_job != 0).then(|| Origin { batch_job: self.batch_job, ..Origin::default() });
+        let input = Input { kind: Some(input), origin };
         kind_of(self.ask(chain, Ask::Input(Box::new(input)), deadline).await?)
     }
 

@@ -70,6 +70,10 @@ impl Display for Check {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             Self::Equal(value) => write!(f, "= {value}"),
+            Self::Matches(query) => {
+                f.write_str("= ")?;
+                quoted(f, query.source())
+            }
             Self::Order(order, value) => {
                 let sign = match order {
                     Order::Less => "<",
@@ -105,7 +109,9 @@ impl Display for Value {
             // Always with a point or an exponent: a double stays a double.
             Self::Double(double) => write!(f, "{double:?}"),
             Self::Bool(bool) => bool.fmt(f),
-            Self::Time(nanos) => nanos.fmt(f),
+            Self::Time(nanos) if i64::try_from(*nanos).is_ok() => nanos.fmt(f),
+            // An integer literal has 64 bits.
+            Self::Time(nanos) => write!(f, "'{nanos}'"),
             Self::Status(status) => write!(f, "'{}'", status_name(*status)),
         }
     }

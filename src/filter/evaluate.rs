@@ -4,12 +4,11 @@ use std::cmp::Ordering;
 
 use bristlecone_machine::stamp::nanos;
 use bristlecone_proto::record::Visibility;
-use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
-
 use bristlecone_storage::state::keys::{Double, IndexValue, Part};
 
 use super::attribute::Attribute;
 use super::resolve::{Check, Condition, Order, Sort};
+use super::time::saturate;
 use super::value::{Value, decode_payload, status_name};
 
 pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
@@ -30,21 +29,27 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
         };
         key.push(0);
         let start = key.len();
+        let exact = match value {
+            Value::Time(nanos) if matches!(saturate(nanos), i64::MIN | i64::MAX) => Some(nanos),
+            _ => None,
+        };
         index_value(value).write(key);
+        // Times that the index cannot tell apart are ordered by their full value.
+        key.extend(exact.into_iter().flat_map(|nanos| (nanos.cast_unsigned() ^ (1 << 127)).to_be_bytes()));
         if sort.descending {
             key.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
         }
     }
 }
 
-/// A value as it stands in keys.
+/// A value as it is stored in keys. Times before 1678 or after 2262 share the first or last key.
 pub fn index_value(value: Value) -> IndexValue<'static> {
     match value {
         Value::Text(text) => IndexValue::Keyword { value: text.into() },
         Value::Int(value) => IndexValue::Int { value },
         Value::Double(value) => IndexValue::Double { value: Double(value) },
         Value::Bool(value) => IndexValue::Bool { value },
-        Value::Time(value) => IndexValue::Datetime { value },
+        Value::Time(nanos) => IndexValue::Datetime { value: saturate(nanos) },
         // Statuses are keywords: they sort by name.
         Value::Status(status) => IndexValue::Keyword { value: status_name(status).into() },
     }
@@ -55,19 +60,19 @@ fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
     if let (Some(text), Check::Equal(Value::Text(wanted))) = (own_text(&attribute.name, execution), check) {
         return text == wanted && !text.is_empty();
     }
-    values(attribute, execution).iter().any(|value| passes(attribute.kind, value, check))
+    values(attribute, execution).iter().any(|value| passes(value, check))
 }
 
-fn passes(kind: Kind, value: &Value, check: &Check) -> bool {
+pub(super) fn passes(value: &Value, check: &Check) -> bool {
     let ordered = |other: &Value, wanted: fn(Ordering) -> bool| value.order(other).is_some_and(wanted);
     match check {
-        Check::Equal(Value::Text(wanted)) if kind == Kind::Text => has_word_of(value, wanted),
+        Check::Matches(query) => matches!(value, Value::Text(text) if query.matches(text)),
         Check::Equal(wanted) => ordered(wanted, Ordering::is_eq),
         Check::Order(Order::Less, bound) => ordered(bound, Ordering::is_lt),
         Check::Order(Order::LessEqual, bound) => ordered(bound, Ordering::is_le),
         Check::Order(Order::Greater, bound) => ordered(bound, Ordering::is_gt),
         Check::Order(Order::GreaterEqual, bound) => ordered(bound, Ordering::is_ge),
-        Check::In(wanted) => wanted.iter().any(|one| ordered(one, Ordering::is_eq)),
+        Check::In(wanted) => wanted.binary_search_by(|one| one.order(value).unwrap_or(Ordering::Less)).is_ok(),
         Check::Between(from, to) => ordered(from, Ordering::is_ge) && ordered(to, Ordering::is_le),
         Check::StartsWith(prefix) => match value {
             Value::Text(text) => text.starts_with(prefix.as_str()),
@@ -78,21 +83,10 @@ fn passes(kind: Kind, value: &Value, check: &Check) -> bool {
     }
 }
 
-/// Words are runs of letters and digits; case does not matter.
-pub fn words(text: &str) -> Vec<String> {
-    text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
-}
-
-fn has_word_of(value: &Value, wanted: &str) -> bool {
-    let Value::Text(text) = value else { return false };
-    let wanted = words(wanted);
-    words(text).iter().any(|word| wanted.contains(word))
-}
-
 /// What the execution has of an attribute: nothing, one value, or several.
 fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
     let closed = execution.close_time.is_some();
-    let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time)));
+    let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time).into()));
     let at_close = |value: i64| closed.then_some(Value::Int(value));
     let own = match attribute.name.as_str() {
         "ExecutionStatus" => Some(Value::Status(execution.status())),

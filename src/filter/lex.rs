@@ -105,16 +105,23 @@ pub struct Position {
 }
 
 /// Splits a query into words, each with the position behind it; the last one is `End`.
-pub(super) fn words(query: &str) -> Result<Vec<(Position, Word)>, FilterError> {
+pub(super) fn words(query: &str, words_max: usize) -> Result<Vec<(Position, Word)>, FilterError> {
     let spaces = query.chars().take_while(|c| c.is_whitespace()).count();
     let query = query.trim();
     let position = Position { of_statement: 1 + before(query), of_query: spaces };
     let mut lexer = Lexer { rest: query.chars().peekable(), position };
     let mut words = Vec::new();
     loop {
-        lexer.skip_space();
+        lexer.skip_space()?;
         let word = lexer.word()?;
         let last = word == Word::End;
+        if last && words.is_empty() && !query.is_empty() {
+            // A condition that was commented out must not select everything.
+            return Err(malformed("syntax error", lexer.position, "", "the name of an attribute"));
+        }
+        if !last && words.len() == words_max {
+            return Err(FilterError::TooLarge { what: "tokens", limit: words_max });
+        }
         words.push((lexer.position, word));
         if last {
             return Ok(words);
@@ -156,8 +163,32 @@ impl Lexer<'_> {
         if self.rest.peek().is_some_and(|next| wanted(*next)) { self.next() } else { None }
     }
 
-    fn skip_space(&mut self) {
-        while self.next_if(char::is_whitespace).is_some() {}
+    /// Skips white space and comments: `--`, `//` or `#` to the end of the line, and `/* */`.
+    fn skip_space(&mut self) -> Result<(), FilterError> {
+        loop {
+            while self.next_if(char::is_whitespace).is_some() {}
+            let mut ahead = self.rest.clone();
+            match (ahead.next(), ahead.next(), ahead.next()) {
+                (Some('#'), ..) | (Some('-'), Some('-'), _) | (Some('/'), Some('/'), _) => {
+                    while self.next_if(|c| c != '\n').is_some() {}
+                }
+                // MySQL's dialect executes these: skipping one would drop a condition.
+                (Some('/'), Some('*'), Some('!')) => return Err(FilterError::NotSupported("'/*!' comment".into())),
+                (Some('/'), Some('*'), _) => self.skip_block_comment()?,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    fn skip_block_comment(&mut self) -> Result<(), FilterError> {
+        self.next();
+        self.next();
+        while let Some(c) = self.next() {
+            if c == '*' && self.eat('/') {
+                return Ok(());
+            }
+        }
+        Err(malformed("syntax error", self.position, "", "*/"))
     }
 
     fn word(&mut self) -> Result<Word, FilterError> {

@@ -24,6 +24,7 @@ mod resolve;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod text;
 mod time;
 mod value;
 
@@ -32,10 +33,11 @@ use std::collections::BTreeMap;
 use bristlecone_proto::record::Visibility;
 
 pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, is_reserved, type_of};
-pub use evaluate::{index_value, words};
+pub use evaluate::index_value;
 pub use plan::{Access, Probe};
 pub use resolve::{Check, Condition, Order, Sort};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
+pub use text::{TextQuery, words};
 pub use time::{parse_datetime, parse_duration};
 pub use value::{Value, decode_payload, status_name};
 
@@ -60,6 +62,9 @@ pub enum FilterError {
     Malformed { reason: &'static str, position: usize, near: String, help: String },
     #[error("operation is not supported: {0}")]
     NotSupported(String),
+    /// The query exceeds one of the limits on its size.
+    #[error("query is too large: the limit is {limit} {what}")]
+    TooLarge { what: &'static str, limit: usize },
     #[error("invalid expression: {0}")]
     Invalid(String),
 }
@@ -87,6 +92,17 @@ impl Filter {
         Self { condition: Some(resolve::without_divisions(condition)), ..Self::default() }
     }
 
+    /// This filter, restricted to executions whose system attribute `name` passes `check`.
+    pub fn and(mut self, name: &str, check: Check) -> Self {
+        let kind = type_of(name).unwrap_or_default();
+        let test = Condition::Test(Attribute { name: name.to_owned(), kind }, check);
+        self.condition = Some(match self.condition {
+            Some(condition) => Condition::And(vec![test, condition]),
+            None => test,
+        });
+        self
+    }
+
     /// The text of a filter (its `Display`).
     pub fn from_text(text: &str) -> Result<Self, FilterError> {
         let query = Query::parse_printed(text)?;
@@ -100,13 +116,26 @@ impl Filter {
     /// Ways to find all that match, and perhaps more, without looking at everything. Each is a union of
     /// index ranges.
     pub fn plans(&self) -> Vec<Vec<Access>> {
-        self.condition.as_ref().map(plan::plans).unwrap_or_default()
+        // Every plan is sampled, so a long AND must not offer one for each of its parts.
+        const PLANS_MAX: usize = 64;
+        let mut plans = self.condition.as_ref().map(plan::plans).unwrap_or_default();
+        plans.truncate(PLANS_MAX);
+        plans
     }
 
-    /// The way that meets what matches in the order that is asked for, when that is the order of start times.
+    /// The way that meets what matches in the order that is asked for, when that is the order of start times or
+    /// of ascending workflow ids.
     pub fn plan_in_order(&self) -> Option<Vec<Access>> {
+        if self.is_ordered_by_workflow_id() {
+            return Some(plan::by_workflow_id());
+        }
         let [sort] = self.order_by.as_slice() else { return None };
         (sort.attribute.name == "StartTime").then(|| plan::by_start(self.condition.as_ref(), sort.descending))
+    }
+
+    /// Whether the only sort key is the workflow id, ascending: the order of that attribute's index.
+    pub fn is_ordered_by_workflow_id(&self) -> bool {
+        matches!(self.order_by.as_slice(), [sort] if sort.attribute.name == "WorkflowId" && !sort.descending)
     }
 
     /// Whether how many match follows from the counters alone, which know status, type and division.

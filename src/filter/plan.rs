@@ -18,9 +18,10 @@
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
 use super::attribute::Attribute;
-use super::evaluate::words;
+use super::evaluate::passes;
 use super::resolve::{Check, Condition, Order};
-use super::value::Value;
+use super::time::saturate;
+use super::value::{self, Value};
 
 /// Index rows of one attribute, or the record of one run.
 #[derive(Debug, Clone, PartialEq)]
@@ -55,6 +56,11 @@ pub enum Probe {
     Is(Value),
     /// One word of a text.
     Word(String),
+    /// The words from `first` up to all that begin with `last`.
+    Words {
+        first: String,
+        last: String,
+    },
     StartsWith(String),
     /// Inclusive; without an end on a side, all values of the attribute's type.
     Between(Kind, Option<Value>, Option<Value>),
@@ -66,7 +72,7 @@ pub(super) fn plans(condition: &Condition) -> Vec<Vec<Access>> {
         Condition::And(all) => all.iter().flat_map(plans).collect(),
         Condition::Or(any) => {
             let parts: Option<Vec<Vec<Access>>> = any.iter().map(|part| plans(part).into_iter().next()).collect();
-            parts.map(|parts| parts.concat()).into_iter().collect()
+            parts.map(|parts| parts.into_iter().flatten().collect()).into_iter().collect()
         }
         Condition::Not(_) => Vec::new(),
         Condition::Test(attribute, check) => test(attribute, check).into_iter().collect(),
@@ -78,6 +84,11 @@ pub(super) fn by_start(condition: Option<&Condition>, descending: bool) -> Vec<A
     let (from, to) = condition.map_or((i64::MIN, i64::MAX), started);
     let states = STATES.into_iter().filter(|state| condition.is_none_or(|condition| may_be(condition, *state)));
     states.map(|status| Access::Started { status, from, to, descending }).collect()
+}
+
+/// All runs in the order of their workflow ids.
+pub(super) fn by_workflow_id() -> Vec<Access> {
+    vec![Access::Index { name: "WorkflowId".into(), probe: Probe::Between(Kind::Keyword, None, None) }]
 }
 
 /// Open (`None`), and the closed statuses.
@@ -94,8 +105,7 @@ const STATES: [Option<Status>; 7] = [
 /// Whether the statuses that are tested leave room for runs in this state.
 fn may_be(condition: &Condition, state: Option<Status>) -> bool {
     let named = |attribute: &Attribute, check: &Check| {
-        let statuses = if attribute.name == "ExecutionStatus" { named(check) } else { None };
-        statuses.map(|named| named.into_iter().any(|status| closed(status) == state))
+        (attribute.name == "ExecutionStatus").then(|| passing(check).any(|status| closed(status) == state))
     };
     match condition {
         Condition::And(all) => all.iter().all(|part| may_be(part, state)),
@@ -133,7 +143,7 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
             Some([searched(attribute, check)?, searched(&own, check)?].concat())
         }
         "WorkflowId" | "WorkflowType" | "ParentWorkflowId" => searched(attribute, check),
-        "ExecutionStatus" => statuses(check),
+        "ExecutionStatus" => Some(statuses(check)),
         "CloseTime" => {
             let (from, to) = times(check)?;
             Some(vec![Access::Closed { from, to }])
@@ -157,32 +167,21 @@ fn texts(check: &Check) -> Option<Vec<String>> {
     match check {
         Check::Equal(value) => Some(vec![text(value)?]),
         Check::In(values) => values.iter().map(text).collect(),
-        Check::Order(..) | Check::Between(..) | Check::StartsWith(_) | Check::Present => None,
+        Check::Matches(_) | Check::Order(..) | Check::Between(..) | Check::StartsWith(_) | Check::Present => None,
     }
 }
 
-fn statuses(check: &Check) -> Option<Vec<Access>> {
-    let access = |status| match closed(status) {
+fn statuses(check: &Check) -> Vec<Access> {
+    let access = |status| match status {
         None => Access::Open { start_from: i64::MIN },
         Some(status) => Access::Index { name: "ExecutionStatus".into(), probe: Probe::Is(Value::Status(status)) },
     };
-    let mut all: Vec<Access> = named(check)?.into_iter().map(access).collect();
-    all.dedup();
-    Some(all)
+    STATES.into_iter().filter(|state| passing(check).any(|status| closed(status) == *state)).map(access).collect()
 }
 
 /// The statuses that pass.
-fn named(check: &Check) -> Option<Vec<Status>> {
-    let values = match check {
-        Check::Equal(value) => std::slice::from_ref(value),
-        Check::In(values) => values.as_slice(),
-        Check::Order(..) | Check::Between(..) | Check::StartsWith(_) | Check::Present => return None,
-    };
-    let status = |value: &Value| match value {
-        Value::Status(status) => Some(*status),
-        _ => None,
-    };
-    values.iter().map(status).collect()
+fn passing(check: &Check) -> impl Iterator<Item = Status> {
+    value::statuses().filter(move |status| passes(&Value::Status(*status), check))
 }
 
 /// `None` for those of open runs.
@@ -196,7 +195,7 @@ fn closed(status: Status) -> Option<Status> {
 /// The times that pass, as an inclusive range.
 fn times(check: &Check) -> Option<(i64, i64)> {
     let time = |value: &Value| match value {
-        Value::Time(nanos) => Some(*nanos),
+        Value::Time(nanos) => Some(saturate(*nanos)),
         _ => None,
     };
     Some(match check {
@@ -205,7 +204,7 @@ fn times(check: &Check) -> Option<(i64, i64)> {
         Check::Order(Order::Greater | Order::GreaterEqual, value) => (time(value)?, i64::MAX),
         Check::Between(from, to) => (time(from)?, time(to)?),
         Check::Present => (i64::MIN, i64::MAX),
-        Check::In(_) | Check::StartsWith(_) => return None,
+        Check::Matches(_) | Check::In(_) | Check::StartsWith(_) => return None,
     })
 }
 
@@ -218,9 +217,7 @@ fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         Some(vec![access(Probe::Between(kind, known(from)?, known(to)?))])
     };
     match check {
-        Check::Equal(Value::Text(text)) if kind == Kind::Text => {
-            Some(words(text).into_iter().map(|word| access(Probe::Word(word))).collect())
-        }
+        Check::Matches(query) => Some(query.probes().into_iter().map(access).collect()),
         Check::Equal(value) => Some(vec![access(Probe::Is(stored(kind, value)?))]),
         Check::In(values) => {
             values.iter().map(|value| stored(kind, value).map(|value| access(Probe::Is(value)))).collect()

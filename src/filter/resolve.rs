@@ -1,13 +1,24 @@
 //! From a query as it is written to a filter that can be evaluated: names become attributes, literals
 //! values, and every operator is checked against its attribute's type.
 
+use std::cmp::Ordering;
+
 use bristlecone_machine::standalone;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::attribute::{Attribute, NAMESPACE_DIVISION, Names};
-use super::syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
+use super::syntax::{Expr, Literal, Operator, Query, Test};
+use super::text::TextQuery;
 use super::value::{Value, value};
 use super::{Filter, FilterError};
+
+/// Comparisons in one query, which every candidate record is tested with. A list of values counts as one, a Text
+/// comparison as one for each of its words. Elasticsearch's default limit on clauses is the same.
+const COMPARISONS_MAX: usize = 1_024;
+/// Distinct attributes in ORDER BY. Each adds to the sort key of every row.
+const SORT_KEYS_MAX: usize = 10;
+/// Bytes of the right-hand side of a Text comparison.
+const TEXT_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Condition {
@@ -20,13 +31,24 @@ pub enum Condition {
 /// A positive test; negative ones stand within [`Condition::Not`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Check {
-    /// Of a text: has a word in common.
     Equal(Value),
+    /// `=` on a Text attribute.
+    Matches(TextQuery),
     Order(Order, Value),
+    /// Sorted and without duplicates: see [`Check::any_of`].
     In(Vec<Value>),
     Between(Value, Value),
     StartsWith(String),
     Present,
+}
+
+impl Check {
+    /// `IN` with these values of one attribute.
+    pub fn any_of(mut values: Vec<Value>) -> Self {
+        values.sort_by(|a, b| a.order(b).unwrap_or(Ordering::Equal));
+        values.dedup_by(|a, b| a.order(b) == Some(Ordering::Equal));
+        Self::In(values)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +69,13 @@ pub struct Sort {
 pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, FilterError> {
     let group_by_status = group_by_status(query, names)?;
     let order_by = order_by(query, names)?;
-    let mut resolver = Resolver { names, mentions_division: false };
+    let mut resolver = Resolver { names, mentions_division: false, words: 0 };
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
+    // A printed filter has been through this, and has the server's own conditions on top.
+    let condition = match condition {
+        Some(condition) if !matches!(names, Names::Typed) => Some(limited(merge_lists(condition))?),
+        condition => condition,
+    };
     let condition = match names {
         Names::Namespace(_) if !resolver.mentions_division => Some(without_divisions(condition)),
         Names::Activities(_) => Some(of_activities(condition)),
@@ -68,14 +95,22 @@ fn group_by_status(query: &Query, names: &Names<'_>) -> Result<bool, FilterError
 }
 
 fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> {
-    let sort = |by: &OrderBy| {
+    let mut sorts: Vec<Sort> = Vec::new();
+    for by in &query.order_by {
         let attribute = names.find(&by.name)?;
         if attribute.kind == Kind::Text {
             return Err(FilterError::NotSupported("unable to sort by search attribute type Text".into()));
         }
-        Ok(Sort { attribute, descending: by.descending })
-    };
-    query.order_by.iter().map(sort).collect()
+        // A second key on the same attribute cannot break a tie.
+        if sorts.iter().any(|sort| sort.attribute == attribute) {
+            continue;
+        }
+        if sorts.len() == SORT_KEYS_MAX {
+            return Err(FilterError::TooLarge { what: "attributes in ORDER BY", limit: SORT_KEYS_MAX });
+        }
+        sorts.push(Sort { attribute, descending: by.descending });
+    }
+    Ok(sorts)
 }
 
 pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
@@ -105,6 +140,7 @@ fn in_chain_id(check: Check) -> Check {
     };
     match check {
         Check::Equal(value) => Check::Equal(whole(value)),
+        Check::Matches(query) => Check::Matches(query),
         Check::Order(order, value) => Check::Order(order, whole(value)),
         Check::In(values) => Check::In(values.into_iter().map(whole).collect()),
         Check::Between(from, to) => Check::Between(whole(from), whole(to)),
@@ -116,6 +152,8 @@ fn in_chain_id(check: Check) -> Check {
 struct Resolver<'a> {
     names: &'a Names<'a>,
     mentions_division: bool,
+    /// Words in the Text comparisons so far.
+    words: usize,
 }
 
 impl Resolver<'_> {
@@ -139,12 +177,15 @@ impl Resolver<'_> {
         let mut values = test.literals.iter().map(|literal| value(&attribute, &test.name, literal));
         let mut next = || values.next().unwrap_or_else(|| Err(FilterError::Invalid("incomplete expression".into())));
         let check = match test.operator {
-            Operator::Equal | Operator::NotEqual => Check::Equal(next()?),
+            Operator::Equal | Operator::NotEqual => match next()? {
+                Value::Text(text) if attribute.kind == Kind::Text => Check::Matches(self.text_query(text)?),
+                value => Check::Equal(value),
+            },
             Operator::Less => Check::Order(Order::Less, next()?),
             Operator::LessEqual => Check::Order(Order::LessEqual, next()?),
             Operator::Greater => Check::Order(Order::Greater, next()?),
             Operator::GreaterEqual => Check::Order(Order::GreaterEqual, next()?),
-            Operator::In | Operator::NotIn => Check::In(values.collect::<Result<_, _>>()?),
+            Operator::In | Operator::NotIn => Check::any_of(values.collect::<Result<_, _>>()?),
             Operator::Between | Operator::NotBetween => Check::Between(next()?, next()?),
             Operator::StartsWith | Operator::NotStartsWith => Check::StartsWith(prefix(&attribute, test)?),
             Operator::IsNull | Operator::IsNotNull => Check::Present,
@@ -155,6 +196,90 @@ impl Resolver<'_> {
         let condition = Condition::Test(attribute, check);
         Ok(if is_negative(test.operator) { not(condition) } else { condition })
     }
+
+    fn text_query(&mut self, text: String) -> Result<TextQuery, FilterError> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(FilterError::TooLarge { what: "bytes in a Text value", limit: TEXT_BYTES_MAX });
+        }
+        if text.trim_matches(' ').is_empty() {
+            let message = format!("unexpected value for Text type search attribute (no tokens found in '{text}')");
+            return Err(FilterError::Invalid(message));
+        }
+        let query = TextQuery::new(text);
+        // Checked here as well, so that a large query is not tokenized in full.
+        self.words += query.token_count();
+        if self.words > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(query) }
+    }
+}
+
+/// Rewrites `a = 1 OR a = 2` to `a IN (1, 2)` and `a != 1 AND a != 2` to `a NOT IN (1, 2)`. Generated queries use these
+/// forms for thousands of values, and a list is tested by binary search.
+fn merge_lists(condition: Condition) -> Condition {
+    match condition {
+        Condition::Or(any) => Condition::Or(merge_adjacent(any, false)),
+        Condition::And(all) => Condition::And(merge_adjacent(all, true)),
+        Condition::Not(inner) => not(merge_lists(*inner)),
+        Condition::Test(..) => condition,
+    }
+    .unwrap_single()
+}
+
+/// Joins consecutive equality tests of one attribute; with `negated`, consecutive negations of such tests.
+fn merge_adjacent(parts: Vec<Condition>, negated: bool) -> Vec<Condition> {
+    let parts: Vec<Condition> = parts.into_iter().map(merge_lists).collect();
+    let same = |a: &Condition, b: &Condition| match (a.as_list(negated), b.as_list(negated)) {
+        (Some((a, _)), Some((b, _))) => a == b,
+        _ => false,
+    };
+    let lengths: Vec<usize> = parts.chunk_by(same).map(<[Condition]>::len).collect();
+    let mut parts = parts.into_iter();
+    let merge = |length: usize| {
+        let first = parts.next()?;
+        let Some((attribute, values)) = first.as_list(negated).filter(|_| length > 1) else { return Some(first) };
+        let mut values = values.to_vec();
+        for part in parts.by_ref().take(length - 1) {
+            values.extend_from_slice(part.as_list(negated)?.1);
+        }
+        let list = Condition::Test(attribute.clone(), Check::any_of(values));
+        Some(if negated { not(list) } else { list })
+    };
+    lengths.into_iter().filter_map(merge).collect()
+}
+
+impl Condition {
+    /// The attribute and values of an `=` or `IN` test; with `negated`, of a `!=` or `NOT IN` test.
+    fn as_list(&self, negated: bool) -> Option<(&Attribute, &[Value])> {
+        match self {
+            Self::Not(inner) if negated => inner.as_list(false),
+            Self::Test(attribute, Check::Equal(value)) if !negated => Some((attribute, std::slice::from_ref(value))),
+            Self::Test(attribute, Check::In(values)) if !negated => Some((attribute, values.as_slice())),
+            Self::And(_) | Self::Or(_) | Self::Not(_) | Self::Test(..) => None,
+        }
+    }
+
+    fn unwrap_single(self) -> Self {
+        match self {
+            Self::And(mut parts) | Self::Or(mut parts) if parts.len() == 1 => parts.remove(0),
+            condition => condition,
+        }
+    }
+
+    fn comparisons(&self) -> usize {
+        match self {
+            Self::And(parts) | Self::Or(parts) => parts.iter().map(Self::comparisons).sum(),
+            Self::Not(inner) => inner.comparisons(),
+            Self::Test(_, Check::Matches(query)) => query.token_count().max(1),
+            Self::Test(..) => 1,
+        }
+    }
+}
+
+fn limited(condition: Condition) -> Result<Condition, FilterError> {
+    if condition.comparisons() > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(condition) }
+}
+
+fn too_many_comparisons() -> FilterError {
+    FilterError::TooLarge { what: "comparisons and words (an IN list counts as one)", limit: COMPARISONS_MAX }
 }
 
 fn not(condition: Condition) -> Condition {
@@ -204,7 +329,7 @@ fn prefix(attribute: &Attribute, test: &Test) -> Result<String, FilterError> {
 /// | KeywordList | = != IN, NOT IN |
 /// | Text | = != |
 /// | Int, Double, Datetime | = != < <= > >= IN, NOT IN, BETWEEN, NOT BETWEEN |
-/// | Bool | = != IN, NOT IN |
+/// | Bool | = != < <= > >= IN, NOT IN |
 ///
 /// and each of them IS NULL and IS NOT NULL.
 fn check_operator(attribute: &Attribute, test: &Test) -> Result<(), FilterError> {
@@ -213,7 +338,9 @@ fn check_operator(attribute: &Attribute, test: &Test) -> Result<(), FilterError>
     let allowed = match test.operator {
         Operator::Equal | Operator::NotEqual | Operator::IsNull | Operator::IsNotNull => true,
         Operator::In | Operator::NotIn => kind != Kind::Text,
-        Operator::Less | Operator::LessEqual | Operator::Greater | Operator::GreaterEqual => ordered,
+        Operator::Less | Operator::LessEqual | Operator::Greater | Operator::GreaterEqual => {
+            ordered || kind == Kind::Bool
+        }
         Operator::StartsWith | Operator::NotStartsWith => kind == Kind::Keyword,
         Operator::Between | Operator::NotBetween if !ordered => {
             return Err(FilterError::Invalid(format!(

@@ -13,13 +13,21 @@
 use super::FilterError;
 use super::lex::{Keyword, Position, Word, malformed, words};
 
-/// Bytes of one query.
-const QUERY_BYTES_MAX: usize = 256 << 10;
-/// Brackets and negations within each other.
-const DEPTH_MAX: usize = 200;
+/// Limits on the size of a query's text.
+struct Limits {
+    bytes: usize,
+    /// Names, values, keywords and punctuation. They bound the parser's memory.
+    tokens: usize,
+    /// Brackets and negations within each other.
+    depth: usize,
+}
+
+/// Room for an IN list of 50,000 UUIDs.
+const QUERY: Limits = Limits { bytes: 2 << 20, tokens: 128 << 10, depth: 200 };
+/// Predicates are evaluated as written, without an index.
+const PREDICATE: Limits = Limits { bytes: 256 << 10, ..QUERY };
 /// A filter that is printed has a type with each name, a bracket around each AND and OR, and a NOT for each negative test.
-const PRINTED_BYTES_MAX: usize = 16 * QUERY_BYTES_MAX;
-const PRINTED_DEPTH_MAX: usize = 3 * DEPTH_MAX;
+const PRINTED: Limits = Limits { bytes: 4 * QUERY.bytes, tokens: 2 * QUERY.tokens, depth: 3 * QUERY.depth };
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Query {
@@ -105,19 +113,24 @@ impl Operator {
 impl Query {
     /// What a user wrote.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        Self::within(text, QUERY_BYTES_MAX, DEPTH_MAX)
+        Self::within(text, &QUERY)
+    }
+
+    /// The condition of a workflow rule or of a worker listing, which has a lower limit on its size.
+    pub fn parse_predicate(text: &str) -> Result<Self, FilterError> {
+        Self::within(text, &PREDICATE)
     }
 
     /// What a filter printed.
     pub(super) fn parse_printed(text: &str) -> Result<Self, FilterError> {
-        Self::within(text, PRINTED_BYTES_MAX, PRINTED_DEPTH_MAX)
+        Self::within(text, &PRINTED)
     }
 
-    fn within(text: &str, bytes_max: usize, depth_max: usize) -> Result<Self, FilterError> {
-        if text.len() > bytes_max {
-            return Err(FilterError::NotSupported(format!("queries of more than {bytes_max} bytes")));
+    fn within(text: &str, limits: &Limits) -> Result<Self, FilterError> {
+        if text.len() > limits.bytes {
+            return Err(FilterError::TooLarge { what: "bytes", limit: limits.bytes });
         }
-        let mut parser = Parser { words: words(text)?.into_iter().peekable(), depth_left: depth_max };
+        let mut parser = Parser { words: words(text, limits.tokens)?.into_iter().peekable(), depth_left: limits.depth };
         let mut query = Self::default();
         if !matches!(parser.peek(), Word::End | Word::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)) {
             query.condition = Some(parser.expr()?);
@@ -314,8 +327,25 @@ impl Parser {
             ))),
             (_, Word::Keyword(Keyword::Select)) => Err(FilterError::NotSupported("subquery".into())),
             (_, Word::Keyword(Keyword::Null)) => Err(no_value("*sqlparser.NullVal")),
+            (_, Word::Sign(sign @ ('+' | '-'))) => self.signed(sign == '-'),
             (_, Word::Sign(_)) => Err(no_value("*sqlparser.BinaryExpr")),
             (position, word) => Err(unexpected(position, &word, "a value")),
+        }
+    }
+
+    /// The rest of a number whose first sign has been read.
+    fn signed(&mut self, mut negative: bool) -> Result<Literal, FilterError> {
+        loop {
+            return match self.next().1 {
+                Word::Sign(sign @ ('+' | '-')) => {
+                    negative ^= sign == '-';
+                    continue;
+                }
+                Word::Int(int) if negative => Ok(int.checked_neg().map_or(Literal::Float(-(int as f64)), Literal::Int)),
+                Word::Int(int) => Ok(Literal::Int(int)),
+                Word::Float(float) => Ok(Literal::Float(if negative { -float } else { float })),
+                _ => Err(no_value("*sqlparser.UnaryExpr")),
+            };
         }
     }
 

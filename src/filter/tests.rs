@@ -117,6 +117,28 @@ fn queries_match_as_documented() {
         ("Notes = 'nothing CHEQUE'", true),
         ("Notes = 'chequ'", false),
         ("Notes != 'full'", false),
+        ("Notes = 'in_full'", true),
+        ("Notes = 'paid_full'", false),
+        ("Notes != 'paid_full'", true),
+        ("Notes = '---'", false),
+        ("ExecutionStatus > 1 AND ExecutionStatus > 'Running' AND ExecutionStatus < 'Canceled'", true),
+        ("ExecutionStatus BETWEEN 2 AND 4", true),
+        ("ExecutionStatus BETWEEN 3 AND 4", false),
+        ("ExecutionStatus < 99 AND ExecutionStatus > -1 AND ExecutionStatus IN (99, 2, -1)", true),
+        ("ExecutionStatus = 99", false),
+        ("Amount = +42 AND Amount = - -42 AND Amount > - 5 AND Amount != + - 42 AND Rate = +2.5", true),
+        ("Amount IN (50, 42.0, +1, - 5, 1e3)", true),
+        ("Paid = 1 AND Paid != 0 AND Paid = 1.0 AND Paid = '1' AND Paid = 'true' AND Paid > false", true),
+        ("Paid IN (0, 'FALSE')", false),
+        ("/* a */ Amount /* b **/ = 42 -- OR nonsense", true),
+        ("Amount = 42 # a\n AND Paid = false // b", false),
+        ("CustomerId != '-- /* #'", true),
+        ("ExecutionDuration > 1.5", true),
+        ("Amount = 1 OR Amount IN (2, 42) OR Paid = false", true),
+        ("Amount != 1 AND Amount != 42", false),
+        ("Tags != 'green' AND Tags != 'red'", false),
+        ("Tags = 'red' AND Tags = 'green'", false),
+        ("Amount != 42 OR Amount != 1", true),
         ("BuildIds IN ('unversioned')", true),
         ("TemporalReportedProblems IN ('category=WorkflowTaskFailed')", false),
         ("WorkflowId = 'a' OR WorkflowId = 'b' AND WorkflowId = 'order-1'", false),
@@ -214,7 +236,18 @@ fn errors_are_in_the_words_of_the_api() {
             "Notes IN ('x')",
             "operation is not supported: operator 'IN' not supported for Text type search attribute 'Notes'",
         ),
-        ("Paid < true", "operation is not supported: operator '<' not supported for Bool type search attribute 'Paid'"),
+        ("Paid = 2", "invalid expression: invalid value type for search attribute Paid of type Bool: 2 (type: int64)"),
+        ("Notes = ' '", "invalid expression: unexpected value for Text type search attribute (no tokens found in ' ')"),
+        ("Amount = -(5)", "invalid expression: unexpected value type *sqlparser.UnaryExpr"),
+        ("Amount = 1 /*! OR Amount = 2 */", "operation is not supported: '/*!' comment"),
+        (
+            "-- Amount = 1",
+            "malformed SQL query: syntax error at position 41 (13 characters into the query: expected the name of an attribute)",
+        ),
+        (
+            "Amount = 1 /*",
+            "malformed SQL query: syntax error at position 41 (13 characters into the query: expected */)",
+        ),
         (
             "Tags BETWEEN 'a' AND 'b'",
             "invalid expression: cannot do range condition on search attribute 'Tags' of type KeywordList",
@@ -233,7 +266,6 @@ fn errors_are_in_the_words_of_the_api() {
         ),
         ("StartTime > 'yesterday'", "invalid expression: unable to parse datetime 'yesterday'"),
         ("ExecutionStatus = 'Done'", "invalid expression: invalid ExecutionStatus value 'Done'"),
-        ("ExecutionStatus = 99", "invalid expression: invalid ExecutionStatus value 99"),
         (
             "ExecutionDuration = 'long'",
             "invalid expression: invalid duration value for search attribute ExecutionDuration: long",
@@ -277,12 +309,63 @@ fn errors_are_in_the_words_of_the_api() {
 #[test]
 fn the_longest_and_the_deepest_query_go_to_other_nodes() {
     let long = vec!["Paid=true"; 18_000].join(" OR ");
-    let schedules = format!("ScheduleId IN ({})", vec!["''"; 80_000].join(","));
+    let numbers: Vec<String> = (0..65_000).map(|number| number.to_string()).collect();
+    let schedules = format!("ScheduleId IN ({})", numbers.join(","));
+    let ids: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
+    let ids = format!("WorkflowId IN ({})", ids.join(", "));
     let deep = format!("{}Amount != 1 AND Amount != 2 OR Paid = true{}", "NOT (".repeat(49), ")".repeat(49));
-    for query in [long, schedules, deep] {
+    for query in [long, schedules, ids, deep] {
         let filter = parse(&query).expect("it is within the limits");
         assert_eq!(Filter::from_text(&filter.to_string()).as_ref(), Ok(&filter));
     }
+}
+
+#[test]
+fn queries_that_would_cost_too_much_are_rejected() {
+    let too_large = |query: String| match parse(&query) {
+        Err(FilterError::TooLarge { what, limit }) => format!("{limit} {what}"),
+        other => panic!("{:?}", other.map(|_| "accepted")),
+    };
+    assert_eq!(too_large(format!("WorkflowId = '{}'", "x".repeat(2 << 20))), "2097152 bytes");
+    assert_eq!(too_large(format!("Amount IN ({})", vec!["1"; 70_000].join(","))), "131072 tokens");
+    assert!(too_large(vec!["Amount > 1"; 1_025].join(" OR ")).starts_with("1024 comparisons"));
+    assert!(too_large(format!("Notes = '{}'", "a ".repeat(1_025))).starts_with("1024 comparisons"));
+    let names: Vec<&str> = SYSTEM.iter().map(|(name, _)| *name).take(11).collect();
+    assert_eq!(too_large(format!("ORDER BY {}", names.join(", "))), "10 attributes in ORDER BY");
+}
+
+#[test]
+fn repeated_sort_keys_and_comparisons_are_merged() {
+    let repeated = format!("ORDER BY Amount DESC, {}", vec!["RunId, Amount"; 20_000].join(","));
+    assert_eq!(parse(&repeated), parse("ORDER BY Amount DESC, RunId"));
+    assert_eq!(parse("Amount = 2 OR Amount = 1 OR Amount IN (3, 2)"), parse("Amount IN (1, 2, 3)"));
+    assert_eq!(parse("Amount != 2 AND Amount != 1"), parse("Amount NOT IN (1, 2)"));
+}
+
+#[test]
+fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
+    let times = [
+        "0001-01-01T00:00:00Z",
+        "1500-01-01T00:00:00Z",
+        "2020-01-01T00:00:00Z",
+        "2999-01-01T00:00:00Z",
+        "9999-12-31T23:59:59-05:00",
+    ];
+    let runs = times.map(|time| {
+        let due = Payload { data: format!("{time:?}").into(), ..Payload::default() };
+        let attributes = SearchAttributes { indexed_fields: [("Due".to_owned(), due)].into() };
+        Visibility { search_attributes: Some(attributes), ..execution() }
+    });
+    for (at, time) in times.iter().enumerate() {
+        for (operator, expected) in [("=", 1), ("<", at), (">", times.len() - at - 1)] {
+            let filter = parse(&format!("Due {operator} '{time}'")).expect("valid");
+            let filter = Filter::from_text(&filter.to_string()).expect("it was printed");
+            assert_eq!(runs.iter().filter(|run| filter.matches(run)).count(), expected, "{filter}");
+        }
+    }
+    let keys = |order: &str| runs.each_ref().map(|run| parse(order).expect("valid").sort_values(run));
+    assert!(keys("ORDER BY Due").is_sorted_by(|a, b| a < b));
+    assert!(keys("ORDER BY Due DESC").is_sorted_by(|a, b| a > b));
 }
 
 #[test]
@@ -378,7 +461,9 @@ fn value(attribute: &Attribute) -> BoxedStrategy<Value> {
         }
         (_, Kind::Int | Kind::Double) => any::<i64>().prop_map(Value::Int).boxed(),
         (_, Kind::Bool) => any::<bool>().prop_map(Value::Bool).boxed(),
-        (_, Kind::Datetime) => any::<i64>().prop_map(Value::Time).boxed(),
+        (_, Kind::Datetime) => {
+            prop_oneof![any::<i64>().prop_map(i128::from), any::<i128>()].prop_map(Value::Time).boxed()
+        }
         _ => any::<String>().prop_map(Value::Text).boxed(),
     }
 }
@@ -386,7 +471,7 @@ fn value(attribute: &Attribute) -> BoxedStrategy<Value> {
 fn check(attribute: &Attribute) -> BoxedStrategy<Check> {
     let one = || value(attribute);
     let equal = one().prop_map(Check::Equal);
-    let any_of = proptest::collection::vec(one(), 1..4).prop_map(Check::In);
+    let any_of = proptest::collection::vec(one(), 1..4).prop_map(Check::any_of);
     let between = (one(), one()).prop_map(|(from, to)| Check::Between(from, to));
     let orders = [Order::Less, Order::LessEqual, Order::Greater, Order::GreaterEqual];
     let order =
@@ -394,7 +479,10 @@ fn check(attribute: &Attribute) -> BoxedStrategy<Check> {
     let present = Just(Check::Present);
     let prefix = any::<String>().prop_map(Check::StartsWith);
     match attribute.kind {
-        Kind::Text => prop_oneof![equal, present].boxed(),
+        Kind::Text => {
+            let words = "[a-z]\\PC*".prop_map(|text: String| Check::Matches(TextQuery::new(text)));
+            prop_oneof![words, present].boxed()
+        }
         Kind::KeywordList | Kind::Bool => prop_oneof![equal, any_of, present].boxed(),
         Kind::Keyword => prop_oneof![equal, any_of, between, order, present, prefix].boxed(),
         _ => prop_oneof![equal, any_of, between, order, present].boxed(),
@@ -426,6 +514,8 @@ proptest! {
         group_by_status: bool,
         order_by in proptest::collection::vec(sort(), 0..3),
     ) {
+        let mut order_by = order_by;
+        order_by.dedup_by(|a, b| a.attribute == b.attribute);
         let filter = Filter { condition, group_by_status, order_by };
         prop_assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()));
         filter.matches(&execution());

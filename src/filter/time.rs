@@ -10,6 +10,16 @@ const DAY: i64 = 24 * HOUR;
 
 /// RFC 3339 with a zone, as Unix nanoseconds; years that don't fit become the first or last moment that does.
 pub fn parse_datetime(text: &str) -> Option<i64> {
+    parse_exact_datetime(text).map(saturate)
+}
+
+/// The nearest time that 64 bits of nanoseconds can hold: the years 1678 to 2262.
+pub(super) fn saturate(nanos: i128) -> i64 {
+    i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
+}
+
+/// RFC 3339 with a zone, as Unix nanoseconds, for any year.
+pub(super) fn parse_exact_datetime(text: &str) -> Option<i128> {
     // The parser knows more notations than RFC 3339: a space for the T, zone names in brackets.
     if !matches!(text.as_bytes().get(10)?, b'T' | b't') || text.contains('[') {
         return None;
@@ -18,8 +28,7 @@ pub fn parse_datetime(text: &str) -> Option<i64> {
     let offset = pieces.to_numeric_offset()?;
     let local = pieces.date().to_datetime(pieces.time()?);
     let since_epoch = local.duration_since(date(1970, 1, 1).at(0, 0, 0, 0)).as_nanos();
-    let nanos = since_epoch - i128::from(offset.seconds()) * i128::from(SECOND);
-    Some(i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX }))
+    Some(since_epoch - i128::from(offset.seconds()) * i128::from(SECOND))
 }
 
 /// A duration in nanoseconds: a plain number of them, `1h30m` (units ns, us, µs, ms, s, m, h, d), or `hh:mm:ss`.

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, Work
 use super::FilterError;
 use super::attribute::Attribute;
 use super::syntax::Literal;
-use super::time::{parse_datetime, parse_duration};
+use super::time::{parse_duration, parse_exact_datetime};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
@@ -18,7 +18,7 @@ pub enum Value {
     Double(f64),
     Bool(bool),
     /// Unix nanoseconds.
-    Time(i64),
+    Time(i128),
     Status(Status),
 }
 
@@ -27,13 +27,20 @@ impl Value {
     pub(super) fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Text(a), Self::Text(b)) => Some(a.cmp(b)),
-            (Self::Int(a), Self::Int(b)) | (Self::Time(a), Self::Time(b)) => Some(a.cmp(b)),
+            (Self::Int(a), Self::Int(b)) => Some(a.cmp(b)),
+            (Self::Time(a), Self::Time(b)) => Some(a.cmp(b)),
             (Self::Double(a), Self::Double(b)) => a.partial_cmp(b),
-            (Self::Int(a), Self::Double(b)) => (*a as f64).partial_cmp(b),
-            (Self::Double(a), Self::Int(b)) => a.partial_cmp(&(*b as f64)),
+            (Self::Int(a), Self::Double(b)) => {
+                // The conversion rounds. Ties are broken exactly, because lists of values are sorted by this order.
+                Some((*a as f64).partial_cmp(b)?.then(i128::from(*a).cmp(&(*b as i128))))
+            }
+            (Self::Double(_), Self::Int(_)) | (Self::Int(_), Self::Status(_)) => {
+                other.order(self).map(Ordering::reverse)
+            }
             (Self::Bool(a), Self::Bool(b)) => Some(a.cmp(b)),
-            // Statuses are keywords: they sort by name.
-            (Self::Status(a), Self::Status(b)) => Some(status_name(*a).cmp(&status_name(*b))),
+            // Temporal compares statuses by their numbers.
+            (Self::Status(a), Self::Status(b)) => Some(i32::from(*a).cmp(&i32::from(*b))),
+            (Self::Status(a), Self::Int(b)) => Some(i64::from(i32::from(*a)).cmp(b)),
             _ => None,
         }
     }
@@ -42,6 +49,11 @@ impl Value {
 /// The name of a status as queries spell it.
 pub fn status_name(status: Status) -> String {
     format!("{status:?}")
+}
+
+/// Every status, by number.
+pub(super) fn statuses() -> impl Iterator<Item = Status> {
+    (0..).map_while(|number: i32| Status::try_from(number).ok())
 }
 
 /// What a literal means for an attribute.
@@ -55,8 +67,9 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
         (Kind::Int | Kind::Double, Literal::Int(int)) => Ok(Value::Int(*int)),
         (Kind::Int | Kind::Double, Literal::Float(float)) => Ok(Value::Double(*float)),
         (Kind::Bool, Literal::Bool(bool)) => Ok(Value::Bool(*bool)),
-        (Kind::Datetime, Literal::Int(nanos)) => Ok(Value::Time(*nanos)),
-        (Kind::Datetime, Literal::Text(text)) => parse_datetime(text)
+        (Kind::Datetime, Literal::Int(nanos)) => Ok(Value::Time((*nanos).into())),
+        (Kind::Datetime, Literal::Text(text)) => parse_exact_datetime(text)
+            .or_else(|| printed_time(text))
             .map(Value::Time)
             .ok_or_else(|| FilterError::Invalid(format!("unable to parse datetime '{text}'"))),
         (Kind::Keyword | Kind::KeywordList | Kind::Text, Literal::Text(text)) => {
@@ -72,13 +85,33 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
     }
 }
 
-/// A keyword may be written as a number, and a number within quotes.
+/// A time outside the range of integer literals, as a filter prints it.
+fn printed_time(text: &str) -> Option<i128> {
+    text.parse().ok().filter(|nanos| i64::try_from(*nanos).is_err())
+}
+
+/// A keyword may be written as a number, a number within quotes, and a boolean as 1 or 0 or within quotes.
 fn suited(kind: Kind, literal: &Literal) -> Literal {
     match (kind, literal) {
         (Kind::Keyword, Literal::Int(int)) => Literal::Text(int.to_string()),
         (Kind::Keyword, Literal::Float(float)) => Literal::Text(float.to_string()),
         (Kind::Int | Kind::Double, Literal::Text(text)) => number(text).unwrap_or_else(|| literal.clone()),
+        (Kind::Bool, _) => boolean(literal).map_or_else(|| literal.clone(), Literal::Bool),
         _ => literal.clone(),
+    }
+}
+
+fn boolean(literal: &Literal) -> Option<bool> {
+    let text = match literal {
+        Literal::Bool(bool) => return Some(*bool),
+        Literal::Int(int) => int.to_string(),
+        Literal::Float(float) => float.to_string(),
+        Literal::Text(text) => text.to_ascii_lowercase(),
+    };
+    match text.as_str() {
+        "1" | "true" => Some(true),
+        "0" | "false" => Some(false),
+        _ => None,
     }
 }
 
@@ -90,16 +123,15 @@ fn number(text: &str) -> Option<Literal> {
 fn status(literal: &Literal) -> Result<Value, FilterError> {
     let invalid = |text: String| FilterError::Invalid(format!("invalid ExecutionStatus value {text}"));
     match literal {
-        Literal::Text(name) => (0..=8)
-            .filter_map(|number| Status::try_from(number).ok())
+        Literal::Text(name) => statuses()
             .find(|status| status_name(*status) == *name || status.as_str_name() == name)
             .map(Value::Status)
             .ok_or_else(|| invalid(format!("'{name}'"))),
-        Literal::Int(number) => i32::try_from(*number)
+        // A number that is no status is still a bound for comparisons.
+        Literal::Int(number) => Ok(i32::try_from(*number)
             .ok()
             .and_then(|number| Status::try_from(number).ok())
-            .map(Value::Status)
-            .ok_or_else(|| invalid(number.to_string())),
+            .map_or(Value::Int(*number), Value::Status)),
         Literal::Float(_) | Literal::Bool(_) => Err(wrong_type(literal, "ExecutionStatus")),
     }
 }
@@ -110,7 +142,8 @@ fn execution_duration(literal: &Literal) -> Result<Value, FilterError> {
         Literal::Text(text) => parse_duration(text).map(Value::Int).ok_or_else(|| {
             FilterError::Invalid(format!("invalid duration value for search attribute ExecutionDuration: {text}"))
         }),
-        Literal::Float(_) | Literal::Bool(_) => Err(wrong_type(literal, "ExecutionDuration")),
+        Literal::Float(nanos) => Ok(Value::Double(*nanos)),
+        Literal::Bool(_) => Err(wrong_type(literal, "ExecutionDuration")),
     }
 }
 
@@ -152,7 +185,7 @@ fn decode_one(item: &serde_json::Value, kind: Kind) -> Option<Value> {
         Kind::Int => item.as_i64().map(Value::Int),
         Kind::Double => item.as_f64().map(Value::Double),
         Kind::Bool => item.as_bool().map(Value::Bool),
-        Kind::Datetime => item.as_str().and_then(parse_datetime).map(Value::Time),
+        Kind::Datetime => item.as_str().and_then(parse_exact_datetime).map(Value::Time),
         Kind::Unspecified => None,
     }
 }

@@ -108,7 +108,11 @@ pub fn deadline_exceeded() -> Rejection {
 }
 
 pub fn bad_query(error: &FilterError) -> Rejection {
-    invalid_argument(format!("invalid query: {error}"))
+    // Errors quote the query, and a status travels in HTTP/2 trailers, which clients limit to 8 KiB.
+    const CHARS_MAX: usize = 500;
+    let reason = if matches!(error, FilterError::TooLarge { .. }) { "too_large" } else { "invalid" };
+    metrics::counter!("visibility_queries_rejected", "reason" => reason).increment(1);
+    invalid_argument(format!("invalid query: {error}").chars().take(CHARS_MAX).collect::<String>())
 }
 
 /// What is behind the edge answered with something else than what was asked for.

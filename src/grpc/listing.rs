@@ -123,7 +123,7 @@ pub(super) fn equals(name: &str, text: &str) -> Condition {
 /// The time range of the old list calls, on the start or close time.
 pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Option<Condition>> {
     let Some(range) = range else { return Ok(None) };
-    let nanos = |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(stamp::nanos);
+    let nanos = |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(stamp::nanos(time)));
     let check = match (nanos(range.earliest_time.as_ref()), nanos(range.latest_time.as_ref())) {
         (None, None) => return Ok(None),
         (Some(earliest), Some(latest)) if earliest > latest => {

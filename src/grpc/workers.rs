@@ -31,7 +31,7 @@ impl Edge {
 
 /// Keeps the workers that match the query; an empty one matches all.
 pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result<Vec<WorkerHeartbeat>> {
-    let query = Query::parse(query).map_err(|error| {
+    let query = Query::parse_predicate(query).map_err(|error| {
         let text = error.to_string().replacen("malformed SQL query", "malformed query", 1);
         reply::invalid_argument(text)
     })?;

@@ -44,7 +44,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowTaskFailedEventAttributes(a) => workflow_task::failed_event(run, a, limits),
         A::WorkflowTaskTimedOutEventAttributes(a) => workflow_task::timed_out_event(run, a, limits),
 
-        A::ActivityTaskScheduledEventAttributes(a) => activity::scheduled(run, event, a, batch_id),
+        A::ActivityTaskScheduledEventAttributes(a) => activity::scheduled(run, event, a, batch_id, limits),
         A::ActivityTaskStartedEventAttributes(a) => activity::started(run, event, a),
         A::ActivityTaskCancelRequestedEventAttributes(a) => activity::cancel_requested(run, event, a),
         A::ActivityTaskCompletedEventAttributes(a) => activity::closed(run, a.scheduled_event_id),

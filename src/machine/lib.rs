@@ -30,6 +30,7 @@
 extern crate alloc;
 
 mod activity;
+mod batch;
 pub mod budget;
 mod cancel;
 pub mod chain;
@@ -135,6 +136,9 @@ pub fn step(chain: &Chain, input: &Input, at: &Stamp<'_>) -> Step {
         return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
     }
     let Some(origin) = &input.origin else { return decide(Draft::new(chain, at), kind) };
+    if origin.batch_job != 0 {
+        return batch::once(Draft::new(chain, at), origin.batch_job, kind);
+    }
     match outbox::answered_before(chain, origin) {
         Some(answer) => Step::unchanged(answer),
         None => outbox::with_receipt(chain, origin, decide(Draft::new(chain, at), kind)),

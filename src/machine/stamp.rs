@@ -49,6 +49,13 @@ pub struct Namespace {
     pub rules: Vec<Rule>,
 }
 
+/// Priority levels of one task queue, for each type of task; 0 means 5.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueLevels {
+    pub workflow: u8,
+    pub activity: u8,
+}
+
 /// Limits and constants of behaviour, with the defaults of the API's original server
 /// (its dynamic configuration keys stand beside each).
 #[derive(Debug, Clone, PartialEq)]
@@ -79,6 +86,8 @@ pub struct Limits {
     pub pending_cancels_max: usize,
     /// Levels of priority for the tasks of runs that begin; 0 means 5 (`matching.priorityLevels`).
     pub priority_levels: u8,
+    /// The same for task queues that have their own setting, by name.
+    pub queue_priority_levels: BTreeMap<String, QueueLevels>,
     /// Signals that a run takes in its life (`history.maximumSignalsPerExecution`).
     pub signals_max: i64,
     /// Buffered events, and their bytes (`history.maximumBufferedEventsBatch`, `…SizeInBytes`).
@@ -203,6 +212,7 @@ impl Default for Limits {
             pending_signals_max: 2_000,
             pending_cancels_max: 2_000,
             priority_levels: 0,
+            queue_priority_levels: BTreeMap::new(),
             signals_max: 10_000,
             buffered_events_max: 100,
             buffered_bytes_max: 2 * MIB as i64,

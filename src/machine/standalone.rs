@@ -242,6 +242,7 @@ fn schedule(
 ) {
     let now = draft.now();
     let delay = duration_nanos(request.start_delay.as_ref());
+    let limits = draft.at().limits;
     let run = draft.run_mut(run_id);
     let head =
         record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
@@ -261,7 +262,7 @@ fn schedule(
         ..ActivityTaskScheduledEventAttributes::default()
     };
     let event = fold::start::first_event(run);
-    fold::activity::scheduled(run, &event, &attributes, SCHEDULED_EVENT_ID);
+    fold::activity::scheduled(run, &event, &attributes, SCHEDULED_EVENT_ID, limits);
     if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID).filter(|_| delay > 0) {
         activity.offered = false;
         activity.first_scheduled_time = Some(timestamp(now.saturating_add(delay)));

@@ -9,7 +9,7 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
 use crate::chain::{Chain, Run};
 use crate::row::{Row, TaskKey, TaskKind};
-use crate::stamp::nanos;
+use crate::stamp::{Limits, nanos};
 use crate::workflow_task;
 
 /// Levels of priority unless others are configured.
@@ -57,7 +57,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     let key = TaskKey {
         kind: TaskKind::Workflow,
         queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
-        priority: level(run, task.priority.as_ref()),
+        priority: level(run.head.priority_levels, task.priority.as_ref()),
         scheduled: task.scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
@@ -81,10 +81,11 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
+    let levels = if activity.priority_levels == 0 { run.head.priority_levels } else { activity.priority_levels };
     let key = TaskKey {
         kind: TaskKind::Activity,
         queue: activity.task_queue.clone(),
-        priority: level(run, priority.as_ref()),
+        priority: level(levels, priority.as_ref()),
         scheduled: activity.scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: activity.scheduled_event_id,
@@ -127,10 +128,27 @@ pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority
     })
 }
 
-/// 1 (first) to the last of the run's levels; the middle when nothing was asked for. Not by what is configured now: a
+/// The priority levels that a run on this task queue keeps from its start.
+pub fn workflow_levels(queue: &str, limits: &Limits) -> u32 {
+    limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.workflow).into()
+}
+
+/// The priority levels that an activity on this task queue keeps from when it is scheduled. 0, for those of its run,
+/// while no queue has its own setting.
+pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
+    if limits.queue_priority_levels.is_empty() {
+        return 0;
+    }
+    match limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.activity) {
+        0 => LEVELS_DEFAULT.into(),
+        levels => levels.into(),
+    }
+}
+
+/// 1 (first) to the last of the stored levels; the middle when nothing was asked for. Not by what is configured now: a
 /// row has to be found again where it was written.
-fn level(run: &Run, priority: Option<&Priority>) -> u8 {
-    let last = u8::try_from(run.head.priority_levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
+fn level(levels: u32, priority: Option<&Priority>) -> u8 {
+    let last = u8::try_from(levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
     match priority.map_or(0, |priority| priority.priority_key) {
         key if key <= 0 => last.div_ceil(2),
         key => u8::try_from(key).map_or(last, |key| key.min(last)),

@@ -120,7 +120,7 @@ enum About {
 }
 
 fn condition(text: &str, about: About) -> Condition {
-    match Query::parse(text).map(|query| query.condition) {
+    match Query::parse_predicate(text).map(|query| query.condition) {
         Ok(Some(condition)) => expression(&condition, about),
         Ok(None) | Err(_) => Condition::Senseless,
     }

@@ -146,7 +146,7 @@ fn nanos(duration: Duration) -> UnixNanos {
 /// Sends one effect until it is answered, and puts the answer into the sender's mailbox.
 pub async fn deliver(mut from: Sender, sender: ChainId, sequence: u64, send: Send) {
     let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
-    input.origin = Some(Origin { sender: Some(sender.clone()), sequence, valid_until: 0 });
+    input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
     let Some(reply) = attempt(&mut from, &target, input).await else { return };
     let answer = Answer { sequence, run_id: send.run_id, reply: Some(reply.into()) };
     let mut mail = Mail::unanswered(sender, input::Kind::Answer(answer));

@@ -9,6 +9,8 @@
 //! # Used by
 //! `src/cluster/list.rs`.
 
+mod lookup;
+mod scan;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +27,7 @@ use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read, State
 use bytes::Bytes;
 use prost::Message;
 
+use self::lookup::Lookup;
 use super::visibility::order_of;
 use crate::filter::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 
@@ -57,6 +60,9 @@ pub fn search(
     list: &ListShards,
     time_max: Duration,
 ) -> Result<ListPage, SearchError> {
+    if let Some(scan) = &list.scan {
+        return scan::scan(store, slots, filter, list, scan, time_max);
+    }
     if list.count_only && filter.is_about_counters() {
         return Ok(count_by_counters(store, slots, filter, &list.namespace_id)?);
     }
@@ -163,8 +169,10 @@ impl<'a> Search<'a> {
     ) -> Result<(), SearchError> {
         let store = self.store;
         let mut cursor = store.cursor(&keys::slot_range(all.start, all.end))?;
+        let lookup = Lookup::new(self, plan);
         for slot in slots {
-            self.slot(slot, plan, &mut *cursor)?;
+            let plan = lookup.in_slot(self, slot, &mut *cursor)?;
+            self.slot(slot, &plan, &mut *cursor)?;
             if self.cost >= self.cost_max {
                 break;
             }
@@ -218,6 +226,17 @@ impl<'a> Search<'a> {
         let next = ControlFlow::Continue(());
         let (place, run) = match Key::parse(key) {
             Ok((_, Key::Index { .. })) if self.passes_marked && !value.is_empty() => return Ok(next),
+            Ok((
+                _,
+                Key::Index {
+                    attribute: Attribute::WorkflowId,
+                    value: IndexValue::Keyword { value },
+                    close,
+                    start,
+                    run,
+                    ..
+                },
+            )) if self.filter.is_ordered_by_workflow_id() => (self.place_by_id(&value, close.0, start.0, &run), run),
             Ok((_, Key::Index { start, run, .. })) if sorted == Sorted::Starts => (self.place_by_start(start.0), run),
             Ok((_, Key::Index { close, start, run, .. })) => (self.place(close.0, start.0, &run, sorted), run),
             Ok((_, Key::Visibility { run, .. })) => {
@@ -265,6 +284,19 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// The same for a row of the workflow id index, when its order is the one asked for.
+    fn place_by_id(&self, workflow_id: &str, close: i64, start: i64, run: &Id<'_>) -> Place {
+        let mut key = self.filter.sort_values(&Visibility { workflow_id: workflow_id.into(), ..Visibility::default() });
+        listing_key(close, start, run, &mut key);
+        if key.as_slice() <= &self.list.after[..] {
+            return Place::Shown;
+        }
+        match self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max) {
+            Some((worst, _)) if key > *worst => Place::Beyond { all_after: true },
+            _ => Place::Open,
+        }
+    }
+
     fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
         let start_time = Some(bristlecone_machine::stamp::timestamp(start));
         self.filter.sort_values(&Visibility { start_time, ..Visibility::default() })
@@ -305,6 +337,10 @@ impl<'a> Search<'a> {
 
     fn candidate(&mut self, record: &[u8]) -> Result<(), SearchError> {
         self.cost += RECORD_COST;
+        // A large filter can take milliseconds for one record.
+        if Instant::now() > self.give_up {
+            return Err(SearchError::TooLong);
+        }
         let decoded = Visibility::decode(record).map_err(|error| super::load::report_undecodable("visibility", &error));
         let Ok(run) = decoded else { return Ok(()) };
         if !self.filter.matches(&run) {
@@ -478,6 +514,10 @@ impl Search<'_> {
         let range = match probe {
             Probe::Is(value) => return self.of_value(slot, attribute, index_value(value.clone())),
             Probe::Word(word) => return self.of_value(slot, attribute, IndexValue::Word { value: Text::from(word) }),
+            Probe::Words { first, last } => {
+                let word = |value: &str| of(&IndexValue::Word { value: Text::from(value) });
+                KeyRange::new(word(first).start, word(&format!("{last}{}", char::MAX)).end)
+            }
             Probe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
             Probe::Present => keys::index(slot, namespace_id, attribute),
             Probe::Between(kind, from, to) => {

@@ -38,7 +38,9 @@ pub async fn handle(
 
 /// A query that cannot be read is refused; one that asks for what there is not fails its job.
 fn check_query(query: &str) -> Result<()> {
-    let Err(error @ FilterError::Malformed { .. }) = Query::parse(query) else { return Ok(()) };
+    let Err(error @ (FilterError::Malformed { .. } | FilterError::TooLarge { .. })) = Query::parse(query) else {
+        return Ok(());
+    };
     let error = error.to_string();
     let error = error.strip_prefix("malformed SQL query: ").unwrap_or(&error);
     Err(invalid_argument(format!("invalid visibility query: {error}")))

@@ -13,9 +13,16 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 
 use crate::chain::Run;
-use crate::payload;
+use crate::stamp::Limits;
+use crate::{payload, tasks};
 
-pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskScheduledEventAttributes, batch_id: i64) {
+pub fn scheduled(
+    run: &mut Run,
+    event: &HistoryEvent,
+    a: &ActivityTaskScheduledEventAttributes,
+    batch_id: i64,
+    limits: &Limits,
+) {
     let activity = record::Activity {
         scheduled_event_id: event.event_id,
         scheduled_batch_id: batch_id,
@@ -32,6 +39,7 @@ pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskScheduledE
         scheduled_time: event.event_time,
         offered: true,
         priority: a.priority.clone(),
+        priority_levels: tasks::activity_levels(a.task_queue.as_ref().map_or("", |queue| &queue.name), limits),
         ..record::Activity::default()
     };
     run.activity_ids.put(a.activity_id.clone(), event.event_id);

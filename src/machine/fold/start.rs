@@ -15,6 +15,7 @@ use crate::chain::Run;
 use crate::event;
 use crate::rows::{Rows, Shared};
 use crate::stamp::{Limits, duration_nanos, nanos, timestamp};
+use crate::tasks;
 
 /// The run that a first event opens. The event is not counted yet: `next_event_id` is 1. `None` when it
 /// is no first event.
@@ -26,7 +27,7 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         status: WorkflowExecutionStatus::Running.into(),
         next_event_id: 1,
         last_batch_id: 1,
-        priority_levels: limits.priority_levels.into(),
+        priority_levels: tasks::workflow_levels(started.task_queue.as_ref().map_or("", |queue| &queue.name), limits),
         auto_reset_points: started.prev_auto_reset_points.clone(),
         first_task_backoff_until: (backoff > 0).then(|| timestamp(start_time.saturating_add(backoff))),
         priority: started.priority.clone(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::stamp::timestamp;
+use bristlecone_proto::node::{Scan, ScanPosition};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore};
 use proptest::prelude::*;
 
@@ -41,18 +42,24 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
     (
         text(&["red", "rose", "blue", ""]),
         proptest::option::of(proptest::collection::vec(proptest::sample::select(vec!["x", "y", "z"]), 0..3)),
-        text(&["Hello there", "hello", "THERE you are", "—"]),
+        text(&["Hello there", "hello", "THERE you are", "—", "Héllo_there", "he\u{301}llo", "Ḥello"]),
         proptest::option::of(-2..5_i64),
         proptest::option::of(proptest::sample::select(vec![-0.5, 2.0, 2.5])),
         proptest::option::of(any::<bool>()),
-        proptest::option::of(proptest::sample::select(vec!["2020-01-01T00:00:05Z", "2020-01-01T01:00:07+01:00"])),
+        proptest::option::of(proptest::sample::select(vec![
+            "2020-01-01T00:00:05Z",
+            "2020-01-01T01:00:07+01:00",
+            "2999-01-01T00:00:00Z",
+            "9999-01-01T00:00:00Z",
+            "1500-01-01T00:00:00Z",
+        ])),
         text(&["TemporalScheduler"]),
     )
         .prop_map(move |(color, tags, note, size, weight, flag, at, division)| {
             [
                 some(Kind::Keyword, "Color", color.map(|text| format!("{text:?}"))),
                 some(Kind::KeywordList, "Tags", tags.map(|tags| format!("{tags:?}"))),
-                some(Kind::Text, "Note", note.map(|text| format!("{text:?}"))),
+                some(Kind::Text, "Note", note.map(|text| format!("\"{text}\""))),
                 some(Kind::Int, "Size", size.map(|size| size.to_string())),
                 some(Kind::Double, "Weight", weight.map(|weight: f64| format!("{weight:?}"))),
                 some(Kind::Bool, "Flag", flag.map(|flag| flag.to_string())),
@@ -90,7 +97,7 @@ fn run() -> impl Strategy<Value = Visibility> {
     )
 }
 
-const TESTS: [&str; 38] = [
+const TESTS: [&str; 46] = [
     "WorkflowId = 'w1'",
     "WorkflowId IN ('w1', 'w2')",
     "WorkflowId STARTS_WITH 'w'",
@@ -122,6 +129,14 @@ const TESTS: [&str; 38] = [
     "Note = 'hello'",
     "Note = 'there hello'",
     "Note IS NOT NULL",
+    "Note = 'hello_there'",
+    "Note != 'héllo'",
+    "At > '3000-01-01T00:00:00Z'",
+    "At BETWEEN '1400-01-01T00:00:00Z' AND '2999-01-01T00:00:00Z'",
+    "ExecutionStatus > 1",
+    "ExecutionStatus NOT BETWEEN 2 AND 4",
+    "Size IN (-9, -2, 0, 1, 4, 5, 6, 7, 8, 9)",
+    "Tags IN ('a', 'b', 'c', 'd', 'x', 'xx', 'yy', 'z', 'zz')",
     "Size >= 3",
     "Size BETWEEN -1 AND 2",
     "Size = 2.0",
@@ -131,13 +146,15 @@ const TESTS: [&str; 38] = [
     "TemporalNamespaceDivision = 'TemporalScheduler'",
 ];
 
-const ORDERS: [&str; 7] = [
+const ORDERS: [&str; 9] = [
     "",
     "ORDER BY StartTime DESC",
     "ORDER BY StartTime",
     "ORDER BY Size DESC, Color",
     "ORDER BY CloseTime ASC",
     "ORDER BY Tags DESC",
+    "ORDER BY WorkflowId",
+    "ORDER BY At DESC",
     "ORDER BY ExecutionStatus, StartTime DESC",
 ];
 
@@ -222,6 +239,70 @@ proptest! {
             let expected: Vec<&String> = expected.iter().map(|run| &run.run_id).collect();
             prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected, "{} {}", query, order);
         }
+    }
+
+    #[test]
+    fn a_scan_finds_each_run_or_each_workflow_once(
+        runs in proptest::collection::vec(run(), 0..60),
+        queries in proptest::collection::vec((query(), any::<bool>(), 1..5_u32), 3),
+    ) {
+        let store = fill(&runs);
+        for (query, every_run, page_size) in queries {
+            let filter = Filter::parse(&query, &custom()).expect("a valid query");
+            // `fill` deals the runs out to the slots in turn. No run here continues another.
+            let matches = runs.iter().enumerate().filter(|(_, run)| filter.matches(run) && order_of(run).1.0 <= 15);
+            let mut expected: Vec<(usize, &Visibility)> = matches.map(|(at, run)| (at % 4, run)).collect();
+            expected.sort_by_key(|(slot, run)| (*slot, run.workflow_id.clone(), sort_key(&filter, run)));
+            expected.dedup_by(|a, b| !every_run && (a.0, &a.1.workflow_id) == (b.0, &b.1.workflow_id));
+
+            let mut found = Vec::new();
+            let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
+            while from.slot < SLOTS.end.into() {
+                let scan = Some(Scan { from: Some(from), end_slot: keys::SLOTS.into(), every_run, started_until: 15 });
+                let page = answer(&store, &filter, &ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) });
+                prop_assert!(page.rows.len() < 2 * page_size as usize);
+                from = page.next.expect("the slot is the shard's");
+                found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
+            }
+            let expected: Vec<String> = expected.iter().map(|(_, run)| run.run_id.clone()).collect();
+            prop_assert_eq!(found, expected, "{}", query);
+        }
+    }
+}
+
+#[test]
+fn a_long_list_costs_no_more_than_the_rows_there_are() {
+    const RUNS: u32 = 200;
+    let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
+    let mut batch = BatchBuilder::new();
+    let (workflow_id, run_id) = (|at: u32| format!("w{at}"), |at: u32| uuid::Uuid::from_u128(at.into()).to_string());
+    for at in (0..RUNS).map(|at| at * 7) {
+        let indexed_fields = [("Size".to_owned(), payload(Kind::Int, at.to_string()))].into();
+        let search_attributes = Some(SearchAttributes { indexed_fields });
+        let run =
+            Visibility { workflow_id: workflow_id(at), run_id: run_id(at), search_attributes, ..Visibility::default() };
+        visibility::write(
+            keys::slot_of(NAMESPACE, &run.workflow_id),
+            NAMESPACE,
+            &run.run_id,
+            None,
+            Some(&run),
+            &mut batch,
+        );
+    }
+    store.write(&[batch.finish().expect("a small batch")]).expect("it is written");
+    let even = |value: &dyn Fn(u32) -> String| {
+        (0..8_000).map(|at| format!("'{}'", value(2 * at))).collect::<Vec<_>>().join(",")
+    };
+    let lists = [("WorkflowId", even(&workflow_id)), ("RunId", even(&run_id)), ("Size", even(&|at| at.to_string()))];
+    for (name, values) in lists {
+        let filter = Filter::parse(&format!("{name} IN ({values})"), &custom()).expect("a valid query");
+        let (rows, count) = (store.view(), list(&filter, 0, Bytes::new(), true));
+        let mut search = Search::new(&*rows, &filter, &count, 0, Instant::now() + LONG);
+        search.slots(0..keys::SLOTS, &(0..keys::SLOTS), &filter.plans()[0]).expect("it answers");
+        assert_eq!(search.page.count, i64::from(RUNS / 2), "{name}");
+        // One seek for each value in each slot would be eight million.
+        assert!(search.cost < 10_000 * SEEK_COST, "{name} cost {}", search.cost);
     }
 }
 

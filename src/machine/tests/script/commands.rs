@@ -19,6 +19,7 @@
 //! | `bad-binary sum reason=broken` | an operator says that a binary of workers is bad |
 //! | `pause`, `unpause`, `options mask=priority priority=1` | an operator, of the whole workflow; `pin=name.build` or `auto-upgrade` for the mask `versioning_override` |
 //! | `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`, `delete-standalone` | clients of standalone activities (`standalone.rs`) |
+//! | `signal job=1` | a client's or operator's command on behalf of a batch job |
 //! | `deliver` | delivers outbox rows and their answers until none is left |
 //! | `deliver-only wf`, `answer-only`, `forget` | delivers the oldest row of a chain (`to=`: to that one); hands its answer back; tells the receiver that the row is gone |
 
@@ -31,9 +32,10 @@ mod worker;
 use std::collections::BTreeMap;
 
 use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::stamp::QueueLevels;
 use bristlecone_proto::chain::{
-    ActivityStarted, Answer, Forget, Harden, Poll, Purge, Raze, StartActivity, StartWorkflowTask, StickyUnavailable,
-    UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
+    ActivityStarted, Answer, Forget, Harden, Input, Origin, Poll, Purge, Raze, StartActivity, StartWorkflowTask,
+    StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution};
@@ -104,7 +106,9 @@ impl Commands {
             _ => {
                 let kind = self.input(step).unwrap_or_else(|| panic!("{script}: unknown command {line:?}"));
                 let chain = schedules::chain_of(line).unwrap_or_else(|| chain_of(line));
-                let outcome = self.shell.send(&chain, of(kind));
+                let job = line.or("job", "0").parse().expect("the number of a batch job");
+                let origin = (job != 0).then(|| Origin { batch_job: job, ..Origin::default() });
+                let outcome = self.shell.send(&chain, Input { origin, ..of(kind) });
                 self.remember(line, &outcome);
                 print::outcome(&outcome, &mut self.names)
             }
@@ -305,6 +309,10 @@ impl Commands {
             "pending_signals_max" => limits.pending_signals_max = number as usize,
             "pending_cancels_max" => limits.pending_cancels_max = number as usize,
             "priority_levels" => limits.priority_levels = number as u8,
+            "levels_of_queue_urgent" => {
+                let levels = QueueLevels { workflow: number as u8, activity: number as u8 };
+                limits.queue_priority_levels.insert("urgent".into(), levels);
+            }
             "eager_activities" => limits.eager_activities = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,
             "search_attribute_bytes_max" => limits.search_attribute_bytes_max = number as usize,

@@ -1,0 +1,194 @@
+//! Batch jobs touch and count each workflow once, while workflows close and continue as new, and across a failover.
+
+#![allow(deprecated, reason = "the API gives some of what today's tools send new names")]
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::temporal::api::batch::v1::{BatchOperationReset, BatchOperationSignal};
+use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
+use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, CommandType, EventType, ResetType};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as Event;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeBatchOperationRequest, DescribeBatchOperationResponse, PollWorkflowTaskQueueRequest,
+    RespondWorkflowTaskCompletedRequest, StartBatchOperationRequest,
+};
+use futures::stream::{self, StreamExt};
+
+const TIME: Duration = Duration::from_secs(180);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_touches_each_workflow_once() {
+    // Several pages of a job.
+    let workflows = if std::env::var_os("BRISTLECONE_FULL").is_some() { 2_500 } else { 130 };
+    let mut cluster = Cluster::unstarted("batch", 1);
+    cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses()).with_times(Duration::from_secs(30), TIME);
+    let workers: Vec<_> = (0..4).map(|_| tokio::spawn(work(api.clone()))).collect();
+    resets_that_close_and_a_crash(&mut cluster, &api, workflows).await;
+    runs_that_continue_as_new_before_their_turn(&api).await;
+    workers.iter().for_each(tokio::task::JoinHandle::abort);
+}
+
+/// The reset run and the new one both move among the closed runs, where a listing would show them again.
+async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
+    start(api, "Reset", workflows).await;
+    for number in 0..workflows {
+        until("the first workflow task", TIME, || async {
+            let events = api.describe(&format!("Reset-{number}")).await.expect("described").history_length;
+            if events >= 4 { Ok(()) } else { Err(events) }
+        })
+        .await;
+    }
+    let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
+    begin(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0)).await;
+    // More is done than the job has recorded: it will retry that, on workflows that have moved on by two runs.
+    until("some resets", TIME, || async {
+        let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
+        if closed >= 10 { Ok(()) } else { Err(closed) }
+    })
+    .await;
+    cluster.node(1).kill();
+    cluster.node(1).start().expect("the program starts");
+    api.start("Reset-late", "Reset", "nobody-polls-this", &(), "late").await.expect("started");
+    assert_eq!(counts(api, "reset").await, (workflows, 0));
+    until("the end of the new runs", TIME, || async {
+        let open = api.count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'").await.expect("counted");
+        if open == 0 { Ok(()) } else { Err(open) }
+    })
+    .await;
+    let mut runs = runs_by_workflow(api, "Reset").await;
+    assert_eq!(runs.remove("Reset-late").map(|runs| runs.len()), Some(1), "it started after the job");
+    let wrong: Vec<_> = runs.iter().filter(|(_, runs)| runs.len() != 3).collect();
+    assert!(wrong.is_empty(), "the first run, the reset one and its continuation were expected: {wrong:?}");
+
+    begin(api, job("delete", "WorkflowType = 'Reset'", Operation::DeletionOperation(Default::default()), 0.0)).await;
+    assert_eq!(counts(api, "delete").await, (3 * workflows + 1, 0));
+    assert_eq!(api.count("WorkflowType = 'Reset'").await.expect("counted"), 0);
+}
+
+/// These jobs are slow, so most of the runs that they found are closed by the time of their operation.
+async fn runs_that_continue_as_new_before_their_turn(api: &Api) {
+    const WORKFLOWS: i64 = 12;
+    const QUERY: &str = "WorkflowType = 'Loop' AND ExecutionStatus = 'Running'";
+    start(api, "Loop", WORKFLOWS).await;
+    let signal = Operation::SignalOperation(BatchOperationSignal { signal: "hello".into(), ..Default::default() });
+    begin(api, job("signal", QUERY, signal, 3.0)).await;
+    assert_eq!(counts(api, "signal").await, (WORKFLOWS, 0));
+    begin(api, job("cancel", QUERY, Operation::CancellationOperation(Default::default()), 3.0)).await;
+    assert_eq!(counts(api, "cancel").await, (WORKFLOWS, 0));
+    let executions = ["Loop-0", "Loop-0"].map(|id| execution(id, "")).into();
+    let terminate = Operation::TerminationOperation(Default::default());
+    begin(api, StartBatchOperationRequest { executions, ..job("named", "", terminate.clone(), 0.0) }).await;
+    assert_eq!(counts(api, "named").await, (1, 0));
+    begin(api, job("terminate", QUERY, terminate, 3.0)).await;
+    assert_eq!(counts(api, "terminate").await, (WORKFLOWS - 1, 0));
+    for (workflow_id, runs) in runs_by_workflow(api, "Loop").await {
+        let mut events = Vec::new();
+        for run_id in runs {
+            events.extend(api.history(&workflow_id, &run_id).await.expect("a history"));
+        }
+        let count = |kind| events.iter().filter(|event| event.event_type() == kind).count();
+        let touches = [
+            EventType::WorkflowExecutionSignaled,
+            EventType::WorkflowExecutionCancelRequested,
+            EventType::WorkflowExecutionTerminated,
+        ];
+        assert_eq!(touches.map(count), [1, 1, 1], "{workflow_id}");
+    }
+
+    start(api, "Loop", WORKFLOWS).await;
+    begin(api, job("delete-open", QUERY, Operation::DeletionOperation(Default::default()), 3.0)).await;
+    assert_eq!(counts(api, "delete-open").await, (WORKFLOWS, 0));
+    assert_eq!(api.count(QUERY).await.expect("counted"), 0);
+}
+
+/// A `Loop` always continues as new. A `Reset` waits; once reset it continues as new, and that run completes.
+async fn work(api: Api) {
+    loop {
+        let task_queue = Some(TaskQueue { name: "batch".into(), ..Default::default() });
+        let poll = PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+        let polled =
+            api.call(poll, |mut client, poll| async move { client.poll_workflow_task_queue(poll).await }).await;
+        let Some(task) = polled.ok().filter(|task| !task.task_token.is_empty()) else { continue };
+        let events = task.history.unwrap_or_default().events;
+        let was_reset = events.iter().any(|event| event.event_type() == EventType::WorkflowTaskFailed);
+        let continues_another = events.iter().any(|event| {
+            matches!(&event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(it)) if !it.continued_execution_run_id.is_empty())
+        });
+        let command = if was_reset || task.workflow_type.is_some_and(|kind| kind.name == "Loop") {
+            let attributes = Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(Default::default());
+            Some((CommandType::ContinueAsNewWorkflowExecution, attributes))
+        } else {
+            let attributes = Attributes::CompleteWorkflowExecutionCommandAttributes(Default::default());
+            continues_another.then_some((CommandType::CompleteWorkflowExecution, attributes))
+        };
+        let command = command.map(|(kind, attributes)| Command {
+            command_type: kind.into(),
+            attributes: Some(attributes),
+            ..Default::default()
+        });
+        let complete = RespondWorkflowTaskCompletedRequest {
+            namespace: NAMESPACE.into(),
+            task_token: task.task_token,
+            commands: command.into_iter().collect(),
+            ..Default::default()
+        };
+        // A job may have closed the run.
+        drop(
+            api.call(complete, |mut client, it| async move { client.respond_workflow_task_completed(it).await }).await,
+        );
+    }
+}
+
+async fn start(api: &Api, workflow_type: &str, count: i64) {
+    let start = |number| async move {
+        let (id, request_id) = (format!("{workflow_type}-{number}"), rand::random::<u64>().to_string());
+        api.start(&id, workflow_type, "batch", &(), &request_id).await.expect("started");
+    };
+    stream::iter(0..count).for_each_concurrent(16, start).await;
+}
+
+async fn runs_by_workflow(api: &Api, workflow_type: &str) -> BTreeMap<String, Vec<String>> {
+    let mut runs: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for info in api.list(&format!("WorkflowType = '{workflow_type}'")).await.expect("listed") {
+        let execution = info.execution.expect("an execution");
+        runs.entry(execution.workflow_id).or_default().push(execution.run_id);
+    }
+    runs
+}
+
+fn job(job_id: &str, query: &str, operation: Operation, per_second: f32) -> StartBatchOperationRequest {
+    StartBatchOperationRequest {
+        namespace: NAMESPACE.into(),
+        job_id: job_id.into(),
+        reason: "a test".into(),
+        visibility_query: query.into(),
+        operation: Some(operation),
+        max_operations_per_second: per_second,
+        ..Default::default()
+    }
+}
+
+async fn begin(api: &Api, job: StartBatchOperationRequest) {
+    api.call(job, |mut client, job| async move { client.start_batch_operation(job).await }).await.expect("it begins");
+}
+
+/// Waits for a job's end; how many operations succeeded and failed.
+async fn counts(api: &Api, job_id: &str) -> (i64, i64) {
+    let describe = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: job_id.into() };
+    let job: DescribeBatchOperationResponse = until("the end of the job", TIME, || async {
+        let job = api.call(describe.clone(), |mut client, it| async move { client.describe_batch_operation(it).await });
+        let job = job.await.expect("described");
+        if job.state() == BatchOperationState::Running { Err(job) } else { Ok(job) }
+    })
+    .await;
+    assert_eq!(job.state(), BatchOperationState::Completed, "{job:?}");
+    (job.complete_operation_count, job.failure_operation_count)
+}

@@ -1,0 +1,219 @@
+//! Full-text matching for attributes of type Text.
+//!
+//! # Contract
+//! The rules are those of Temporal on SQLite (FTS5 with `unicode61 remove_diacritics 2`). A value is a sequence of
+//! tokens: runs of letters and digits, in lower case, without Latin diacritics. A query is split at spaces into terms.
+//! A term matches if its tokens occur in the value consecutively; the query matches if any term does.
+//!
+//! The index stores [`words`], which keep their diacritics. That form is part of the storage format, so a lookup covers
+//! every spelling of a token instead: see [`probes`].
+
+use std::ops::RangeInclusive;
+
+use super::plan::Probe;
+
+/// Combining diacritics. After a letter they are dropped and do not end the token.
+const MARKS: RangeInclusive<char> = '\u{300}'..='\u{331}';
+/// `İ` is the only letter whose lower case contains a mark, so this one can occur inside an index word.
+const DOT_ABOVE: char = '\u{307}';
+/// Where Latin Extended Additional begins. Most other alphabets lie between it and the first Latin blocks.
+const LATIN_ADDITIONAL: char = '\u{1e00}';
+
+/// Each letter with the lower-case letters that fold to it, in ascending order.
+const FOLDS: [(char, &str); 35] = [
+    ('a', "àáâãäåāăąǎǟǡǻȁȃȧḁạảấầẩẫậắằẳẵặ"),
+    ('b', "ḃḅḇ"),
+    ('c', "çćĉċčḉ"),
+    ('d', "ďḋḍḏḑḓ"),
+    ('e', "èéêëēĕėęěȅȇȩḕḗḙḛḝẹẻẽếềểễệ"),
+    ('f', "ḟ"),
+    ('g', "ĝğġģǧǵḡ"),
+    ('h', "ĥȟḣḥḧḩḫẖ"),
+    ('i', "ìíîïĩīĭįǐȉȋḭḯỉị"),
+    ('j', "ĵǰ"),
+    ('k', "ķǩḱḳḵ"),
+    ('l', "ĺļľḷḹḻḽ"),
+    ('m', "ḿṁṃ"),
+    ('n', "ñńņňǹṅṇṉṋ"),
+    ('o', "òóôõöōŏőơǒǫǭȍȏȫȭȯȱṍṏṑṓọỏốồổỗộớờởỡợ"),
+    ('p', "ṕṗ"),
+    ('r', "ŕŗřȑȓṙṛṝṟ"),
+    ('s', "śŝşšſșṡṣṥṧṩẛ"),
+    ('t', "ţťțṫṭṯṱẗ"),
+    ('u', "ùúûüũūŭůűųưǔǖǘǚǜȕȗṳṵṷṹṻụủứừửữự"),
+    ('v', "ṽṿ"),
+    ('w', "ŵẁẃẅẇẉẘ"),
+    ('x', "ẋẍ"),
+    ('y', "ýÿŷȳẏẙỳỵỷỹ"),
+    ('z', "źżžẑẓẕ"),
+    ('β', "ϐ"),
+    ('ε', "ϵ"),
+    ('θ', "ϑ"),
+    ('ι', "\u{1fbe}"),
+    ('κ', "ϰ"),
+    ('μ', "\u{b5}"),
+    ('π', "ϖ"),
+    ('ρ', "ϱ"),
+    ('σ', "ς"),
+    ('φ', "ϕ"),
+];
+
+/// The right-hand side of a Text comparison, tokenized once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TextQuery {
+    source: String,
+    /// The tokens of each term that has any.
+    terms: Vec<Vec<String>>,
+}
+
+impl TextQuery {
+    pub fn new(source: String) -> Self {
+        let terms = source.split(' ').map(tokens).filter(|term| !term.is_empty()).collect();
+        Self { source, terms }
+    }
+
+    /// The query as it was written.
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    pub(super) fn token_count(&self) -> usize {
+        self.terms.iter().map(Vec::len).sum()
+    }
+
+    pub(super) fn matches(&self, value: &str) -> bool {
+        let value = tokens(value);
+        self.terms.iter().any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
+    }
+
+    /// Index lookups that together find every value that matches.
+    pub(super) fn probes(&self) -> Vec<Probe> {
+        // A match contains every token of a term. The longest one is likely to be the rarest.
+        let longest = self.terms.iter().filter_map(|term| term.iter().max_by_key(|token| token.len()));
+        longest.flat_map(|token| probes(token)).collect()
+    }
+}
+
+/// The words under which a value is indexed: runs of letters and digits, in lower case.
+///
+/// Index rows are removed by computing them again, so this must not change for stored data.
+pub fn words(text: &str) -> Vec<String> {
+    text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+}
+
+fn tokens(text: &str) -> Vec<String> {
+    let mut tokens = Vec::new();
+    let mut token = String::new();
+    for c in text.chars() {
+        if c.is_alphanumeric() {
+            token.extend(c.to_lowercase().filter(|c| *c != DOT_ABOVE).map(fold));
+        } else if !(token.is_empty() || MARKS.contains(&c) && token.ends_with(char::is_alphabetic)) {
+            tokens.push(std::mem::take(&mut token));
+        }
+    }
+    tokens.extend(Some(token).filter(|token| !token.is_empty()));
+    tokens
+}
+
+fn fold(c: char) -> char {
+    if c.is_ascii() || c >= '\u{2000}' {
+        return c;
+    }
+    FOLDS.iter().find(|(_, variants)| variants.contains(c)).map_or(c, |(base, _)| *base)
+}
+
+/// Lookups for every index word that a value with this token can have: the token itself; words that first differ from
+/// it in a letter with a diacritic; and its prefixes, because a combining mark ends an index word.
+fn probes(token: &str) -> Vec<Probe> {
+    /// Letters beyond these are covered by one range, which bounds the lookups for a long token.
+    const LETTERS_MAX: usize = 24;
+    let mut probes = Vec::new();
+    for (count, (at, letter)) in token.char_indices().enumerate() {
+        let prefix = token.get(..at).unwrap_or_default();
+        if count == LETTERS_MAX {
+            probes.push(Probe::Words { first: prefix.to_owned(), last: prefix.to_owned() });
+            return probes;
+        }
+        if prefix.ends_with(char::is_alphabetic) {
+            probes.push(Probe::Word(prefix.to_owned()));
+        }
+        let variants = FOLDS.iter().find(|(base, _)| *base == letter).map_or("", |(_, variants)| variants);
+        // After a Latin prefix other alphabets are rare, so one range does for both blocks.
+        let split = variants.find(|c| at == 0 && c >= LATIN_ADDITIONAL).unwrap_or(0);
+        let blocks = [variants.get(..split), variants.get(split..)];
+        for block in blocks.into_iter().flatten() {
+            if let (Some(first), Some(last)) = (block.chars().next(), block.chars().next_back()) {
+                probes.push(Probe::Words { first: format!("{prefix}{first}"), last: format!("{prefix}{last}") });
+            }
+        }
+        if letter == 'i' {
+            let dotted = format!("{prefix}i{DOT_ABOVE}");
+            probes.push(Probe::Words { first: dotted.clone(), last: dotted });
+        }
+    }
+    probes.push(Probe::Word(token.to_owned()));
+    probes
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The expected answers are those of Temporal 1.31 on SQLite.
+    #[test]
+    fn a_term_matches_as_a_phrase_and_any_term_is_enough() {
+        let cases = [
+            ("orders_eu", "orders_eu", true),
+            ("orders_eu", "users_eu", false),
+            ("orders_eu", "orders_us", false),
+            ("orders_eu", "eu orders", false),
+            ("orders-eu", "new orders_eu", true),
+            ("orders eu", "users_eu", true),
+            ("orders\teu", "users_eu", false),
+            ("nothing_eu", "orders_eu", false),
+            ("ann@example.com", "bob@example.com", false),
+            ("example.com", "bob@example.com", true),
+            ("ann.com", "ann@example.com", false),
+            ("ord*", "orders", false),
+            ("---", "a --- b", false),
+            ("--- eu", "orders_eu", true),
+            ("cafe", "Café Crème", true),
+            ("CAFÉ", "Cafe\u{301} noir", true),
+            ("re", "re\u{301}sume\u{301}", false),
+            ("istanbul", "İstanbul", true),
+            ("strasse", "Straße", false),
+            ("ore", "ØRE", false),
+            ("οδοσ", "ΟΔΟΣ", true),
+            ("οδος", "ΟΔΟΣ", true),
+            ("ελλαδα", "Ελλάδα", false),
+            ("иод", "йод", false),
+            ("東京", "東京タワー", false),
+            ("x", "x²", false),
+        ];
+        for (query, value, expected) in cases {
+            assert_eq!(TextQuery::new(query.to_owned()).matches(value), expected, "{query:?} in {value:?}");
+        }
+    }
+
+    #[test]
+    fn variants_are_sorted() {
+        assert!(FOLDS.iter().all(|(_, variants)| variants.chars().is_sorted()));
+    }
+
+    proptest! {
+        #[test]
+        fn the_probes_of_a_token_find_its_value(value in "[aAiİeéÉẹçsſΣσςµøж1 _\u{301}\u{307}]{0,12}|[aié\u{301}]{20,40}") {
+            let words = words(&value);
+            for token in tokens(&value) {
+                let finds = |probe: &Probe| words.iter().any(|word| match probe {
+                    Probe::Word(wanted) => word == wanted,
+                    Probe::Words { first, last } => word >= first && (word <= last || word.starts_with(last.as_str())),
+                    _ => false,
+                });
+                prop_assert!(probes(&token).iter().any(finds), "{:?} in {:?}", token, words);
+            }
+        }
+    }
+}

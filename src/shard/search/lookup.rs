@@ -1,0 +1,122 @@
+//! Narrows a plan with many index ranges to those that have rows in a slot.
+//!
+//! # Contract
+//! A list of 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges sorted, one seek skips all that
+//! end before the next stored row, so a slot costs at most as many seeks as it has distinct values. Long lists of
+//! workflow ids need no seek for that: an id determines its slot.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bristlecone_storage::state::keys::{self, Slot};
+use bristlecone_storage::state::{Cursor, Direction, KeyRange};
+
+use super::{SEEK_COST, Search, SearchError};
+use crate::filter::{Access, Probe, Value};
+
+/// Plans up to this length are used as they are: narrowing costs one more seek for each range that has rows.
+const SHORT_PLAN: usize = 8;
+/// More workflow ids than these are grouped by slot.
+const SHORT_ID_LIST: usize = 64;
+
+/// A plan, prepared for use in many slots.
+pub(super) struct Lookup<'a> {
+    plan: &'a [Access],
+    /// Sorted by start.
+    ranges: Vec<Span>,
+    /// Positions in the plan of the workflow ids that each slot owns.
+    ids: BTreeMap<Slot, Vec<usize>>,
+}
+
+/// A key range without its slot.
+struct Span {
+    start: Vec<u8>,
+    end: Vec<u8>,
+    /// Position in `ranges` of the one that ends last among this and the earlier ones.
+    farthest: usize,
+    /// Position in the plan.
+    access: usize,
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) fn new(search: &Search<'_>, plan: &'a [Access]) -> Self {
+        let mut lookup = Self { plan, ranges: Vec::new(), ids: BTreeMap::new() };
+        if plan.len() <= SHORT_PLAN {
+            return lookup;
+        }
+        let groups_ids = plan.iter().filter_map(workflow_id).count() > SHORT_ID_LIST;
+        for (at, access) in plan.iter().enumerate() {
+            if let Some(id) = workflow_id(access).filter(|_| groups_ids) {
+                lookup.ids.entry(keys::slot_of(&search.list.namespace_id, id)).or_default().push(at);
+                continue;
+            }
+            for rows in search.rows(0, access).into_iter().filter(|rows| rows.range.start < rows.range.end) {
+                let (start, end) = (without_slot(&rows.range.start), without_slot(&rows.range.end));
+                lookup.ranges.push(Span { start, end, farthest: 0, access: at });
+            }
+        }
+        lookup.ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        let mut farthest = (0, Vec::new());
+        for (at, span) in lookup.ranges.iter_mut().enumerate() {
+            if span.end > farthest.1 {
+                farthest = (at, span.end.clone());
+            }
+            span.farthest = farthest.0;
+        }
+        lookup
+    }
+
+    /// The accesses of the plan that may find rows in this slot.
+    pub(super) fn in_slot(
+        &self,
+        search: &mut Search<'_>,
+        slot: Slot,
+        cursor: &mut dyn Cursor,
+    ) -> Result<Cow<'a, [Access]>, SearchError> {
+        if self.plan.len() <= SHORT_PLAN {
+            return Ok(Cow::Borrowed(self.plan));
+        }
+        let in_slot = |key: &[u8]| [&slot.to_be_bytes()[..], key].concat();
+        let mut present = self.ids.get(&slot).cloned().unwrap_or_default();
+        let mut rest = self.ranges.as_slice();
+        while let (Some(first), Some(last)) = (rest.first(), rest.last()) {
+            if search.cost >= search.cost_max {
+                break;
+            }
+            search.cost += SEEK_COST;
+            search.look_at_clock()?;
+            let mut found = None;
+            let range = KeyRange::new(in_slot(&first.start), in_slot(self.reach(last)));
+            cursor.scan(&range, Direction::Forward, &mut |key, _| {
+                found = Some(without_slot(key));
+                ControlFlow::Break(())
+            })?;
+            let Some(found) = found else { break };
+            // No row lies between the first start and `found`, so a range that starts by then either holds it or is empty.
+            let (started, later) = rest.split_at(rest.partition_point(|span| span.start <= found).max(1));
+            let empty = started.partition_point(|span| self.reach(span) <= found.as_slice());
+            present.extend(started.iter().skip(empty).filter(|span| span.end > found).map(|span| span.access));
+            rest = later;
+        }
+        present.sort_unstable();
+        present.dedup();
+        Ok(present.into_iter().filter_map(|at| self.plan.get(at).cloned()).collect())
+    }
+
+    /// The greatest end among this range and those before it.
+    fn reach(&self, span: &Span) -> &[u8] {
+        self.ranges.get(span.farthest).map_or(&[], |farthest| farthest.end.as_slice())
+    }
+}
+
+fn workflow_id(access: &Access) -> Option<&str> {
+    match access {
+        Access::Index { name, probe: Probe::Is(Value::Text(id)) } if name == "WorkflowId" => Some(id),
+        _ => None,
+    }
+}
+
+fn without_slot(key: &[u8]) -> Vec<u8> {
+    key.get(size_of::<Slot>()..).unwrap_or_default().to_vec()
+}

@@ -1,0 +1,142 @@
+//! A shard's part of a batch job's scan: matching runs by slot and workflow id.
+//!
+//! # Contract
+//! A listing is ordered by close time, so a run moves when it closes, and a job that pages through one meets runs twice.
+//! Slot and workflow id never change and are shared by all runs of a workflow: a scan passes each workflow once,
+//! whatever happens to it meanwhile. Within a workflow the open run comes first, then the latest closed.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bristlecone_machine::stamp::nanos;
+use bristlecone_proto::node::{ListPage, ListShards, Scan, ScanPosition, list_page};
+use bristlecone_proto::record::{self, Visibility};
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, Slot};
+use bristlecone_storage::state::{Error, Read, StateStore};
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Lookup, Search, SearchError, choose};
+use crate::filter::{Attribute, Check, Filter, Order, Sort, Value};
+
+/// Scans from the requested position until a page is full, the shard or the scan ends, or time is up. A position outside
+/// the shard's `slots` gets a page without `next`.
+pub(super) fn scan(
+    store: &dyn StateStore,
+    slots: Range<Slot>,
+    filter: &Filter,
+    list: &ListShards,
+    scan: &Scan,
+    time_max: Duration,
+) -> Result<ListPage, SearchError> {
+    let give_up = Instant::now() + time_max;
+    let from = scan.from.clone().unwrap_or_default();
+    let Some(first) = Slot::try_from(from.slot).ok().filter(|slot| slots.contains(slot)) else {
+        return Ok(ListPage::default());
+    };
+    // A position inside a slot restricts that slot only, so this page ends with it.
+    let end = if from.workflow_id.is_empty() { Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX) } else { first + 1 };
+    let end = end.clamp(first + 1, slots.end);
+    let filter = rest_of_slot(filter, &from);
+    let list = ListShards {
+        namespace_id: list.namespace_id.clone(),
+        page_size: list.page_size.max(1),
+        after: from.sort_key,
+        ..ListShards::default()
+    };
+    let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
+
+    let rows = store.view();
+    let plan = choose(&*rows, &(first..first + 1), &filter, &list, give_up)?;
+    let new_search = || Search::new(&*rows, &filter, &list, page_size, give_up);
+    let lookup = Lookup::new(&new_search(), &plan);
+    let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
+    let mut page = ListPage::default();
+    for slot in first..end {
+        let mut search = new_search();
+        let searched =
+            lookup.in_slot(&mut search, slot, &mut *cursor).and_then(|plan| search.slot(slot, &plan, &mut *cursor));
+        match searched {
+            Err(SearchError::TooLong) if slot > first => break,
+            searched => searched?,
+        }
+        let is_full = search.best.len() >= search.rows_max;
+        let slot_scan = SlotScan { rows: &*rows, slot, namespace_id: &list.namespace_id, scan };
+        let last = slot_scan.select(search.best, &mut page)?;
+        if is_full {
+            page.next = Some(last);
+            break;
+        }
+        page.next = Some(ScanPosition { slot: u32::from(slot) + 1, ..ScanPosition::default() });
+        if page.rows.len() >= page_size || Instant::now() > give_up {
+            break;
+        }
+    }
+    Ok(page)
+}
+
+/// The filter in the order of a scan, without the workflows before the position.
+fn rest_of_slot(filter: &Filter, from: &ScanPosition) -> Filter {
+    let attribute = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
+    let order_by = vec![Sort { attribute, descending: false }];
+    let filter = Filter { condition: filter.condition.clone(), group_by_status: false, order_by };
+    if from.workflow_id.is_empty() {
+        return filter;
+    }
+    let order = if from.sort_key.is_empty() { Order::Greater } else { Order::GreaterEqual };
+    filter.and("WorkflowId", Check::Order(order, Value::Text(from.workflow_id.clone())))
+}
+
+struct SlotScan<'a> {
+    rows: &'a dyn Read,
+    slot: Slot,
+    namespace_id: &'a str,
+    scan: &'a Scan,
+}
+
+impl SlotScan<'_> {
+    /// Adds the matches that the scan asks for to the page, and returns the position after the last match.
+    fn select(
+        &self,
+        matches: impl IntoIterator<Item = (Vec<u8>, Visibility)>,
+        page: &mut ListPage,
+    ) -> Result<ScanPosition, Error> {
+        let mut at = ScanPosition { slot: self.slot.into(), ..ScanPosition::default() };
+        for (sort_key, run) in matches {
+            if at.workflow_id == run.workflow_id && at.sort_key.is_empty() {
+                continue;
+            }
+            let is_selected = self.had_started(&run)?;
+            at.workflow_id.clone_from(&run.workflow_id);
+            at.sort_key = if is_selected && !self.scan.every_run { Bytes::new() } else { sort_key.into() };
+            if is_selected {
+                let Visibility { workflow_id, run_id, status, start_time, .. } = run;
+                let visibility = Visibility { workflow_id, run_id, status, start_time, ..Visibility::default() };
+                page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility: Some(visibility) });
+            }
+        }
+        Ok(at)
+    }
+
+    /// Whether the run, or the first run of the workflow that it continues, started by the scan's limit.
+    fn had_started(&self, run: &Visibility) -> Result<bool, Error> {
+        let in_time = |run: &Visibility| run.start_time.as_ref().map_or(0, nanos) <= self.scan.started_until;
+        if in_time(run) {
+            return Ok(true);
+        }
+        let chain: Option<record::Chain> =
+            self.get(&Key::chain(self.namespace_id, &run.workflow_id, ChainRow::Record))?;
+        let Some(first_run_id) = chain.map(|chain| chain.first_run_id).filter(|id| !id.is_empty()) else {
+            return Ok(false);
+        };
+        let first =
+            self.get(&Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(&first_run_id) })?;
+        // A first run that is gone has passed its retention, or was deleted by this job.
+        Ok(first.as_ref().is_none_or(in_time))
+    }
+
+    fn get<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, Error> {
+        Ok(self.rows.get(&key.encode(self.slot))?.and_then(|row| M::decode(&row[..]).ok()))
+    }
+}
