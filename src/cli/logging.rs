@@ -42,7 +42,7 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn filter(level: &str) -> anyhow::Result<EnvFilter> {
+pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let directives = match level {
         "never" => "off".to_string(),
         "off" | "error" => level.to_string(),

@@ -6,6 +6,7 @@
 //! serve.rs      runs a node to its end     logging.rs    logs, and what a panic says
 //! cluster/      the operator's commands    bench.rs      a load on any server
 //! visibility.rs  are listings right?        say.rs        what they print
+//! config.rs     checks configuration files
 //! debug.rs, rows.rs, version.rs, completion.rs
 //! ```
 //!
@@ -22,6 +23,7 @@
 mod bench;
 mod cluster;
 mod completion;
+mod config;
 mod debug;
 mod logging;
 mod rows;
@@ -77,6 +79,9 @@ enum Command {
     /// Looks whether listings show what there is, and makes them so.
     #[command(subcommand, after_help = EXIT_CODES)]
     Visibility(visibility::Command),
+    /// Checks configuration files.
+    #[command(subcommand)]
+    Config(config::Command),
     /// Puts a load on any server of the API and measures it; exits with 2 when a workflow came out wrong.
     Bench(bench::Args),
     /// Looks into the program itself.
@@ -122,6 +127,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
         Command::Cluster(command) => cluster::run(command),
         Command::Visibility(command) => visibility::run(command),
+        Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::run(args),
         Command::Debug(command) => debug::run(&command),
         Command::Completion(args) => Ok(completion::run(&args)),

@@ -117,6 +117,15 @@ impl Settings {
         }
     }
 
+    /// Takes out `--set` and `--dynamic-config`.
+    pub(super) fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
+        (self.set.take(), self.dynamic_config.take())
+    }
+
+    pub(super) fn has_data_dir(&self) -> bool {
+        self.data_dir.is_some()
+    }
+
     pub(super) fn log_level(&self) -> &str {
         self.log_level.as_deref().unwrap_or(LOG_LEVEL_DEFAULT)
     }
@@ -302,7 +311,7 @@ mod tests {
             ("--data-dir /d --internal-listen 0.0.0.0:7234", "Say --insecure"),
             ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "say --advertise HOST:PORT too"),
             ("--data-dir /d --advertise here", "is not HOST:PORT"),
-            ("--data-dir /d --set limit.x=1", "there is no such key"),
+            ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
             ("--data-dir /d --memory-limit 1GB", "neither a size"),
             ("--data-dir /d --memory-limit 1MiB", "too little"),
             ("--data-dir /d --listn x", "unexpected argument"),

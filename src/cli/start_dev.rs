@@ -101,11 +101,6 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     if let Some(path) = args.db_filename.as_deref().filter(|path| path.is_file()) {
         bail!("{} is a file: Bristlecone keeps its data in a directory", path.display());
     }
-    let (known, unknown): (Vec<_>, Vec<_>) =
-        args.dynamic_config_value.into_iter().partition(|setting| dynamic::is_known(&setting.key));
-    for setting in unknown {
-        dynamic::warn_of(&setting.key);
-    }
     let mut namespaces = vec!["default".to_string()];
     for namespace in args.namespace {
         if !namespaces.contains(&namespace) {
@@ -125,7 +120,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         ..NodeConfig::development(listen)
     };
-    dynamic::apply(&mut config.settings, &known)?;
+    dynamic::apply(&mut config.settings, &args.dynamic_config_value)?;
     Ok(config)
 }
 

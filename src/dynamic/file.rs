@@ -1,20 +1,39 @@
 //! The file: `key: [{value: X, constraints: {namespace: N, taskQueueName: Q, taskType: T}}]`, in YAML.
+//!
+//! # Contract
+//! An error is something that Temporal's loader rejects too (`common/dynamicconfig/yaml_loader.go`, v1.31). Everything
+//! else is loaded, and each part that has no effect is reported.
 
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 
-use anyhow::{Context, anyhow, bail, ensure};
-use saphyr::{LoadableYamlNode, MarkedYaml, Scalar, YamlData};
-use saphyr_parser::{Event, Parser};
 use serde_json::Value;
 
-use super::Settings;
-use super::keys::{self, Key, Scope};
+use super::keys::{Key, Scope};
+use super::names::{self, Meaning};
+use super::problem::{Problem, Severity};
+use super::yaml::{self, Field, Node};
+use super::{Settings, value};
 
-/// Lists and mappings within each other: a file that makes sense has four.
-const DEPTH_MAX: usize = 20;
+/// Unknown keys of a file for which the nearest known one is looked up; each takes about a millisecond.
+const SUGGESTIONS_MAX: usize = 100;
+/// Constraints that Temporal has for keys without effect here.
+const OTHER_CONSTRAINTS: [&str; 5] = ["namespaceid", "historytasktype", "shardid", "destination", "chasmtasktype"];
+
+/// What a file says, and what is wrong with it.
+#[derive(Debug, Default)]
+pub struct File {
+    /// No two have the same key and constraints.
+    pub entries: Vec<Entry>,
+    /// By line.
+    pub problems: Vec<Problem>,
+}
 
 /// One value of one key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Entry {
     pub key: &'static Key,
     pub value: Value,
@@ -37,194 +56,226 @@ pub enum TaskType {
     Nexus,
 }
 
-type Node<'a> = MarkedYaml<'a>;
-
-/// Reads a file. Keys that mean nothing here are warned of and left out.
-///
-/// # Errors
-/// It is no YAML, has a key that nobody knows, a value of the wrong kind, or a constraint that its key does not
-/// take; the message names the line.
-pub fn parse(text: &str) -> anyhow::Result<Vec<Entry>> {
-    check_depth(text)?;
-    let documents = Node::load_from_str(text).map_err(|error| anyhow!("{error}"))?;
-    ensure!(documents.len() <= 1, "there is more than one document");
-    let mut entries = Vec::new();
-    for (name, values) in documents.first().map(|document| pairs(document, "the file")).transpose()?.unwrap_or_default()
-    {
-        let line = name.span.start.line();
-        of_key(name, values, &mut entries).with_context(|| format!("line {line}"))?;
+impl Entry {
+    pub fn set(&self, settings: &mut Settings) {
+        self.key.set(settings, &self.value).expect("the values of a file are tried when it is read");
     }
-    Ok(entries)
+
+    /// Whether the entry holds for its task queue in this namespace (`None`: one that the file does not name).
+    pub fn applies_to(&self, namespace: Option<&str>, task_type: TaskType) -> bool {
+        self.constraints.namespace.as_deref().is_none_or(|only| Some(only) == namespace)
+            && self.constraints.task_type.is_none_or(|only| only == task_type)
+    }
 }
 
-/// The loader calls itself for each list within a list: there must not be so many that the stack ends.
-fn check_depth(text: &str) -> anyhow::Result<()> {
-    let mut depth = 0;
-    // What is no YAML, the loader says better.
-    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
-        match event {
-            Event::SequenceStart(..) | Event::MappingStart(..) => depth += 1,
-            Event::SequenceEnd | Event::MappingEnd => depth -= 1,
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        (self.key.name, &self.value, &self.constraints) == (other.key.name, &other.value, &other.constraints)
+    }
+}
+
+/// Reads a file to its end, whatever problems it has.
+pub fn parse(text: &str) -> File {
+    let mut reader = Reader::default();
+    match yaml::parse(text, &mut reader.file.problems) {
+        Ok(Some(root)) => reader.root(&root),
+        Ok(None) => {}
+        Err(problem) => reader.file.problems.push(problem),
+    }
+    reader.file.problems.sort_by_key(|problem| problem.line);
+    reader.file
+}
+
+#[derive(Default)]
+struct Reader {
+    file: File,
+    /// The key that is being read, as the file spells it.
+    name: String,
+    /// Whether that key acts. A mistake in one that does not is no reason to reject the file.
+    acts: bool,
+    unknown_keys: usize,
+    /// The line of the entry for each key and constraints.
+    taken: BTreeMap<(&'static str, Constraints), usize>,
+}
+
+impl Reader {
+    fn root(&mut self, root: &Node) {
+        let Some(fields) = root.fields() else {
+            let problem = Problem::new(Severity::Error, Some(root.line), "", "the file is not a mapping of keys");
+            return self.file.problems.push(problem);
+        };
+        let last: HashMap<String, usize> =
+            fields.iter().enumerate().map(|(at, field)| (field.name.to_ascii_lowercase(), at)).collect();
+        let mut keys: Vec<_> =
+            fields.iter().enumerate().map(|(at, field)| (at, field, names::meaning(&field.name))).collect();
+        // A key's own name wins over an alias.
+        keys.sort_by_key(|(.., meaning)| matches!(meaning, Meaning::Alias(_)));
+        for (at, field, meaning) in keys {
+            (self.name, self.acts) = (field.name.to_string(), meaning.key().is_some());
+            match last
+                .get(&field.name.to_ascii_lowercase())
+                .filter(|last| **last != at)
+                .and_then(|last| fields.get(*last))
+            {
+                Some(last) => {
+                    self.warn(field.line, format_args!("ignored: the key is set again on line {}", last.line))
+                }
+                None => self.key(field, meaning),
+            }
+        }
+    }
+
+    fn key(&mut self, field: &Field, meaning: Meaning) {
+        // All of its values may be commented out.
+        let items = field.value.items();
+        let mut values = Vec::new();
+        for item in items.unwrap_or_default() {
+            let Some((value, constraints)) = self.item(item) else { continue };
+            match meaning.key() {
+                Some(key) => self.entry(key, item.line, &value, constraints),
+                None => values.push(value),
+            }
+        }
+        self.unknown_keys += usize::from(matches!(meaning, Meaning::Unknown));
+        if let Some((severity, message)) = meaning.remark(&field.name, &values, self.unknown_keys <= SUGGESTIONS_MAX) {
+            self.report(severity, field.line, message);
+        }
+        if items.is_none() {
+            self.reject(field.line, "expected a list of values, such as [{value: 10}]");
+        }
+    }
+
+    /// The value and the constraints of an item of a key's list; `None` if it is ignored.
+    fn item(&mut self, item: &Node) -> Option<(Value, Constraints)> {
+        let Some(fields) = item.fields() else {
+            self.reject(item.line, "expected a mapping with value and constraints, such as {value: 10}");
+            return None;
+        };
+        let (mut value, mut constraints) = (None, Some(Constraints::default()));
+        self.warn_of_duplicates(fields);
+        for field in fields {
+            match &*field.name {
+                "value" => value = Some(field.value.to_json()).filter(|value| !value.is_null()),
+                "constraints" => constraints = self.constraints(&field.value),
+                other => self
+                    .warn(field.line, format_args!("field {other} is ignored: the fields are value and constraints")),
+            }
+        }
+        if value.is_none() {
+            self.warn(item.line, "entry ignored: it has no value");
+        }
+        value.zip(constraints)
+    }
+
+    /// `None` if they can never match.
+    fn constraints(&mut self, node: &Node) -> Option<Constraints> {
+        let Some(fields) = node.fields() else {
+            self.reject(node.line, "constraints must be a mapping, such as {namespace: default}");
+            return None;
+        };
+        self.warn_of_duplicates(fields);
+        let mut constraints = Constraints::default();
+        let mut can_match = true;
+        for Field { line, name, value } in fields {
+            let value = value.to_json();
+            // An empty name constrains nothing.
+            let text = value.as_str().map(|text| Some(text.to_owned()).filter(|text| !text.is_empty()));
+            match (name.to_ascii_lowercase().as_str(), text, task_type(&value)) {
+                ("namespace", Some(text), _) => constraints.namespace = text,
+                ("taskqueuename", Some(text), _) => constraints.task_queue = text,
+                ("tasktype", _, Some(task_type)) => constraints.task_type = Some(task_type),
+                (lower, ..) => {
+                    can_match = false;
+                    self.unusable_constraint(*line, name, lower, &value);
+                }
+            }
+        }
+        can_match.then_some(constraints)
+    }
+
+    fn unusable_constraint(&mut self, line: usize, name: &str, lower: &str, value: &Value) {
+        match lower {
+            "namespace" | "taskqueuename" => self.reject(line, format_args!("constraint {name} must be a string")),
+            "tasktype" if value.as_u64().is_some_and(|number| number > 0) => {
+                self.warn(line, format_args!("entry ignored: there is no task type {value}"));
+            }
+            "tasktype" => self.reject(line, format_args!("constraint {name} must be Workflow, Activity or Nexus")),
+            _ if !OTHER_CONSTRAINTS.contains(&lower) => self
+                .reject(line, format_args!("unknown constraint {name}: expected namespace, taskQueueName or taskType")),
+            _ if self.acts => {
+                self.warn(line, format_args!("entry ignored: constraint {name} does not apply to this key"))
+            }
             _ => {}
         }
-        ensure!(depth <= DEPTH_MAX, "line {}: lists within lists, more than {DEPTH_MAX}", span.start.line());
     }
-    Ok(())
-}
 
-fn of_key(name: &Node<'_>, values: &Node<'_>, entries: &mut Vec<Entry>) -> anyhow::Result<()> {
-    let name = name.data.as_str().context("a key is not a text")?;
-    let Some(key) = keys::find(name) else {
-        ensure!(keys::is_theirs(name), "there is no key {name}");
-        keys::warn_of(name);
-        return Ok(());
-    };
-    // All of its values may be commented out.
-    if matches!(values.data, YamlData::Value(Scalar::Null)) {
-        return Ok(());
-    }
-    let values = values.data.as_sequence().with_context(|| format!("{name} is not a list of values"))?;
-    for entry in values {
-        let line = entry.span.start.line();
-        entries.push(of_value(key, entry).with_context(|| format!("line {line}: {name}"))?);
-    }
-    Ok(())
-}
-
-fn of_value(key: &'static Key, entry: &Node<'_>) -> anyhow::Result<Entry> {
-    let (mut value, mut constraints) = (None, Constraints::default());
-    for (field, node) in pairs(entry, "an entry of the list")? {
-        match field.data.as_str() {
-            Some("value") => value = Some(json(node)?),
-            Some("constraints") => constraints = constraints_of(node)?,
-            other => bail!("an entry has value and constraints, not {other:?}"),
+    fn entry(&mut self, key: &'static Key, line: usize, value: &Value, constraints: Constraints) {
+        if let Some(reason) = never_matches(key, &constraints) {
+            return self.warn(line, format_args!("entry ignored: {reason}"));
         }
-    }
-    let value = value.context("an entry has no value")?;
-    key.set(&mut Settings::default(), &value)?;
-    let asked = match &constraints {
-        Constraints { task_queue: Some(_), .. } => Scope::Queue,
-        Constraints { namespace: Some(_), .. } => Scope::Namespace,
-        Constraints { task_type: Some(_), .. } => bail!("taskType goes with taskQueueName"),
-        _ => Scope::Cluster,
-    };
-    ensure!(
-        asked <= key.scope,
-        "it holds for a whole {}",
-        match key.scope {
-            Scope::Cluster => "cluster",
-            Scope::Namespace => "namespace",
-            Scope::Queue => "task queue",
+        let accepted = value::accept(key, value, &mut |severity, message| self.report(severity, line, message));
+        let value = match accepted {
+            Ok(value) => value,
+            Err(error) => return self.warn(line, format_args!("entry ignored: {}", error.root_cause())),
+        };
+        if let Some(first) = self.taken.get(&(key.name, constraints.clone())).copied() {
+            // Files that serve several releases give a setting under each of its names.
+            let severity = if key.name.eq_ignore_ascii_case(&self.name) { Severity::Warning } else { Severity::Note };
+            return self.report(severity, line, format_args!("entry ignored: line {first} has the same constraints"));
         }
-    );
-    let narrow_type = constraints.task_type.is_some() && constraints.namespace.is_none();
-    ensure!(!narrow_type, "taskType goes with namespace and taskQueueName");
-    Ok(Entry { key, value, constraints })
-}
-
-fn constraints_of(node: &Node<'_>) -> anyhow::Result<Constraints> {
-    let mut constraints = Constraints::default();
-    for (field, node) in pairs(node, "constraints")? {
-        let text = || node.data.as_str().map(str::to_owned).context("a constraint is not a text");
-        // Case matters as little as in keys.
-        match field.data.as_str().map(str::to_ascii_lowercase).as_deref() {
-            Some("namespace") => constraints.namespace = Some(text()?),
-            Some("taskqueuename") => constraints.task_queue = Some(text()?),
-            Some("tasktype") => constraints.task_type = Some(task_type(node)?),
-            other => bail!("constraints are namespace, taskQueueName and taskType, not {other:?}"),
-        }
+        self.taken.insert((key.name, constraints.clone()), line);
+        self.file.entries.push(Entry { key, value, constraints });
     }
-    Ok(constraints)
-}
 
-fn task_type(node: &Node<'_>) -> anyhow::Result<TaskType> {
-    match (node.data.as_str(), node.data.as_integer()) {
-        (Some(name), _) if name.eq_ignore_ascii_case("Workflow") => Ok(TaskType::Workflow),
-        (Some(name), _) if name.eq_ignore_ascii_case("Activity") => Ok(TaskType::Activity),
-        (Some(name), _) if name.eq_ignore_ascii_case("Nexus") => Ok(TaskType::Nexus),
-        (_, Some(1)) => Ok(TaskType::Workflow),
-        (_, Some(2)) => Ok(TaskType::Activity),
-        (_, Some(3)) => Ok(TaskType::Nexus),
-        _ => bail!("a taskType is Workflow, Activity or Nexus"),
-    }
-}
-
-/// The fields of a mapping; nothing at all has none.
-fn pairs<'a, 'b>(node: &'a Node<'b>, what: impl Display) -> anyhow::Result<Vec<(&'a Node<'b>, &'a Node<'b>)>> {
-    match &node.data {
-        YamlData::Mapping(mapping) => Ok(mapping.iter().collect()),
-        YamlData::Value(Scalar::Null) => Ok(Vec::new()),
-        _ => bail!("{what} is not a mapping"),
-    }
-}
-
-/// Lists are of names, mappings have the fields of retry policies; [`check_depth`] has seen how deep they go.
-fn json(node: &Node<'_>) -> anyhow::Result<Value> {
-    match &node.data {
-        YamlData::Value(Scalar::Boolean(value)) => Ok(Value::from(*value)),
-        YamlData::Value(Scalar::Integer(value)) => Ok(Value::from(*value)),
-        YamlData::Value(Scalar::FloatingPoint(value)) => Ok(Value::from(value.into_inner())),
-        YamlData::Value(Scalar::String(value)) => Ok(Value::from(value.as_ref())),
-        YamlData::Sequence(values) => values.iter().map(json).collect(),
-        YamlData::Mapping(fields) => {
-            let field = |(name, value): (&Node<'_>, &Node<'_>)| {
-                let name = name.data.as_str().context("the name of a field is not a text")?;
-                Ok((name.to_owned(), json(value)?))
-            };
-            fields.iter().map(field).collect()
-        }
-        _ => bail!("a value is a number, a text, true or false, a list or a mapping"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nothing_is_a_file_too() {
-        for text in ["", "# nothing\n", "{}", "matching.rps: [{value: 5}]"] {
-            assert!(parse(text).expect(text).is_empty(), "{text:?}");
+    /// A missing dash turns two entries into one with each field twice.
+    fn warn_of_duplicates(&mut self, fields: &[Field]) {
+        let mut lines = HashMap::new();
+        for field in fields {
+            if let Some(earlier) = lines.insert(&field.name, field.line) {
+                self.warn(
+                    earlier,
+                    format_args!("field {} is ignored: it is set again on line {}", field.name, field.line),
+                );
+            }
         }
     }
 
-    #[test]
-    fn values_may_be_lists_and_mappings() {
-        let text = "worker.protectedNamespaces: [{value: [a, b]}]\n\
-                    history.defaultActivityRetryPolicy:\n\
-                    - {value: {MaximumAttempts: 3}, constraints: {namespace: n}}";
-        let values: Vec<Value> = parse(text).expect(text).into_iter().map(|entry| entry.value).collect();
-        assert_eq!(values, [serde_json::json!(["a", "b"]), serde_json::json!({"MaximumAttempts": 3})]);
+    fn reject(&mut self, line: usize, message: impl Display) {
+        self.report(if self.acts { Severity::Error } else { Severity::Warning }, line, message);
     }
 
-    #[test]
-    fn mistakes_are_named_with_their_line() {
-        for (text, says) in [
-            ("a: [", "while parsing"),
-            ("- 1", "the file is not a mapping"),
-            ("{}\n---\n{}", "more than one document"),
-            ("- ".repeat(100_000).as_str(), "line 1: lists within lists"),
-            ("\nlimit.blobSiz: [{value: 1}]", "line 2: there is no key limit.blobSiz"),
-            ("limit.maxIDLength: 5", "line 1: limit.maxIDLength is not a list of values"),
-            (
-                "limit.maxIDLength:\n- value: 5\n- value: x",
-                "line 3: limit.maxIDLength: setting limit.maxIDLength: \"x\" is not a whole number",
-            ),
-            ("limit.maxIDLength:\n- {}", "line 2: limit.maxIDLength: an entry has no value"),
-            ("limit.maxIDLength:\n- 5", "an entry of the list is not a mapping"),
-            ("limit.maxIDLength:\n- {value: [1]}", "[1] is not a whole number"),
-            ("limit.maxIDLength:\n- {value: null}", "a value is a number, a text, true or false"),
-            ("limit.maxIDLength:\n- {val: 1}", "an entry has value and constraints, not Some(\"val\")"),
-            ("limit.maxIDLength:\n- {value: 1, constraints: {namespace: a}}", "it holds for a whole cluster"),
-            ("limit.blobSize.error:\n- {value: 1, constraints: {taskQueueName: q}}", "it holds for a whole namespace"),
-            ("limit.blobSize.error:\n- {value: 1, constraints: {shard: q}}", "constraints are namespace"),
-            (
-                "matching.longPollExpirationInterval:\n- {value: 1s, constraints: {taskQueueName: q, taskType: 1}}",
-                "taskType goes with namespace and taskQueueName",
-            ),
-        ] {
-            let error = format!("{:#}", parse(text).expect_err(text));
-            assert!(error.contains(says), "{text:?}: {error}");
+    fn warn(&mut self, line: usize, message: impl Display) {
+        self.report(Severity::Warning, line, message);
+    }
+
+    fn report(&mut self, severity: Severity, line: usize, message: impl Display) {
+        self.file.problems.push(Problem::new(severity, Some(line), &self.name, message));
+    }
+}
+
+/// Why Temporal would never select an entry with these constraints for the key.
+fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
+    let Constraints { namespace, task_queue, task_type } = constraints;
+    match key.scope {
+        Scope::Cluster if *constraints != Constraints::default() => {
+            Some("this key applies to the whole cluster and takes no constraints")
         }
+        Scope::Namespace if task_queue.is_some() || task_type.is_some() => {
+            Some("this key applies to a whole namespace and takes only the namespace constraint")
+        }
+        Scope::Queue if task_type.is_some() && (namespace.is_none() || task_queue.is_none()) => {
+            Some("taskType needs both namespace and taskQueueName")
+        }
+        Scope::Cluster | Scope::Namespace | Scope::Queue => None,
+    }
+}
+
+fn task_type(value: &Value) -> Option<TaskType> {
+    let name = value.as_str().map(str::to_ascii_uppercase).unwrap_or_default();
+    match (name.strip_prefix("TASK_QUEUE_TYPE_").unwrap_or(&name), value.as_u64()) {
+        ("WORKFLOW", _) | (_, Some(1)) => Some(TaskType::Workflow),
+        ("ACTIVITY", _) | (_, Some(2)) => Some(TaskType::Activity),
+        ("NEXUS", _) | (_, Some(3)) => Some(TaskType::Nexus),
+        _ => None,
     }
 }

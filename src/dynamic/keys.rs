@@ -2,14 +2,13 @@
 
 use std::str::FromStr;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use bristlecone_machine::stamp::{CallbackAddress, RetryDefaults};
 use serde_json::Value;
 
-use super::Settings;
-
-/// The keys that Temporal's server knows (v1.31.2), with or without a meaning here; sorted, whatever the case.
-const KNOWN: &str = include_str!("known.txt");
+use super::problem::{self, Problem, Severity};
+use super::{Settings, names, value};
+use crate::filter::parse_duration;
 
 /// What a value may be limited to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
@@ -53,39 +52,49 @@ impl FromStr for Setting {
     }
 }
 
-/// Whether a key means something here.
-pub fn is_known(key: &str) -> bool {
-    find(key).is_some()
-}
-
 /// The key of this name, whatever its case.
 pub fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name.eq_ignore_ascii_case(name))
 }
 
-/// Whether Temporal's server has such a key.
-pub fn is_theirs(name: &str) -> bool {
-    KNOWN.lines().any(|known| known.eq_ignore_ascii_case(name))
+/// The fields that are read from the maps in a key's value; `None` if its value has no maps.
+pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
+    match key.name {
+        "component.callbacks.allowedAddresses" => Some(&["Pattern", "AllowInsecure"]),
+        "history.defaultActivityRetryPolicy" | "history.defaultWorkflowRetryPolicy" => {
+            Some(&["InitialIntervalInSeconds", "MaximumIntervalCoefficient", "BackoffCoefficient", "MaximumAttempts"])
+        }
+        _ => None,
+    }
 }
 
-/// Tells of a key that is passed over.
-pub fn warn_of(key: &str) {
-    tracing::warn!(key, "this dynamic configuration key means nothing here");
-}
-
-/// Sets what a command line says. A key that means something to Temporal's server alone is warned of.
+/// Sets what a command line says, and logs what has no effect.
 ///
 /// # Errors
-/// A key is unknown, or its value is of the wrong kind or out of range; the message names the key.
+/// A value is of the wrong kind or out of range; the message names every such key.
 pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
-    for Setting { key, value } in given {
-        match find(key) {
-            Some(key) => key.set(settings, value)?,
-            None if is_theirs(key) => warn_of(key),
-            None => bail!("setting {key}: there is no such key"),
+    let (errors, others): (Vec<_>, Vec<_>) =
+        set_all(settings, given).into_iter().partition(|problem| problem.severity == Severity::Error);
+    others.iter().for_each(|problem| problem.log("command line"));
+    anyhow::ensure!(errors.is_empty(), "{}", problem::joined(&errors));
+    Ok(())
+}
+
+/// Sets what a command line says, as far as it is valid, and returns the problems with it.
+pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for Setting { key: name, value } in given {
+        let mut report = |severity, message: String| problems.push(Problem::new(severity, None, name, message));
+        let meaning = names::meaning(name);
+        if let Some((severity, message)) = meaning.remark(name, std::slice::from_ref(value), true) {
+            report(severity, message);
+        }
+        let Some(key) = meaning.key() else { continue };
+        if let Err(error) = value::accept(key, value, &mut report).and_then(|value| key.set(settings, &value)) {
+            report(Severity::Error, error.root_cause().to_string());
         }
     }
-    Ok(())
+    problems
 }
 
 /// One line of the table: name, scope, the field of the settings, and how its value is read.
@@ -117,7 +126,7 @@ const KEYS: &[Key] = &[
     key!("limit.mutableStateActivityFailureSize.warn", Namespace, number, warn.activity_failure_bytes),
     key!("limit.historySize.suggestContinueAsNew", Namespace, number, core.history_bytes_suggest),
     key!("limit.historyCount.suggestContinueAsNew", Namespace, number, core.history_events_suggest),
-    key!("matching.priorityLevels", Namespace, number, core.priority_levels),
+    key!("matching.priorityLevels", Queue, number, core.priority_levels),
     key!("limit.numPendingActivities.error", Namespace, number, core.pending_activities_max),
     key!("limit.numPendingChildExecutions.error", Namespace, number, core.pending_children_max),
     key!("limit.numPendingSignals.error", Namespace, number, core.pending_signals_max),
@@ -159,7 +168,7 @@ const KEYS: &[Key] = &[
     key!("frontend.WorkflowPauseEnabled", Namespace, flag, core.pause_enabled),
     key!("system.enableActivityEagerExecution", Namespace, flag, core.eager_activities),
     key!("matching.longPollExpirationInterval", Queue, milliseconds, edge.poll_ms),
-    key!("matching.maxFairnessKeyWeightOverrides", Namespace, number, edge.weight_overrides_max),
+    key!("matching.maxFairnessKeyWeightOverrides", Queue, number, edge.weight_overrides_max),
     key!("history.longPollExpirationInterval", Namespace, milliseconds, edge.history_wait_ms),
     key!("activity.longPollTimeout", Namespace, milliseconds, edge.activity_wait_ms),
     key!("activity.longPollBuffer", Namespace, milliseconds, edge.activity_wait_tail_ms),
@@ -226,7 +235,7 @@ fn names(names: &mut Vec<String>, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A list of maps with a `Pattern` and, perhaps, `AllowInsecure`.
+/// A list of maps with a `Pattern` and, perhaps, `AllowInsecure`. An entry without a pattern allows nothing.
 fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Result<()> {
     let address = |entry: &Value| {
         let mut address = CallbackAddress::default();
@@ -234,14 +243,15 @@ fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Resul
             match name.to_ascii_lowercase().as_str() {
                 "pattern" => address.pattern = value.as_str().unwrap_or_default().to_owned(),
                 "allowinsecure" => flag(&mut address.insecure, value)?,
-                _ => bail!("{name}: there is no such field"),
+                _ => {}
             }
         }
-        anyhow::ensure!(!address.pattern.is_empty(), "{entry} has no Pattern");
+        anyhow::ensure!(entry.is_object(), "{entry} is not a map");
         Ok(address)
     };
     let entries = value.as_array().ok_or_else(|| anyhow!("{value} is not a list"))?;
     *allowed = entries.iter().map(address).collect::<anyhow::Result<_>>()?;
+    allowed.retain(|address| !address.pattern.is_empty());
     Ok(())
 }
 
@@ -265,20 +275,22 @@ fn share(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A text such as `500ms`, `30s` or `1h30m`; a number, or one as a text, is seconds.
+/// A text such as `500ms`, `30s` or `1h30m`; a number, or one as a text, is seconds. Rounded up, because zero
+/// often means "off".
 fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
     let bad = || anyhow!("{value} is not a duration such as \"30s\"");
     let seconds = match value {
         Value::String(text) => match text.parse() {
             Ok(seconds) => Some(seconds),
             Err(_) => {
-                *limit = parts(text).ok_or_else(bad)?;
+                let nanos = parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok()).ok_or_else(bad)?;
+                *limit = nanos.div_ceil(1_000_000).cast_signed();
                 return Ok(());
             }
         },
         value => value.as_f64(),
     };
-    let milliseconds = seconds.map(|seconds| seconds * 1_000.0);
+    let milliseconds = seconds.map(|seconds| ((seconds * 1e9).round() / 1e6).ceil());
     *limit = milliseconds.filter(|ms| (0.0..=i64::MAX as f64 / 2.0).contains(ms)).ok_or_else(bad)? as i64;
     Ok(())
 }
@@ -293,35 +305,12 @@ fn retries(defaults: &mut RetryDefaults, value: &Value) -> anyhow::Result<()> {
             "maximumintervalcoefficient" => rate(&mut given.intervals_max, value),
             "backoffcoefficient" => rate(&mut given.backoff_coefficient, value),
             "maximumattempts" => number(&mut given.attempts_max, value),
-            _ => Err(anyhow!("there is no such field")),
+            _ => Ok(()),
         };
         set.with_context(|| name.clone())?;
     }
     *defaults = given;
     Ok(())
-}
-
-/// Numbers with units, one after the other, in milliseconds.
-fn parts(text: &str) -> Option<i64> {
-    let mut rest = text;
-    let mut sum = 0.0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (count, after) = rest.split_at_checked(digits)?;
-        let letters = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at_checked(letters)?;
-        let unit = match unit {
-            "ms" => 1.0,
-            "s" => 1_000.0,
-            "m" => 60_000.0,
-            "h" => 3_600_000.0,
-            "d" => 86_400_000.0,
-            _ => return None,
-        };
-        sum += count.parse::<f64>().ok()? * unit;
-        rest = after;
-    }
-    (!text.is_empty() && sum < i64::MAX as f64 / 2.0).then_some(sum as i64)
 }
 
 #[cfg(test)]
@@ -347,6 +336,8 @@ mod tests {
             r#"history.defaultActivityRetryPolicy={"InitialIntervalInSeconds":3,"MaximumAttempts":5}"#,
             // Theirs alone: no reason to refuse a command line that has served elsewhere.
             "system.forceSearchAttributesCacheRefreshOnRead=true",
+            "limit.blobSiz.error=1",
+            "history.workflowIdReuseMinimalInterval=1us",
         ]);
         let set = set.expect("all known");
         assert_eq!(set.core.blob_bytes_max, 100);
@@ -354,6 +345,7 @@ mod tests {
         assert_eq!(set.core.workflow_task_heartbeat_ms_max, 5_400_000);
         assert_eq!(set.core.workflow_task_retry_ms_max, 2_500);
         assert_eq!(set.core.updates_suggest, 500);
+        assert_eq!(set.core.successor_spacing_ms_min, 1);
         assert!(!set.core.eager_activities && !set.edge.queries);
         let retries = RetryDefaults { initial_interval_ms: 3_000, attempts_max: 5, ..RetryDefaults::default() };
         assert_eq!((set.core.activity_retries, set.core.workflow_retries), (retries, RetryDefaults::default()));
@@ -362,36 +354,30 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused_by_name() {
         for (setting, reason) in [
-            ("limit.blobSiz.error=1", "setting limit.blobSiz.error: there is no such key"),
-            ("limit.blobSize.error=many", "setting limit.blobSize.error: \"many\" is not a whole number"),
-            ("limit.blobSize.error=-1", "setting limit.blobSize.error: -1 is not a whole number"),
+            ("limit.blobSize.error=many", "limit.blobSize.error: \"many\" is not a whole number"),
+            ("limit.blobSize.error=-1", "limit.blobSize.error: -1 is not a whole number"),
             (
                 "history.defaultWorkflowTaskTimeout=30x",
-                "setting history.defaultWorkflowTaskTimeout: \"30x\" is not a duration such as \"30s\"",
+                "history.defaultWorkflowTaskTimeout: \"30x\" is not a duration such as \"30s\"",
             ),
             (
                 "history.defaultWorkflowTaskTimeout=-1",
-                "setting history.defaultWorkflowTaskTimeout: -1 is not a duration such as \"30s\"",
+                "history.defaultWorkflowTaskTimeout: -1 is not a duration such as \"30s\"",
             ),
             (
                 "system.enableActivityEagerExecution=1",
-                "setting system.enableActivityEagerExecution: 1 is neither true nor false",
-            ),
-            (
-                r#"history.defaultWorkflowRetryPolicy={"Attempts":1}"#,
-                "setting history.defaultWorkflowRetryPolicy: Attempts: there is no such field",
+                "system.enableActivityEagerExecution: 1 is neither true nor false",
             ),
         ] {
             let error = settings(&[setting]).expect_err(setting);
             assert_eq!(format!("{error:#}"), reason);
         }
         assert!("no value".parse::<Setting>().is_err());
-        assert!(is_known("limit.maxIDLength") && !is_known("history.persistenceMaxQPS"));
     }
 
     #[test]
     fn all_keys_have_the_names_that_are_known() {
-        let unknown: Vec<&str> = KEYS.iter().map(|key| key.name).filter(|name| !is_theirs(name)).collect();
+        let unknown: Vec<&str> = KEYS.iter().map(|key| key.name).filter(|name| !names::is_known(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }
 }

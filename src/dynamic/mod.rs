@@ -1,32 +1,45 @@
 //! Dynamic configuration: limits and switches by the well-known keys, for all, for a namespace or for a task queue.
 //!
 //! # Contract
-//! A reader gets a whole set of settings: of before a change, or of after it. A file that makes no sense is refused
-//! at the start; later it is warned of, and what held before goes on.
+//! A reader gets a whole set of settings: of before a change, or of after it. Every file that Temporal's server loads is
+//! loaded, with a log line for each part that has no effect. A file that Temporal rejects is rejected at startup; later
+//! it is logged, and the previous settings stay in force.
 //!
-//! keys.rs   which keys there are and what each sets   file.rs   the form of the file
+//! keys.rs    which keys act and what each sets    file.rs     the form of the file
+//! names.rs   all other key names                  yaml.rs     YAML as Temporal's parser reads it
+//! value.rs   lenient reading of values            problem.rs  what is reported
 //!
 //! # Used by
 //! The API's edge by the namespace of the call, shards by the namespace of the chain.
 
 mod file;
 mod keys;
+mod names;
+mod problem;
+mod value;
+mod yaml;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{bail, ensure};
 use bristlecone_machine::Limits;
+use bristlecone_machine::stamp::QueueLevels;
 use parking_lot::RwLock;
 
 pub use self::file::TaskType;
-use self::file::{Constraints, Entry};
-pub use self::keys::{Setting, apply, is_known, warn_of};
+use self::file::{Entry, File};
+pub use self::keys::{Setting, apply, set_all};
+pub use self::names::nearest;
+pub use self::problem::{Problem, Severity};
 
 /// How often the file is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Bytes of the file.
+const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// All that can be set.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -218,23 +231,27 @@ pub struct Dynamic {
 
 #[derive(Debug, PartialEq)]
 struct Loaded {
+    /// Warnings about the file.
+    warnings: usize,
     all: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
-    /// How long polls wait, where that is said of task queues; milliseconds.
-    polls: BTreeMap<Constraints, i64>,
+    queues: QueueEntries,
 }
+
+/// The entries with a task queue constraint, by queue name. A later one overrides an earlier one.
+type QueueEntries = HashMap<String, Vec<Entry>>;
 
 impl Dynamic {
     /// Settings that do not change.
     pub fn fixed(base: Settings) -> Self {
-        let now = RwLock::new(Arc::new(loaded(&base, &[])));
+        let now = RwLock::new(Arc::new(loaded(&base, &File::default())));
         Self { base, file: None, now }
     }
 
     /// Settings that a file changes, now and whenever it is written.
     ///
     /// # Errors
-    /// The file cannot be read, or makes no sense; the message names the line.
+    /// The file cannot be read, or makes no sense; the message names every error with its line.
     pub fn of_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
         let seen = stamp(&path);
         let now = RwLock::new(Arc::new(loaded(&base, &read(&path)?)));
@@ -252,54 +269,56 @@ impl Dynamic {
         Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all))
     }
 
-    /// How long a poll of a task queue waits: what is said most narrowly holds.
-    pub fn poll_time(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
+    /// The settings of a task queue: the most specific entry of each key wins.
+    pub fn of_queue(&self, namespace: &str, queue: &str, task_type: TaskType) -> Arc<Settings> {
         let now = self.now.read();
-        let of = |namespace: Option<&str>, task_type| Constraints {
-            namespace: namespace.map(str::to_owned),
-            task_queue: Some(queue.to_owned()),
-            task_type,
-        };
-        let narrow = if now.polls.is_empty() {
-            None
-        } else {
-            let namespace = Some(namespace);
-            [of(namespace, Some(task_type)), of(namespace, None), of(None, None)]
-                .iter()
-                .find_map(|scope| now.polls.get(scope).copied())
-        };
-        let settings = now.namespaces.get(namespace).unwrap_or(&now.all);
-        Duration::from_millis(narrow.unwrap_or(settings.edge.poll_ms).unsigned_abs())
+        let mut settings = Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all));
+        let entries = now.queues.get(queue).into_iter().flatten();
+        for entry in entries.filter(|entry| entry.applies_to(Some(namespace), task_type)) {
+            entry.set(Arc::make_mut(&mut settings));
+        }
+        settings
+    }
+
+    /// How long a poll of a task queue waits.
+    pub fn poll_time(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
+        Duration::from_millis(self.of_queue(namespace, queue, task_type).edge.poll_ms.unsigned_abs())
     }
 
     /// Reads the file again whenever it changes; ends at once without one.
     pub async fn follow(&self) {
         let Some((path, seen)) = &self.file else { return };
         let mut seen = *seen;
+        let mut is_rejected = false;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let stamp = stamp(path);
-            if stamp == seen {
-                continue;
-            }
-            seen = stamp;
-            match read(path) {
-                Ok(entries) => self.take(&entries),
-                Err(error) => {
+            if stamp != seen {
+                seen = stamp;
+                let taken = read(path).map(|file| self.take(&file));
+                is_rejected = taken.is_err();
+                if let Err(error) = taken {
                     tracing::warn!(file = %path.display(), "the dynamic configuration stays as it was: {error:#}");
                 }
             }
+            metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
+            metrics::gauge!("dynamic_config_warnings").set(self.now.read().warnings as f64);
         }
     }
 
-    fn take(&self, entries: &[Entry]) {
-        let next = Arc::new(loaded(&self.base, entries));
+    fn take(&self, file: &File) {
+        let next = Arc::new(loaded(&self.base, file));
         let mut now = self.now.write();
         if **now != *next {
             *now = next;
             tracing::info!("the dynamic configuration has changed");
         }
     }
+}
+
+/// All problems with a file of dynamic configuration, by line. A node rejects the file if one is an error.
+pub fn check_file(path: &Path) -> Vec<Problem> {
+    parse_file(path).problems
 }
 
 /// When a file was written last, and its length.
@@ -310,38 +329,79 @@ fn stamp(path: &Path) -> Option<Stamp> {
     Some((known.modified().ok()?, known.len()))
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<Entry>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    file::parse(&text).with_context(|| format!("{} is no dynamic configuration", path.display()))
+/// Loads a file and logs its warnings.
+fn read(path: &Path) -> anyhow::Result<File> {
+    let file = parse_file(path);
+    let source = path.display().to_string();
+    let (errors, others): (Vec<_>, Vec<_>) =
+        file.problems.iter().cloned().partition(|problem| problem.severity == Severity::Error);
+    others.iter().for_each(|problem| problem.log(&source));
+    if !errors.is_empty() {
+        bail!("{source} is not a valid dynamic configuration: {}", problem::joined(&errors));
+    }
+    Ok(file)
+}
+
+fn parse_file(path: &Path) -> File {
+    let text = || {
+        let mut text = String::new();
+        std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
+        ensure!(text.len() as u64 <= FILE_BYTES_MAX, "it is larger than {FILE_BYTES_MAX} bytes");
+        anyhow::Ok(text)
+    };
+    match text() {
+        Ok(text) => file::parse(&text),
+        Err(error) => {
+            let problem = Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"));
+            File { entries: Vec::new(), problems: vec![problem] }
+        }
+    }
 }
 
 /// Of entries of one key with the same constraints the first holds.
-fn loaded(base: &Settings, entries: &[Entry]) -> Loaded {
-    let set = |settings: &mut Settings, namespace: Option<&str>| {
-        let meant = |entry: &&Entry| {
-            entry.constraints.task_queue.is_none() && entry.constraints.namespace.as_deref() == namespace
-        };
-        for entry in entries.iter().rev().filter(meant) {
-            entry.key.set(settings, &entry.value).expect("the values of a file are tried when it is read");
-        }
-    };
+fn loaded(base: &Settings, file: &File) -> Loaded {
     let mut all = base.clone();
-    set(&mut all, None);
-    let mut namespaces: HashMap<String, Arc<Settings>> = HashMap::new();
-    for name in entries.iter().filter_map(|entry| entry.constraints.namespace.as_ref()) {
-        if !namespaces.contains_key(name) {
-            let mut settings = all.clone();
-            set(&mut settings, Some(name));
-            namespaces.insert(name.clone(), Arc::new(settings));
+    let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
+    let mut queues = QueueEntries::new();
+    for entry in file.entries.iter().rev() {
+        // A namespace that is named only together with a queue needs settings of its own, too.
+        let of_namespace = entry.constraints.namespace.as_deref().map(|name| by_namespace.entry(name).or_default());
+        match (&entry.constraints.task_queue, of_namespace) {
+            (Some(queue), _) => queues.entry(queue.clone()).or_default().push(entry.clone()),
+            (None, Some(entries)) => entries.push(entry),
+            (None, None) => entry.set(&mut all),
         }
     }
-    let mut polls = BTreeMap::new();
-    for entry in entries.iter().rev().filter(|entry| entry.constraints.task_queue.is_some()) {
-        let mut settings = Settings::default();
-        entry.key.set(&mut settings, &entry.value).expect("the values of a file are tried when it is read");
-        polls.insert(entry.constraints.clone(), settings.edge.poll_ms);
+    for entries in queues.values_mut() {
+        entries.sort_by_key(|entry| (entry.constraints.namespace.is_some(), entry.constraints.task_type.is_some()));
     }
-    Loaded { all: Arc::new(all), namespaces, polls }
+    let of_namespace = |(name, entries): (&str, Vec<&Entry>)| {
+        let mut settings = all.clone();
+        entries.iter().for_each(|entry| entry.set(&mut settings));
+        set_queue_levels(&mut settings, Some(name), &queues);
+        (name.to_owned(), Arc::new(settings))
+    };
+    let namespaces = by_namespace.into_iter().map(of_namespace).collect();
+    set_queue_levels(&mut all, None, &queues);
+    let warnings = file.problems.iter().filter(|problem| problem.severity == Severity::Warning).count();
+    Loaded { warnings, all: Arc::new(all), namespaces, queues }
+}
+
+/// The state machine gets one set of limits for a namespace, so priority levels by queue are part of those.
+fn set_queue_levels(settings: &mut Settings, namespace: Option<&str>, queues: &QueueEntries) {
+    let default = settings.core.priority_levels;
+    for (queue, entries) in queues {
+        let levels = |task_type| {
+            let mut entries = entries.iter().filter(|entry| entry.key.name == "matching.priorityLevels");
+            let entry = entries.rfind(|entry| entry.applies_to(namespace, task_type))?;
+            entry.value.as_u64().and_then(|levels| u8::try_from(levels).ok())
+        };
+        let (workflow, activity) = (levels(TaskType::Workflow), levels(TaskType::Activity));
+        if workflow.is_some() || activity.is_some() {
+            let levels = QueueLevels { workflow: workflow.unwrap_or(default), activity: activity.unwrap_or(default) };
+            settings.core.queue_priority_levels.insert(queue.clone(), levels);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -352,7 +412,7 @@ mod tests {
         let mut base = Settings::default();
         base.core.callbacks_max = 7;
         let dynamic = Dynamic::fixed(base);
-        dynamic.take(&file::parse(text).expect(text));
+        dynamic.take(&file::parse(text));
         dynamic
     }
 
@@ -393,6 +453,22 @@ mod tests {
         assert_eq!(time("b", "p", TaskType::Nexus), 10);
     }
 
+    #[test]
+    fn priority_levels_and_weight_overrides_are_set_by_queue() {
+        let dynamic = dynamic(
+            "matching.priorityLevels:\n- value: 3\n- {value: 7, constraints: {taskQueueName: q}}\n\
+             - {value: 9, constraints: {namespace: a, taskQueueName: q, taskType: Activity}}\n\
+             matching.maxFairnessKeyWeightOverrides: [{value: 2, constraints: {namespace: a, taskQueueName: p}}]\n",
+        );
+        let levels = |namespace: &str| dynamic.of(namespace).core.queue_priority_levels.clone();
+        assert_eq!(levels("a"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 9 })].into());
+        assert_eq!(levels("b"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 7 })].into());
+        assert_eq!(dynamic.of("a").core.priority_levels, 3);
+        let overrides =
+            |namespace, queue| dynamic.of_queue(namespace, queue, TaskType::Activity).edge.weight_overrides_max;
+        assert_eq!([overrides("a", "p"), overrides("a", "q"), overrides("b", "p")], [2, 1_000, 1_000]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_file_is_read_again_when_it_changes() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -410,7 +486,8 @@ mod tests {
             dynamic.all().core.id_bytes_max
         };
         assert_eq!(after("limit.maxIDLength:\n- value: 1234\n").await, 1234);
-        assert_eq!(after("limit.maxIDLength:\n- value: many\n").await, 1234, "what makes no sense changes nothing");
+        assert_eq!(after("limit.maxIDLength: 5\n").await, 1234, "a rejected file changes nothing");
+        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n").await, 77, "a warning rejects nothing");
         assert_eq!(after("{}").await, 1000, "what is not said has its default");
         following.abort();
     }

@@ -88,10 +88,14 @@ async fn the_dynamic_configuration_is_followed() {
     assert!(cluster.node(1).stop().await.success());
     let file = cluster.node(1).dir.join("dynamic.yaml");
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
-    std::fs::write(&file, "limit.blobSiz.error:\n- value: 10\n").expect("written");
+    std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     cluster.node(1).start().expect("the program starts");
     assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(1));
-    assert!(cluster.node(1).log().contains("line 1: there is no key limit.blobSiz.error"), "{}", cluster.node(1).log());
+    assert!(
+        cluster.node(1).log().contains("line 1: limit.blobSize.error: expected a list"),
+        "{}",
+        cluster.node(1).log()
+    );
 
     let limited =
         |bytes: usize| format!("limit.blobSize.error:\n- value: {bytes}\n  constraints: {{namespace: default}}\n");

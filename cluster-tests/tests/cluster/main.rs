@@ -1,6 +1,8 @@
 //! Clusters of real processes: their life by the command line, and what they refuse.
 
+mod batch;
 mod bench;
+mod configuration;
 mod connections;
 mod damage;
 mod isolation;

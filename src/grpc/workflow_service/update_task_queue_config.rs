@@ -10,6 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::describe_task_queue::kind_of;
+use crate::dynamic::TaskType;
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result, check};
 
@@ -24,7 +25,12 @@ pub async fn handle(
     request: UpdateTaskQueueConfigRequest,
 ) -> Result<UpdateTaskQueueConfigResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    let settings = edge.cluster().settings_of(&request.namespace);
+    let task_type = match request.task_queue_type() {
+        TaskQueueType::Workflow | TaskQueueType::Unspecified => TaskType::Workflow,
+        TaskQueueType::Activity => TaskType::Activity,
+        TaskQueueType::Nexus => TaskType::Nexus,
+    };
+    let settings = edge.cluster().parts().dynamic.of_queue(&request.namespace, &request.task_queue, task_type);
     let limits = &settings.core;
     let overrides_max = settings.edge.weight_overrides_max;
     checked(&request, limits.id_bytes_max, overrides_max)?;

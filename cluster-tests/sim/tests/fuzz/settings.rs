@@ -1,4 +1,4 @@
-//! Files of dynamic configuration: each is taken whole or refused with words.
+//! Files of dynamic configuration: each is loaded, perhaps with warnings, or refused with words.
 
 use std::path::Path;
 
@@ -27,6 +27,9 @@ const WORDS: &[&str] = &[
     "[[[[[[[[[[[[[[[[",
     "&a",
     "*a",
+    "<<: ",
+    "80_000",
+    "matching.priorityLevels:",
     "!!int",
     "|",
     ">-",

@@ -1,0 +1,142 @@
+//! What a key's name means: a setting, another name for one, a feature that is always on, or nothing.
+
+use serde_json::Value;
+
+use super::keys::{self, Key};
+use super::problem::Severity;
+
+/// The keys that Temporal's server knows (v1.31.2), with or without a meaning here; sorted, whatever the case.
+const KNOWN: &str = include_str!("known.txt");
+/// Keys that only earlier releases (from v1.0) or the previews of v1.32 have.
+const OTHER_RELEASES: &str = include_str!("other_releases.txt");
+
+/// Names that other releases use for a setting that exists here.
+const ALIASES: [(&str, &str); 4] = [
+    ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
+    ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
+    ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),
+    ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
+];
+
+/// Switches for features that cannot be turned off here.
+const ALWAYS_ON: [(&str, &str); 10] = [
+    ("activity.startDelayEnabled", "the start delay of activities"),
+    ("frontend.activityAPIsEnabled", "pausing, resetting and updating activities"),
+    ("frontend.enableExecuteMultiOperation", "update-with-start"),
+    ("frontend.ListWorkersEnabled", "listing workers"),
+    ("history.allowResetWithPendingChildren", "resetting a workflow with pending children"),
+    ("history.enableRequestIdRefLinks", "linking by request id"),
+    ("history.enableStandaloneActivityOperatorCommands", "pausing, resetting and updating standalone activities"),
+    ("matching.enableFairness", "task queue fairness"),
+    ("matching.useNewMatcher", "task queue priority"),
+    ("system.forceSearchAttributesCacheRefreshOnRead", "immediate use of new search attributes"),
+];
+
+#[derive(Debug, Clone, Copy)]
+pub enum Meaning {
+    Setting(&'static Key),
+    Alias(&'static Key),
+    /// With the name of the feature.
+    AlwaysOn(&'static str),
+    /// A key of Temporal v1.31 that has no counterpart here.
+    NoEffect,
+    OtherRelease,
+    Unknown,
+}
+
+/// What a name means, whatever its case.
+pub fn meaning(name: &str) -> Meaning {
+    let lookup = |table: &[(&str, &'static str)]| {
+        table.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, meaning)| *meaning)
+    };
+    if let Some(key) = keys::find(name) {
+        Meaning::Setting(key)
+    } else if let Some(key) = lookup(&ALIASES).and_then(keys::find) {
+        Meaning::Alias(key)
+    } else if let Some(feature) = lookup(&ALWAYS_ON) {
+        Meaning::AlwaysOn(feature)
+    } else if is_known(name) {
+        Meaning::NoEffect
+    } else if lists(OTHER_RELEASES, name) {
+        Meaning::OtherRelease
+    } else {
+        Meaning::Unknown
+    }
+}
+
+impl Meaning {
+    /// The setting that the name changes.
+    pub fn key(self) -> Option<&'static Key> {
+        match self {
+            Self::Setting(key) | Self::Alias(key) => Some(key),
+            Self::AlwaysOn(_) | Self::NoEffect | Self::OtherRelease | Self::Unknown => None,
+        }
+    }
+
+    /// What to tell the operator who gave the key these values. `suggest`: look for the nearest name of an unknown key.
+    pub fn remark(self, name: &str, values: &[Value], suggest: bool) -> Option<(Severity, String)> {
+        let is_on = |value: &Value| *value == true || value.as_str().is_some_and(|on| on.eq_ignore_ascii_case("true"));
+        Some(match self {
+            Self::Setting(_) => return None,
+            Self::Alias(key) => (Severity::Note, format!("applied as {}", key.name)),
+            Self::AlwaysOn(feature) if values.iter().all(is_on) => {
+                (Severity::Note, format!("not needed: support for {feature} is always on"))
+            }
+            Self::AlwaysOn(feature) => {
+                (Severity::Warning, format!("ignored: support for {feature} cannot be turned off"))
+            }
+            Self::NoEffect => (Severity::Note, "ignored: this Temporal key has no effect in Bristlecone".into()),
+            Self::OtherRelease => {
+                (Severity::Warning, "unknown key, ignored: it belongs to an older or newer Temporal release".into())
+            }
+            Self::Unknown => match suggest.then(|| nearest(name, KNOWN.lines())).flatten() {
+                Some(known) => (Severity::Warning, format!("unknown key, ignored: the nearest known key is {known}")),
+                None => (Severity::Warning, "unknown key, ignored".into()),
+            },
+        })
+    }
+}
+
+/// Whether Temporal v1.31 has such a key.
+pub fn is_known(name: &str) -> bool {
+    lists(KNOWN, name)
+}
+
+/// The candidate with the smallest edit distance to `name`, whatever the case.
+pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    // The distance costs the product of the lengths, and no real name is longer.
+    let name = name.as_bytes().get(..100).unwrap_or(name.as_bytes());
+    let mut row = Vec::new();
+    candidates.into_iter().min_by_key(|known| distance(name, known.as_bytes(), &mut row))
+}
+
+/// The Levenshtein distance, ignoring ASCII case. `row` is scratch space.
+fn distance(a: &[u8], b: &[u8], row: &mut Vec<usize>) -> usize {
+    row.clear();
+    row.extend(1..=b.len());
+    for (done, x) in a.iter().enumerate() {
+        let (mut diagonal, mut left) = (done, done + 1);
+        for (above, y) in row.iter_mut().zip(b) {
+            left = (diagonal + usize::from(!x.eq_ignore_ascii_case(y))).min(left + 1).min(*above + 1);
+            diagonal = std::mem::replace(above, left);
+        }
+    }
+    row.last().copied().unwrap_or(a.len())
+}
+
+fn lists(list: &str, name: &str) -> bool {
+    list.lines().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tables_name_real_keys() {
+        for (name, _) in ALIASES.iter().chain(&ALWAYS_ON) {
+            assert!(is_known(name) || lists(OTHER_RELEASES, name), "{name}");
+            assert!(matches!(meaning(name), Meaning::Alias(_) | Meaning::AlwaysOn(_)), "{name}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Reads a value as leniently as its meaning allows, and reports what was converted or left out.
+
+use serde_json::Value;
+
+use super::Settings;
+use super::keys::{self, Key};
+use super::problem::Severity;
+
+/// The value in a form that the key takes.
+///
+/// # Errors
+/// It is of the wrong kind or out of range.
+pub fn accept(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String)) -> anyhow::Result<Value> {
+    let check = |value: &Value| key.set(&mut Settings::default(), value);
+    let Err(error) = check(value) else {
+        report_unused(key, value, report);
+        return Ok(value.clone());
+    };
+    let number = as_number(value).filter(|number| check(number).is_ok()).ok_or(error)?;
+    report(Severity::Warning, format!("{value} is read as {number}; write it that way, or Temporal would ignore it"));
+    Ok(number)
+}
+
+/// A number that was quoted, or a whole number that was written as a float, as Helm does with large ones.
+fn as_number(value: &Value) -> Option<Value> {
+    /// Up to here every whole number is a float.
+    const EXACT_MAX: f64 = (1_u64 << 53) as f64;
+    let number: f64 = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
+    let is_whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
+    Some(if is_whole { Value::from(number as i64) } else { Value::from(number) })
+}
+
+fn report_unused(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String)) {
+    let Some(fields) = keys::fields(key) else { return };
+    let maps = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    for map in maps.iter().filter_map(Value::as_object) {
+        for name in map.keys().filter(|name| !fields.iter().any(|field| field.eq_ignore_ascii_case(name))) {
+            report(Severity::Note, format!("field {name} is ignored: the fields are {}", fields.join(", ")));
+        }
+        let is_pattern = |(name, value): (&String, &Value)| {
+            name.eq_ignore_ascii_case("Pattern") && value.as_str().is_some_and(|pattern| !pattern.is_empty())
+        };
+        if fields.contains(&"Pattern") && !map.iter().any(is_pattern) {
+            report(Severity::Warning, "an address without a Pattern is ignored".into());
+        }
+    }
+}
