@@ -159,7 +159,7 @@ impl Run<'_> {
             tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
             attempt += 1;
             // Give an election or an overloaded node time.
-            if matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED) {
+            if is_transient(&rejection) {
                 sleep(NOTE_EVERY.min(Duration::from_millis(20) * attempt)).await;
             }
         };
@@ -193,13 +193,17 @@ impl Run<'_> {
             match api::record_activity_task_heartbeat::handle(self.edge.clone(), Call::own(), heartbeat).await {
                 Ok(answer) if answer.cancel_requested => return Err(End::Canceled),
                 Ok(_) => return Ok(()),
-                Err(rejection) if rejection.code != code::UNAVAILABLE || begun.elapsed() > PATIENCE => {
+                Err(rejection) if !is_transient(&rejection) || begun.elapsed() > PATIENCE => {
                     return Err(End::Gone);
                 }
                 Err(_) => sleep(Duration::from_millis(100)).await,
             }
         }
     }
+}
+
+fn is_transient(rejection: &Rejection) -> bool {
+    matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
 }
 
 /// A query that is wrong stays wrong.

@@ -150,8 +150,8 @@ pub fn step(chain: &Chain, input: &Input, at: &Stamp<'_>) -> Step {
 pub fn reject(chain: &Chain, input: &Input, rejection: Rejection) -> Step {
     let step = Step::unchanged(reply::rejected(rejection));
     match &input.origin {
-        Some(origin) => outbox::with_receipt(chain, origin, step),
-        None => step,
+        Some(origin) if origin.batch_job == 0 => outbox::with_receipt(chain, origin, step),
+        _ => step,
     }
 }
 

@@ -118,7 +118,10 @@ impl Actor {
         match &mail.body {
             body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, mail),
             // To the shard and to other entities, a closed run that cannot be read is the same as one that is gone.
-            Body::Input { input, respond } if input.origin.is_some() || !matches!(respond, Respond::To(_)) => {
+            Body::Input { input, respond }
+                if input.origin.as_ref().is_some_and(|origin| origin.batch_job == 0)
+                    || !matches!(respond, Respond::To(_)) =>
+            {
                 return Some(mail);
             }
             _ => refuse(mail, CallError::Quarantined(reason)),

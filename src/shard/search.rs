@@ -278,7 +278,7 @@ impl<'a> Search<'a> {
         if before(&self.list.after) {
             return Place::Shown;
         }
-        match self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max) {
+        match self.bound() {
             Some((worst, _)) if after(worst) => Place::Beyond { all_after: true },
             _ => Place::Open,
         }
@@ -291,10 +291,15 @@ impl<'a> Search<'a> {
         if key.as_slice() <= &self.list.after[..] {
             return Place::Shown;
         }
-        match self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max) {
+        match self.bound() {
             Some((worst, _)) if key > *worst => Place::Beyond { all_after: true },
             _ => Place::Open,
         }
+    }
+
+    /// The row behind which nothing can be on the page, once that is known.
+    fn bound(&self) -> Option<(&Vec<u8>, &Visibility)> {
+        self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max)
     }
 
     fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
@@ -313,7 +318,7 @@ impl<'a> Search<'a> {
         if key.as_slice() <= &self.list.after[..] {
             return Place::Shown;
         }
-        let Some((worst, run)) = self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max) else {
+        let Some((worst, run)) = self.bound() else {
             return Place::Open;
         };
         if key < *worst {

@@ -61,7 +61,7 @@ pub(super) fn scan(
             Err(SearchError::TooLong) if slot > first => break,
             searched => searched?,
         }
-        let is_full = search.best.len() >= search.rows_max;
+        let is_full = search.bound().is_some();
         let slot_scan = SlotScan { rows: &*rows, slot, namespace_id: &list.namespace_id, scan };
         let last = slot_scan.select(search.best, &mut page)?;
         if is_full {

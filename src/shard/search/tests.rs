@@ -271,6 +271,31 @@ proptest! {
 }
 
 #[test]
+fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
+    let run = |at: u8| {
+        let fields = [("m".to_owned(), Payload { data: vec![0; 800 << 10].into(), ..Payload::default() })].into();
+        let memo = Some(bristlecone_proto::temporal::api::common::v1::Memo { fields });
+        let run_id = uuid::Uuid::from_u128(at.into()).to_string();
+        Visibility { workflow_id: format!("w{at}"), run_id, memo, ..Visibility::default() }
+    };
+    let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
+    for run in (0..7).map(run) {
+        let mut batch = BatchBuilder::new();
+        visibility::write(SLOTS.start, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
+        store.write(&[batch.finish().expect("one record")]).expect("it is written");
+    }
+    let (filter, mut found) = (Filter::default(), 0);
+    let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
+    while from.slot < SLOTS.end.into() {
+        let scan = Some(Scan { from: Some(from), end_slot: SLOTS.end.into(), ..Scan::default() });
+        let page = answer(&store, &filter, &ListShards { scan, ..list(&filter, 50, Bytes::new(), false) });
+        found += page.rows.len();
+        from = page.next.expect("the slot is the shard's");
+    }
+    assert_eq!(found, 7);
+}
+
+#[test]
 fn a_long_list_costs_no_more_than_the_rows_there_are() {
     const RUNS: u32 = 200;
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
