@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::{connect, leader_of, shard_of};
+use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -29,6 +29,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use futures::future::join_all;
 use prost_types::Timestamp;
 use tokio::time::Instant;
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 const TIME: Duration = Duration::from_secs(120);
@@ -183,7 +184,9 @@ async fn scheduled_starts_keep_to_the_rate(api: &Api) {
 async fn unanswered_queries(cluster: &Cluster, api: &Api) {
     start_and_complete(api, "silent", Vec::new()).await;
     let queries = cluster.addresses().into_iter().map(async |address| {
-        let mut client = WorkflowServiceClient::new(connect(&address).await.expect("connected"));
+        // No timeout at all: the client's own timer would come first.
+        let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
+        let mut client = WorkflowServiceClient::new(channel);
         client.query_workflow(query("silent")).await.expect_err("it times out")
     });
     let polls = join_all(cluster.numbers().into_iter().map(|_| poll(api, "silent")));
