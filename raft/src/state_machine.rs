@@ -35,6 +35,9 @@ use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
 
+/// Rows that one write applies on the runtime's thread: a few milliseconds. A larger write would delay heartbeats.
+const INLINE_ROWS_MAX: usize = 4_096;
+
 /// One group's state machine.
 #[derive(Debug)]
 pub struct StateMachine {
@@ -150,7 +153,8 @@ impl StateMachine {
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &work.next.to_row());
         work.batches.push(own.finish().map_err(io::Error::other)?);
-        if !self.shared.store.try_write(&work.batches).map_err(|error| self.failed(error))? {
+        let is_long = work.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
+        if is_long || !self.shared.store.try_write(&work.batches).map_err(|error| self.failed(error))? {
             let store = self.shared.store.clone();
             self.tasks.blocking(move || store.write(&work.batches)).await.map_err(|error| self.failed(error))?;
         }
