@@ -97,8 +97,8 @@ impl Actor {
     fn namespace_takes(&self, mail: &Mail) -> bool {
         let meta = self.around.meta.borrow();
         meta.namespace_by_id(&mail.chain.namespace_id).is_some_and(|namespace| match &mail.body {
-            Body::Input { input, .. } => takes(namespace, input),
-            _ => true,
+            Body::Input { input, .. } => takes(namespace, &mail.chain, input),
+            _ => !is_renamed(namespace, &mail.chain),
         })
     }
 
@@ -215,7 +215,7 @@ impl Actor {
         let now = self.now();
         let meta = self.around.meta.borrow().clone();
         let namespace = meta.namespace_by_id(&id.namespace_id);
-        let Some(namespace) = namespace.filter(|entry| takes(entry, input)) else {
+        let Some(namespace) = namespace.filter(|entry| takes(entry, id, input)) else {
             if !self.passed_barrier {
                 return Err(CallError::StaleMetadata);
             }
@@ -396,7 +396,14 @@ fn is_another_run(before: &Chain, now: &Chain) -> bool {
 
 /// A namespace that is deleted for good begins no more runs. A deprecated one, and one that may be undeleted, begins none
 /// for clients, whom the edge refuses, nor for schedules; its workflows go on with their children.
-fn takes(namespace: &NamespaceEntry, input: &Input) -> bool {
+fn takes(namespace: &NamespaceEntry, id: &ChainId, input: &Input) -> bool {
+    // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
+    // under which they were written.
+    let is_internal =
+        || input.origin.is_some() || matches!(input.kind, Some(input::Kind::Forget(_) | input::Kind::Harden(_)));
+    if is_renamed(namespace, id) && !is_internal() {
+        return false;
+    }
     match namespace.record.state() {
         NamespaceState::Deleted if namespace.record.former.is_none() => !begins(input),
         NamespaceState::Deleted | NamespaceState::Deprecated => {
@@ -404,6 +411,11 @@ fn takes(namespace: &NamespaceEntry, input: &Input) -> bool {
         }
         _ => true,
     }
+}
+
+/// Whether a message names the namespace by another name than it has, which happens when it is deleted or undeleted.
+fn is_renamed(namespace: &NamespaceEntry, id: &ChainId) -> bool {
+    !id.namespace.is_empty() && id.namespace != namespace.record.name
 }
 
 /// Whether the input may begin a run.

@@ -1,4 +1,4 @@
-//! A chain that is quarantined takes nothing until an operator releases it.
+//! A chain that is quarantined takes nothing until an operator releases or deletes it.
 
 use bristlecone_machine::stamp::NamespaceLookup;
 use bristlecone_machine::{Chain, Input, Limits, Namespace, Row, Stamp, step};

@@ -50,11 +50,11 @@ fn run(run_id: &str, closed: bool) -> Vec<Row> {
         attributes: Some(Attributes::WorkflowExecutionStartedEventAttributes(attributes)),
         ..HistoryEvent::default()
     };
-    let head = record::Head {
+    let head = Head {
         next_event_id: 9,
         status: if closed { Status::Completed } else { Status::Running }.into(),
         close_time: closed.then(|| timestamp(70)),
-        ..record::Head::default()
+        ..Head::default()
     };
     let color = Payload {
         metadata: [("type".to_owned(), Bytes::from("Keyword"))].into(),
