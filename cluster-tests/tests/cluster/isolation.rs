@@ -16,8 +16,8 @@ use bristlecone_proto::temporal::api::enums::v1::{
     CommandType, EventType, HistoryEventFilterType, IndexedValueType, UpdateWorkflowExecutionLifecycleStage,
 };
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
-use bristlecone_proto::temporal::api::operatorservice::v1::AddSearchAttributesRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, DeleteNamespaceRequest};
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
@@ -105,10 +105,15 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
     let api = Api::new(&[cluster.address(leader)]);
     let stale = Api::once(&cluster.address(behind)).with_times(Duration::from_secs(30), Duration::ZERO);
     register(&api, "old").await;
+    register(&api, "reused").await;
     stale.namespace_id().await.expect("connected");
 
     cluster.node(behind).pause();
     register(&api, "new").await;
+    let request = DeleteNamespaceRequest { namespace: "reused".into(), ..Default::default() };
+    operator(&cluster.address(leader)).delete_namespace(request).await.expect("deleted");
+    register(&api, "reused").await;
+    start(&api, "reused", "w", QUEUE).await.expect("started");
     let request = AddSearchAttributesRequest {
         namespace: "old".into(),
         search_attributes: [("Color".to_string(), IndexedValueType::Keyword.into())].into(),
@@ -146,8 +151,15 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
                 CountWorkflowExecutionsRequest { namespace: "old".into(), query: "Color = 'red'".into() }
             )
         };
-        let (starts, count) = tokio::join!(futures::future::join_all(starts), count);
-        errors.extend(starts.into_iter().flatten().flatten().chain(count.err()));
+        let reused = async {
+            call!(
+                stale,
+                describe_workflow_execution,
+                DescribeWorkflowExecutionRequest { namespace: "reused".into(), execution: Some(execution("w", "")) }
+            )
+        };
+        let (starts, count, reused) = tokio::join!(futures::future::join_all(starts), count, reused);
+        errors.extend(starts.into_iter().flatten().flatten().chain(count.err()).chain(reused.err()));
         errors
     };
     // The requests are in the node's socket when it resumes, so they race its replica.

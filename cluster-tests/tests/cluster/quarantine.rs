@@ -1,6 +1,9 @@
 //! Oversized steps and corrupt rows affect only their own workflow, which an operator can always delete.
 
 use std::collections::BTreeSet;
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -28,6 +31,7 @@ use bristlecone_storage::state::keys::{ChainRow, Key, RunRow, slot_of};
 use prost::Message;
 use prost_types::{Any, Timestamp};
 use tonic::Code;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::isolation::{
     ACTIVITY_PREFIX, call, complete, fails, operator, patient, poll_activity, poll_workflow, queue, register,
@@ -232,6 +236,32 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
         }
         None
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupt_file_met_by_a_history_read_ends_the_node() {
+    let mut cluster = Cluster::start("corrupt-read", 1).await;
+    let api = patient(&Api::new(&cluster.addresses()));
+    start(&api, NAMESPACE, "large", "queue").await.expect("started");
+    for number in 0..3_u64 {
+        // Incompressible, so that the signals go to a blob file, which only a history read needs.
+        let input: Vec<u64> = (0..20_000_u64).map(|at| xxh3_64_with_seed(&at.to_le_bytes(), number)).collect();
+        api.signal("large", "s", &input, &number.to_string()).await.expect("signaled");
+    }
+    assert!(cluster.node(1).stop().await.success());
+    cluster.start_all();
+    cluster.wait_healthy().await;
+
+    let files = fs::read_dir(cluster.node(1).data_dir().join("state")).expect("there").flatten();
+    let blobs = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|found| found == "blob"));
+    let size = |path: &PathBuf| fs::metadata(path).expect("there").len();
+    let blob = blobs.max_by_key(size).expect("the stop flushed");
+    let file = OpenOptions::new().write(true).open(&blob).expect("writable");
+    file.write_all_at(&[0; 64], size(&blob) / 2).expect("written");
+
+    Api::once(&cluster.address(1)).history("large", "").await.expect_err("a blob is corrupt");
+    assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(3));
+    assert!(cluster.node(1).log().contains("is corrupt"));
 }
 
 /// A worker packs the outcome of an update in an `Any`, which only the state machine decodes.
