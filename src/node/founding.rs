@@ -13,6 +13,7 @@ use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Cluster as ClusterRecord, Member, Namespace, NodeIdentity, Shard, member};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_raft::{Decision, Groups, ProposeError};
+use bristlecone_storage::log::Log;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -45,16 +46,14 @@ pub struct Known {
     pub members: Vec<Member>,
 }
 
-/// Reads the node's identity, or gets one. A new one is not written yet: a directory whose identity is there without
-/// its log is refused for ever.
+/// Reads the node's identity, or gets one. Nothing is written yet, and the incarnation is that of the previous start:
+/// see [`keep_identity`].
 pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member) -> anyhow::Result<Known> {
     let dir = env.data_dir(config)?;
-    if let Some(mut identity) = dir.identity()? {
+    if let Some(identity) = dir.identity()? {
         if config.role != Role::Restart {
             tracing::info!(node = identity.node_id, "the data directory is a node's already: it is just started");
         }
-        identity.incarnation += 1;
-        dir.write_identity(&identity)?;
         return Ok(Known { identity, is_new: false, founds: false, members: Vec::new() });
     }
     let uuid = || uuid::Builder::from_random_bytes(env.entropy.next().to_be_bytes()).into_uuid().to_string();
@@ -67,9 +66,9 @@ pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member
                 format: FORMAT,
                 cluster_id: uuid(),
                 node_id: 1,
-                incarnation: 1,
                 node_name: if me.name.is_empty() { "n1".to_string() } else { me.name.clone() },
                 token_key: key.into(),
+                ..NodeIdentity::default()
             };
             Ok(Known { identity, is_new: true, founds: true, members: Vec::new() })
         }
@@ -80,10 +79,13 @@ pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member
     }
 }
 
-/// Makes a joined node's identity durable, once its log is: from now on this directory is that node.
-pub fn keep_identity(config: &NodeConfig, env: &Env, known: &Known) -> anyhow::Result<()> {
+/// Counts this start and makes the identity durable, after the log: a directory that has an identity but no log is
+/// refused for ever.
+pub async fn keep_identity(config: &NodeConfig, env: &Env, log: &Log, known: &mut Known) -> anyhow::Result<()> {
+    let dir = env.data_dir(config)?;
+    dir.record_start(log, &mut known.identity).await?;
     // A founder's comes last of all, when the cluster is founded.
-    if known.is_new && !known.founds { env.data_dir(config)?.write_identity(&known.identity) } else { Ok(()) }
+    if known.founds { Ok(()) } else { dir.write_identity(&known.identity) }
 }
 
 /// Asks the seeds in turn to be taken in.
@@ -103,9 +105,9 @@ async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow
                             format: FORMAT,
                             cluster_id: cluster.cluster_id,
                             node_id: member.node_id,
-                            incarnation: 1,
                             node_name: member.name,
                             token_key: cluster.token_key,
+                            ..NodeIdentity::default()
                         };
                         let node_id = identity.node_id;
                         let members = reply.members.into_iter().filter(|m| m.node_id != node_id).collect();

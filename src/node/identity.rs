@@ -6,7 +6,10 @@
 //! founding    present while a cluster is being founded: what else is there may be thrown away
 //! join        the random key under which this directory asked to join
 //! lock        held while a process uses the directory
+//! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
+//! Each start is recorded in the log and then in `identity`, so each exposes an older or foreign copy of the other.
+//!
 //! | dies after … | what is left | what recovers it |
 //! | --- | --- | --- |
 //! | `founding` is written | half a cluster | the next `--bootstrap` throws it away and begins anew |
@@ -19,6 +22,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::record::NodeIdentity;
+use bristlecone_storage::log::{Log, mark_path};
+use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::vfs::{Open, Vfs, read_exact_at};
 use prost::Message;
 
@@ -27,6 +32,12 @@ use super::config::Role;
 const MAGIC: &[u8; 8] = b"BCNODE01";
 /// Layout of the data directory that this version reads and writes.
 pub const FORMAT: u32 = 3;
+/// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
+const START_RECORD: u64 = 0;
+
+/// Appended to every refusal to start on corrupt data.
+pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
+                                  data directory (see docs/durability.md)";
 
 /// A data directory, before anything in it is opened.
 #[derive(Debug)]
@@ -56,7 +67,8 @@ impl DataDir {
     /// The identity; `None` in a directory that no node has used.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
         let path = self.dir.join("identity");
-        let Some(bytes) = self.read(&path)? else { return Ok(None) };
+        let bytes = self.read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let Some(bytes) = bytes else { return Ok(None) };
         let damaged = || format!("{} is damaged", path.display());
         let (magic, rest) = bytes.split_first_chunk::<8>().with_context(damaged)?;
         ensure!(magic == MAGIC, "{} is not the identity of a Bristlecone node", path.display());
@@ -87,8 +99,44 @@ impl DataDir {
         bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
         self.replace("identity", &bytes)?;
-        self.remove("founding")?;
-        self.remove("join")
+        self.remove(&self.dir.join("founding"))?;
+        self.remove(&self.dir.join("join"))
+    }
+
+    /// Checks that `identity` and the log belong together, gives `identity` the incarnation of this start, and records
+    /// that durably in the log. The caller then writes the identity.
+    ///
+    /// # Errors
+    /// The log is another node's or older than the identity, or it cannot be written.
+    pub async fn record_start(&self, log: &Log, identity: &mut NodeIdentity) -> anyhow::Result<()> {
+        let (file, log_dir) = (self.dir.join("identity"), self.log());
+        let (file, log_dir) = (file.display(), log_dir.display());
+        let last = log.state(START_RECORD).vote.map(NodeIdentity::decode).transpose();
+        let last = last.with_context(|| format!("the record of the last start in {log_dir} cannot be decoded"))?;
+        if let Some(last) = &last {
+            ensure!(
+                (&last.cluster_id, last.node_id) == (&identity.cluster_id, identity.node_id),
+                "{file} is that of node {} of cluster {}, but {log_dir} was written by node {} of cluster {}",
+                identity.node_id,
+                identity.cluster_id,
+                last.node_id,
+                last.cluster_id
+            );
+        }
+        let logged = last.map_or(0, |last| last.incarnation);
+        ensure!(
+            !identity.log_tracked || logged >= identity.incarnation || planted::has(Bug::LostTailAccepted),
+            "{log_dir} is an older copy: it ends during start {logged} of this node, but {file} has seen start {}",
+            identity.incarnation
+        );
+        // An older identity loses nothing but this number, and peers refuse one that they have seen before.
+        identity.incarnation = identity.incarnation.max(logged) + 1;
+        identity.log_tracked = true;
+        let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);
+        let record = NodeIdentity { cluster_id, node_id, incarnation, ..NodeIdentity::default() };
+        let (done, saved) = tokio::sync::oneshot::channel();
+        log.save_vote(START_RECORD, record.encode_to_vec().into(), Box::new(move |result| drop(done.send(result))));
+        Ok(saved.await.context("the log has stopped")??)
     }
 
     /// Makes a directory without identity ready for its first start, before anything in it is opened: throws
@@ -105,6 +153,7 @@ impl DataDir {
             for dir in [self.log(), self.state(), self.snapshots()] {
                 self.vfs.remove_dir_all(&dir)?;
             }
+            self.remove(&mark_path(&self.log()))?;
         }
         self.require_empty()?;
         match role {
@@ -138,6 +187,12 @@ impl DataDir {
                 self.dir.display()
             );
         }
+        let mark = mark_path(&self.log());
+        ensure!(
+            !self.vfs.exists(&mark)?,
+            "{} is left from a node whose identity file and log are gone: {REPLACE_ADVICE}",
+            mark.display()
+        );
         Ok(())
     }
 
@@ -164,8 +219,8 @@ impl DataDir {
         Ok(())
     }
 
-    fn remove(&self, name: &str) -> anyhow::Result<()> {
-        match self.vfs.remove(&self.dir.join(name)) {
+    fn remove(&self, path: &Path) -> anyhow::Result<()> {
+        match self.vfs.remove(path) {
             Ok(()) => Ok(self.vfs.sync_dir(&self.dir)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error.into()),
@@ -176,6 +231,8 @@ impl DataDir {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bristlecone_storage::log::LogOptions;
+    use bristlecone_storage::runtime::Tasks;
     use bristlecone_storage::vfs::ModelVfs;
 
     fn directory() -> (ModelVfs, DataDir) {
@@ -220,12 +277,38 @@ mod tests {
         assert!(dir.join_key().is_err());
     }
 
+    async fn open_log(vfs: &ModelVfs, dir: &DataDir) -> Log {
+        let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
+        let tasks = Tasks::single_threaded();
+        Log::open(Arc::new(vfs.clone()), dir.log(), options, &tasks, &crate::node::SystemEntropy).await.expect("a log")
+    }
+
+    #[tokio::test]
+    async fn an_older_identity_is_caught_up_and_an_older_or_foreign_log_is_refused() {
+        let (vfs, dir) = directory();
+        let log = open_log(&vfs, &dir).await;
+        // As an earlier version left it: no start is recorded in the log.
+        let mut identity = NodeIdentity { cluster_id: "c".into(), node_id: 7, incarnation: 4, ..Default::default() };
+        dir.record_start(&log, &mut identity).await.expect("recorded");
+        let (older_disk, mut older_identity) = (vfs.fork(1), identity.clone());
+        dir.record_start(&log, &mut identity).await.expect("recorded");
+        dir.record_start(&log, &mut older_identity).await.expect("recorded");
+        assert_eq!((identity.incarnation, older_identity.incarnation), (6, 7));
+
+        let error = dir.record_start(&open_log(&older_disk, &dir).await, &mut identity).await.expect_err("older");
+        assert!(error.to_string().contains("/data/log is an older copy"), "{error}");
+        let error = dir.record_start(&log, &mut NodeIdentity { node_id: 8, ..identity }).await.expect_err("foreign");
+        assert!(error.to_string().contains("/data/identity is that of node 8"), "{error}");
+    }
+
     #[test]
     fn what_an_interrupted_first_start_left_is_thrown_away_and_its_join_key_is_not() {
         let (vfs, dir) = directory();
         for (role, key) in [(joins(), "first"), (joins(), "second"), (founds(), "")] {
             dir.prepare(&role, key).expect("ready");
+            vfs.open(&mark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
             vfs.create_dir_all(&dir.state()).expect("room");
+            vfs.sync_dir(Path::new("/data")).expect("room");
             vfs.open(&dir.state().join("CURRENT"), Open::Create).expect("room");
             vfs.crash();
             assert_eq!(dir.join_key().expect("written"), "first");

@@ -28,7 +28,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bristlecone_proto::record;
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
-use bristlecone_storage::log::{Log, LogOptions};
+use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -144,15 +144,15 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         version: VERSION.to_string(),
         ..record::Member::default()
     };
-    let known = founding::identify(&config, &env, &peers, &me).await?;
+    let mut known = founding::identify(&config, &env, &peers, &me).await?;
     // Nobody can look for a port that is another one each time, nor for a node in memory.
     if known.founds && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
         who.require_not_missed().await?;
     }
-    let identity = known.identity.clone();
     let (fatal_sender, fatal) = mpsc::unbounded_channel();
     let log = open_log(&config, &env, &known, &fatal_sender).await?;
-    founding::keep_identity(&config, &env, &known)?;
+    founding::keep_identity(&config, &env, &log, &mut known).await?;
+    let identity = known.identity.clone();
     // Not before it is durable: others count on whoever says that it is a member.
     *who.identity.write() = Some(Identity {
         cluster_id: identity.cluster_id.clone(),
@@ -182,7 +182,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         config: RaftConfig { staging_dir: env.snapshots_dir(&config), ..raft_config },
     })?;
     server.set_groups(GroupsHandle(groups.clone()));
-    groups.open_existing().await.context("cannot open the node's groups")?;
+    let state_dir = env.data_dir(&config)?.state();
+    groups.open_existing().await.with_context(|| format!("cannot open the groups in {}", state_dir.display()))?;
     for member in view.borrow().present_members().filter(|member| member.node_id != identity.node_id) {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
@@ -243,14 +244,16 @@ async fn open_log(
         }
     };
     let dir = env.log_dir(config);
-    let log = Log::open(Arc::clone(&env.vfs), dir, options, &env.tasks, &*env.entropy).await;
-    let log = log.context("the log cannot be opened; if it is damaged, replace this node under a new id")?;
-    anyhow::ensure!(
-        !log.was_created() || known.is_new,
-        "the data directory says that it is node {}, but its log is gone: a node never comes back without its log. \
-         Remove it from the cluster and join with an empty data directory",
-        known.identity.node_id
-    );
+    let expect = match known {
+        founding::Known { is_new: true, .. } => Expect::Nothing,
+        known if known.identity.log_tracked => Expect::LogAndMark,
+        _ => Expect::Log,
+    };
+    let log = Log::open_expecting(Arc::clone(&env.vfs), dir, expect, options, &env.tasks, &*env.entropy).await;
+    let log = log.map_err(|error| match error {
+        LogError::Corrupt(_) => anyhow::anyhow!("{error}; {}", identity::REPLACE_ADVICE),
+        other => other.into(),
+    })?;
     let fatal = fatal.clone();
     log.on_poisoned(Box::new(move |error| drop(fatal.send(format!("the log cannot be written: {error}")))));
     Ok(log)
@@ -362,6 +365,7 @@ impl Node {
         if let Err(error) = parts.groups.0.shutdown().await {
             tracing::warn!(%error, "the rows are not flushed; the log has them");
         }
+        parts.groups.0.log().close().await;
         // Let answers that are ready leave.
         tokio::time::sleep(Duration::from_millis(50)).await;
         self.env.tasks.stop();

@@ -43,7 +43,8 @@ fn main() {
 async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     let tasks = Tasks::threaded();
     let entropy = Started(Instant::now());
-    let log = Log::open(Arc::new(RealVfs), dir.clone(), LogOptions::default(), &tasks, &entropy).await.expect("a log");
+    let log =
+        Log::open(Arc::new(RealVfs), dir.join("log"), LogOptions::default(), &tasks, &entropy).await.expect("a log");
     let mut running = Vec::new();
     let (before, start) = (log.stats().syncs, Instant::now());
     for group in 1..=writers {

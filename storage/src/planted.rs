@@ -59,6 +59,8 @@ pub enum Bug {
     BrokerKept,
     /// A workflow that continues as new forgets which messages it has taken.
     ReceiptsLost,
+    /// The log ends wherever its segments seem to end: a lost tail is taken for one that was never written.
+    LostTailAccepted,
 }
 
 #[cfg(feature = "simulation")]
@@ -88,6 +90,7 @@ impl Bug {
         Self::TermResumed,
         Self::BrokerKept,
         Self::ReceiptsLost,
+        Self::LostTailAccepted,
     ];
 
     pub fn name(self) -> String {

@@ -24,6 +24,8 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         // Rows that no log can bring back.
         Bug::PurgeAboveFlushed => &["B-1", "B-2", "node: the log"],
         Bug::StartedRewritten => &["B-2", "replay"],
+        // A leader is elected that lacks committed entries.
+        Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
         Bug::ShortPages => &["B-2", "B-5"],
     }
 }

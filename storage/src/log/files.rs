@@ -33,6 +33,11 @@ pub(super) struct SegmentFile {
 }
 
 impl SegmentFile {
+    /// The number in its name.
+    pub(super) fn number(&self) -> Option<u32> {
+        self.path.file_stem()?.to_str()?.parse().ok()
+    }
+
     pub(super) fn damage(&self, offset: u64, what: &str) -> Corruption {
         Corruption { file: self.path.clone(), offset, what: what.to_owned() }
     }
@@ -97,6 +102,11 @@ impl Files {
 
     pub(super) fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Path of the segment file with this number.
+    pub(super) fn path_of(&self, number: u32) -> PathBuf {
+        self.dir.join(format!("{number:08}.{READY}"))
     }
 
     /// A file of this length to write a segment into, made when there is no spare one.

@@ -1,4 +1,5 @@
 //! Keeps the segment files in order: a spare one ready, surplus ones deleted, sparse old ones emptied.
+//! Also syncs the high-water mark, off the commit path.
 //!
 //! # Contract
 //! The oldest segment is emptied by putting what still counts in it to the head of the log, a chunk at a time, so
@@ -7,29 +8,45 @@
 //! between leaves at least one of the two.
 
 use std::io;
+use std::time::Instant;
 
 use super::error::LogError;
+use super::mark::SYNC_EVERY;
 use super::read;
 use super::shared::Shared;
 use super::state::Phase;
-use super::writer::no_segment;
+use super::writer::{no_segment, sync_mark};
 
 /// Bytes moved at a time: they share a batch with what callers wait for.
 const CHUNK: usize = 256 << 10;
 
 /// The keeper's thread.
 pub(super) fn run(shared: &Shared) {
-    while shared.wait_for_keeping() {
-        let result = prepare(shared).and_then(|()| keep(shared));
-        if let Err(error) = result {
-            shared.stop(&error, Vec::new());
-            return;
+    if let Err(error) = rounds(shared) {
+        shared.stop(&error, Vec::new());
+    }
+}
+
+fn rounds(shared: &Shared) -> Result<(), LogError> {
+    let mut mark_due = Instant::now() + SYNC_EVERY;
+    while let Some(wanted) = shared.wait_for_keeping(mark_due) {
+        if Instant::now() >= mark_due || shared.mark.has_unsynced_segment() {
+            mark_due = Instant::now() + SYNC_EVERY;
+            sync_mark(shared)?;
+        }
+        if wanted {
+            prepare(shared)?;
+            keep(shared)?;
         }
     }
+    Ok(())
 }
 
 /// One round, where there is no thread for it. Segment files are then made when they are needed.
 pub(super) fn keep(shared: &Shared) -> Result<(), LogError> {
+    if shared.mark.has_unsynced_segment() {
+        sync_mark(shared)?;
+    }
     shared
         .files
         .trim(shared.options.spare_segments, shared.options.segment_bytes)

@@ -9,7 +9,7 @@
 //! - The first I/O error of a write or sync stops the log for good: every pending and later callback gets
 //!   it, nothing is retried, and the hook of [`Log::on_poisoned`] is called.
 //! - Nothing that was acknowledged is ever dropped silently: what cannot be read back is
-//!   [`LogError::Corrupt`], at opening or at a read.
+//!   [`LogError::Corrupt`], at opening or at a read. A high-water mark (`mark`) extends that to the log's tail.
 //! - The directory belongs to one log at a time; its owner holds the lock of the data directory.
 //!
 //! # How it is built
@@ -29,6 +29,7 @@
 //! | the write of a batch | all of it in the page cache | `recover` writes it again and syncs before it counts |
 //! | a failed sync | clean pages that the disk may not have | the same |
 //! | the sync, before the callbacks | the batch | it is in the log; the caller finds it there |
+//! | the high-water mark was written, not synced | that mark or an earlier one | the log reaches at least that far |
 //! | half of a new segment file | a file `*.new` | removed at opening |
 //! | a new segment's file got its name | a blank file, or none | a spare file |
 //! | a part of a segment's first batch | its first sector: old, or new with old ones after it | a spare file; a new first sector is wiped, lest two files begin one segment |
@@ -47,6 +48,7 @@ mod files;
 mod group;
 mod index;
 mod keeper;
+mod mark;
 mod options;
 mod read;
 mod record;
@@ -64,7 +66,7 @@ mod tests;
 
 use std::fmt;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,9 +74,11 @@ use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 pub use error::{Corruption, LogError};
+pub use mark::mark_path;
 pub use options::LogOptions;
 
 use self::files::Files;
+use self::mark::Mark;
 use self::recover::Recovered;
 use self::shared::Shared;
 use self::state::{Phase, State};
@@ -83,6 +87,17 @@ use crate::vfs::Vfs;
 
 /// Called once, when what it was given with is durable, or will never be.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+
+/// What the caller knows must be on disk; [`Log::open_expecting`] reports its absence as corruption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expect {
+    /// The log may be new.
+    Nothing,
+    /// A log, possibly written by a version that kept no high-water mark.
+    Log,
+    /// A log and its high-water mark.
+    LogAndMark,
+}
 
 /// An entry of a group.
 #[derive(Debug, Clone, PartialEq)]
@@ -158,19 +173,37 @@ impl Log {
         tasks: &Tasks,
         entropy: &dyn Entropy,
     ) -> Result<Self, LogError> {
+        Self::open_expecting(vfs, dir, Expect::Nothing, options, tasks, entropy).await
+    }
+
+    /// As [`Log::open`], but never creates what `expect` says is there, so a retry fails in the same way.
+    pub async fn open_expecting(
+        vfs: Arc<dyn Vfs>,
+        dir: PathBuf,
+        expect: Expect,
+        options: LogOptions,
+        tasks: &Tasks,
+        entropy: &dyn Entropy,
+    ) -> Result<Self, LogError> {
         // Any bits do, as long as two openings do not have the same ones.
         let session = u32::try_from(entropy.next() >> 96).expect("32 bits are left");
         let threads = tasks.has_threads();
-        let (shared, chain) = tasks
+        let (shared, position) = tasks
             .blocking(move || {
-                let open_error = |error: std::io::Error| LogError::Open(format!("{}: {error}", dir.display()).into());
-                let (files, found) = Files::open(vfs, dir.clone()).map_err(open_error)?;
-                let Recovered { state, chain } = recover::recover(&files, found, options.bounded())?;
+                let failed = |path: &Path, error| LogError::Open(format!("{}: {error}", path.display()).into());
+                let open_error = |error: std::io::Error| failed(&dir, error);
+                let (files, found) = Files::open(Arc::clone(&vfs), dir.clone()).map_err(open_error)?;
+                let path = mark_path(&dir);
+                let marked = mark::read(&*vfs, &path, expect == Expect::LogAndMark)?;
+                let Recovered { state, position } =
+                    recover::recover(&files, found, marked.as_ref(), expect, options.bounded())?;
+                let mark = Mark::store(&*vfs, path.clone(), &position, marked.is_some());
+                let mark = mark.map_err(|error| failed(&path, error))?;
                 if state.head == 0 {
                     // So that the first call does not wait for it.
                     files.prepare(state.options.segment_bytes).map_err(open_error)?;
                 }
-                Ok::<_, LogError>((Arc::new(Shared::new(state, files, threads)), chain))
+                Ok::<_, LogError>((Arc::new(Shared::new(state, files, mark, threads)), position))
             })
             .await?;
         let created = {
@@ -179,7 +212,7 @@ impl Log {
             tracing::info!(dir = %shared.files.dir().display(), segments, groups, "opened the log");
             state.head == 0
         };
-        writer::start(&shared, tasks, session, chain).map_err(|error| LogError::Open(error.to_string().into()))?;
+        writer::start(&shared, tasks, session, position).map_err(|error| LogError::Open(error.to_string().into()))?;
         let log = Self { owner: Arc::new(Owner { shared, tasks: tasks.clone(), created }) };
         if created {
             log.begin().await?;
@@ -198,8 +231,7 @@ impl Log {
         begun.await.unwrap_or(Err(LogError::Closed))
     }
 
-    /// Whether there was no log in the directory. A node that has an identity but finds no log has lost its
-    /// votes and must not serve under that identity.
+    /// Whether there was no log in the directory.
     pub fn was_created(&self) -> bool {
         self.owner.created
     }

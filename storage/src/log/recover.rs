@@ -3,6 +3,8 @@
 //! # Contract
 //! - All segments from the first live one to the last one must be there; each one's end is stated by the
 //!   next one's beginning. Where the last one ends is judged by [`super::scan`].
+//! - The log must reach its high-water mark ([`super::mark`]), and no spare file may hold a later batch.
+//! - Corruption is blamed on the file that has it, or that is missing.
 //! - Nothing is written before all of it is read and found sound.
 //! - The last batch is written again as it is, and synced: it may have been written by a process that died
 //!   before its sync, or whose sync failed and left pages that look clean but never reached the disk.
@@ -11,21 +13,27 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use super::Expect;
 use super::batch::{HEAD, Head};
 use super::error::{Corruption, LogError};
 use super::files::{Files, SegmentFile};
+use super::mark::Position;
 use super::options::LogOptions;
 use super::record::Record;
 use super::replay::Replay;
 use super::scan::Scan;
 use super::sector::{self, SECTOR, Sector};
 use super::state::State;
+use crate::planted::{self, Bug};
+
+/// Bytes of a spare file that are read at a time.
+const SPARE_CHUNK: usize = 1 << 20;
 
 /// A log that was read.
 pub(super) struct Recovered {
     pub(super) state: State,
-    /// Chain after the last batch.
-    pub(super) chain: u64,
+    /// Where it ends.
+    pub(super) position: Position,
 }
 
 /// A file that says it begins a segment.
@@ -44,16 +52,32 @@ struct Last {
     first_live: u64,
     /// Offset and length of its last batch.
     batch: (usize, usize),
+    /// Whether parts of another batch follow it.
+    torn: bool,
     scan: Scan,
 }
 
 /// Reads the log in `found`, the files of its directory; those without a live segment become spare ones.
-pub(super) fn recover(files: &Files, found: Vec<Arc<SegmentFile>>, options: LogOptions) -> Result<Recovered, LogError> {
+pub(super) fn recover(
+    files: &Files,
+    found: Vec<Arc<SegmentFile>>,
+    mark: Option<&Position>,
+    expect: Expect,
+    options: LogOptions,
+) -> Result<Recovered, LogError> {
     let (mut claims, mut spares) = sort(found)?;
     let (last, torn) = last_segment(&mut claims)?;
-    let (mut state, chain) = match &last {
-        Some(last) => read(&claims, last, options, files)?,
-        None => (State::new(options), 0),
+    if !planted::has(Bug::LostTailAccepted) {
+        if let Some(mark) = mark {
+            check_mark(mark, last.as_ref(), &claims, files)?;
+        }
+        let next = last.as_ref().map_or(1, |last| last.scan.next_number());
+        spares.iter().try_for_each(|spare| check_spare(spare, next))?;
+    }
+    let mut state = match &last {
+        Some(last) => read(&claims, last, options, files, mark)?,
+        None if expect == Expect::Nothing => State::new(options),
+        None => return Err(blame(files, None, 0, "all segments are missing".to_owned()).into()),
     };
     if let Some(torn) = &torn
         && torn.number != state.next_number
@@ -61,10 +85,16 @@ pub(super) fn recover(files: &Files, found: Vec<Arc<SegmentFile>>, options: LogO
         return Err(torn.file.damage(0, "the log ends in a segment that does not follow the others").into());
     }
 
+    let mut position = Position::default();
     if let Some(last) = &last {
+        if last.torn || torn.is_some() {
+            tracing::info!(batch = state.next_number, "discarding a torn batch that was never acknowledged");
+        }
         settle(last).map_err(|error| open_error(&last.scan.file, &error))?;
+        (position.batch, position.chain) = (state.synced, last.scan.chain().unwrap_or(0));
         let live = claims.split_off(&last.first_live);
         for (number, claim) in live {
+            position.enter(number, &claim.file);
             state.segments.insert(number, claim.file.bytes, Some(claim.file));
         }
         for group in state.groups.values() {
@@ -79,7 +109,50 @@ pub(super) fn recover(files: &Files, found: Vec<Arc<SegmentFile>>, options: LogO
     for spare in spares {
         files.give_back(spare);
     }
-    Ok(Recovered { state, chain })
+    Ok(Recovered { state, position })
+}
+
+/// Checks that the log holds every batch that the mark says was synced.
+fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
+    let (batch, chain) = last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.chain().unwrap_or(0)));
+    let offset = last.filter(|last| last.segment == mark.segment).map_or(0, |last| last.scan.end());
+    let corrupt = |what: String| Err(blame(files, mark.file_of(mark.segment), offset, what));
+    if batch < mark.batch {
+        return corrupt(format!(
+            "batch {} was synced to this file, but the log ends at batch {batch}: the file was zeroed, truncated, \
+             removed or replaced by an older copy",
+            mark.batch
+        ));
+    }
+    if batch == mark.batch && chain != mark.chain {
+        return corrupt(format!("batch {batch} is not the one that was synced"));
+    }
+    // After a power loss the mark may lag, so a cut behind it is no proof that nothing was lost.
+    match claims.get(&mark.segment).map(|claim| &claim.file) {
+        Some(file) if file.bytes < mark.segment_bytes => {
+            Err(file.damage(file.bytes, &format!("the file was truncated: it had {} bytes", mark.segment_bytes)))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Checks that a file whose first sector is blank is not a later segment that lost that sector. `next` is the batch
+/// after the log's last one, which a crash may have torn.
+fn check_spare(file: &SegmentFile, next: u64) -> Result<(), Corruption> {
+    let mut chunk = vec![0; usize::try_from(file.bytes).map_or(SPARE_CHUNK, |bytes| bytes.min(SPARE_CHUNK))];
+    for offset in (0..file.bytes).step_by(SPARE_CHUNK) {
+        let read = file.file.read_at(&mut chunk, offset).map_err(|error| file.unreadable(offset, &error))?;
+        if let Some(batch) = sector::newest(chunk.get(..read).unwrap_or_default(), offset, next + 1) {
+            return Err(file.damage(0, &format!("the first sector is blank, but the file holds batch {batch}")));
+        }
+    }
+    Ok(())
+}
+
+/// Corruption of the segment file with this number; of the directory when the number is unknown.
+fn blame(files: &Files, number: Option<u32>, offset: u64, what: String) -> Corruption {
+    let file = number.map_or_else(|| files.dir().to_owned(), |number| files.path_of(number));
+    Corruption { file, offset, what }
 }
 
 /// Which files begin a segment, by its number, and which are blank.
@@ -119,9 +192,9 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<Last>, Option<Claim>), Co
             batch = (found.offset, found.extent);
             first_live = first_live.max(first_live_in(&found.stream).map_err(|what| scan.damage(found.offset, what))?);
         }
-        scan.ends_here()?;
+        let has_torn_end = scan.ends_here()?;
         if batch != (0, 0) {
-            return Ok((Some(Last { segment, first_live, batch, scan }), torn));
+            return Ok((Some(Last { segment, first_live, batch, torn: has_torn_end, scan }), torn));
         }
         if let Some(torn) = &torn {
             return Err(torn.file.damage(0, "more than one segment is torn"));
@@ -146,20 +219,36 @@ fn first_live_in(stream: &[u8]) -> Result<u64, &'static str> {
     Ok(first_live)
 }
 
-/// Replays all live segments; the state and the chain after them.
-fn read(claims: &Claims, last: &Last, options: LogOptions, files: &Files) -> Result<(State, u64), Corruption> {
-    let missing = |what: String| Corruption { file: files.dir().to_owned(), offset: 0, what };
+/// Replays all live segments; the state after them.
+fn read(
+    claims: &Claims,
+    last: &Last,
+    options: LogOptions,
+    files: &Files,
+    mark: Option<&Position>,
+) -> Result<State, Corruption> {
     let mut replay = Replay::default();
-    let (mut before, mut longest) = (None, 0);
+    let mut before: Option<Scan> = None;
+    let mut longest = 0;
     for segment in last.first_live..=last.segment {
-        let claim = claims.get(&segment).ok_or_else(|| missing(format!("segment {segment} is missing")))?;
-        let (number, chain) = before.unwrap_or((claim.number, None));
+        let claim = claims.get(&segment).ok_or_else(|| {
+            blame(files, mark.and_then(|mark| mark.file_of(segment)), 0, format!("segment {segment} is missing"))
+        })?;
+        let (number, chain) = match before.take() {
+            Some(before) if before.next_number() < claim.number => {
+                let (end, next) = (before.next_number() - 1, claim.number);
+                let what = format!("the segment ends at batch {end}, but the next one begins with batch {next}");
+                return Err(before.file.damage(before.end(), &what));
+            }
+            Some(before) => (before.next_number(), before.chain()),
+            None => (claim.number, None),
+        };
         let mut scan = Scan::open(&claim.file, segment, number, chain)?;
         replay.segment(segment, &mut scan)?;
-        before = Some((scan.next_number(), scan.chain()));
+        before = Some(scan);
         longest = longest.max(claim.file.bytes);
     }
-    replay.check().map_err(missing)?;
+    replay.check().map_err(|what| blame(files, None, 0, what))?;
 
     // Whatever fits into a segment that is there must fit into a new one, or it could not be moved.
     let segment_bytes = options.segment_bytes.max(longest);
@@ -168,7 +257,7 @@ fn read(claims: &Claims, last: &Last, options: LogOptions, files: &Files) -> Res
     state.groups = replay.groups;
     (state.head, state.head_bytes, state.end) = (last.segment, last.scan.file.bytes, last.scan.end());
     (state.next_number, state.synced, state.synced_segment) = (number, number - 1, last.segment);
-    Ok((state, last.scan.chain().unwrap_or(0)))
+    Ok(state)
 }
 
 /// Makes the last batch durable whatever happened when it was written.

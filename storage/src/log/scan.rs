@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! Batch n + 1 is written only after batch n is synced. So of all batches only the last one can be torn, and what
-//! was not acknowledged can only be in it. With `n` the number that is looked for at an offset:
+//! was not acknowledged can only be in it. A tail that is lost as a whole looks like the end of the log here;
+//! [`super::recover`] detects that with the high-water mark. With `n` the number that is looked for at an offset:
 //!
 //! | the first sector there | verdict |
 //! | --- | --- |
@@ -118,18 +119,17 @@ impl Scan {
         Ok(Some(Found { offset, stream, extent, begins_segment: head.begins_segment }))
     }
 
-    /// Checks that nothing after the last batch found was ever synced: the log ends here.
-    pub(super) fn ends_here(&self) -> Result<(), Corruption> {
-        for at in (self.at..self.bytes.len()).step_by(SECTOR) {
-            if let Sector::Written { number, .. } = self.inspect(at)
-                && number > self.number
-            {
+    /// Checks that no batch was written after the next one, so that the log may end here. Returns whether parts of
+    /// the next one are there.
+    pub(super) fn ends_here(&self) -> Result<bool, Corruption> {
+        match sector::newest(self.bytes.get(self.at..).unwrap_or_default(), self.end(), self.number) {
+            Some(number) if number > self.number => {
                 let what =
                     format!("batch {} is damaged: batch {number}, written after it was synced, is there", self.number);
-                return Err(self.damage(self.at, &what));
+                Err(self.damage(self.at, &what))
             }
+            torn => Ok(torn.is_some()),
         }
-        Ok(())
     }
 
     pub(super) fn damage(&self, at: usize, what: &str) -> Corruption {

@@ -47,6 +47,18 @@ pub(super) fn inspect(bytes: &[u8], offset: u64) -> Sector {
     if bytes.iter().all(|byte| *byte == 0) { Sector::Blank } else { Sector::Damaged }
 }
 
+/// The highest batch number of at least `least` among the valid sectors of `bytes`, which were read at `offset`.
+pub(super) fn newest(bytes: &[u8], offset: u64, least: u64) -> Option<u64> {
+    let sectors = (offset..).step_by(SECTOR).zip(bytes.chunks_exact(SECTOR));
+    // Nearly all sectors are blank or old: skip their checksums.
+    let candidates = sectors.filter(|(_, sector)| whole(sector).is_some_and(|(head, _)| head.number >= least));
+    let numbers = candidates.filter_map(|(at, sector)| match inspect(sector, at) {
+        Sector::Written { number, .. } => Some(number),
+        Sector::Blank | Sector::Damaged => None,
+    });
+    numbers.max()
+}
+
 /// The piece of a batch in a sector that is whole.
 pub(super) fn piece(bytes: &[u8]) -> &[u8] {
     bytes.get(HEAD..SECTOR).unwrap_or_default()

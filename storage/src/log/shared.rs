@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use super::error::LogError;
 use super::files::Files;
+use super::mark::Mark;
 use super::options::LogOptions;
 use super::state::{Phase, State};
 
@@ -18,6 +19,7 @@ pub(super) type Hook = Box<dyn FnOnce(&LogError) + Send>;
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     pub(super) files: Files,
+    pub(super) mark: Mark,
     pub(super) options: LogOptions,
     pub(super) hooks: Mutex<Vec<Hook>>,
     /// Whether a thread writes, or a task.
@@ -40,11 +42,12 @@ struct Keeper {
 }
 
 impl Shared {
-    pub(super) fn new(state: State, files: Files, threads: bool) -> Self {
+    pub(super) fn new(state: State, files: Files, mark: Mark, threads: bool) -> Self {
         Self {
             options: state.options,
             state: Mutex::new(state),
             files,
+            mark,
             hooks: Mutex::default(),
             threads,
             for_thread: Condvar::new(),
@@ -163,14 +166,12 @@ impl Shared {
         self.for_keeper.notify_one();
     }
 
-    /// Waits until the keeper is wanted; false when the log has ended.
-    pub(super) fn wait_for_keeping(&self) -> bool {
+    /// Waits until the keeper is wanted, at most until `deadline`; whether it is. `None` when the log has ended.
+    pub(super) fn wait_for_keeping(&self, deadline: std::time::Instant) -> Option<bool> {
         let mut keeper = self.keeper.lock();
-        while !keeper.wanted && !keeper.over {
-            self.for_keeper.wait(&mut keeper);
-        }
-        keeper.wanted = false;
-        !keeper.over
+        self.for_keeper.wait_while_until(&mut keeper, |keeper| !keeper.wanted && !keeper.over, deadline);
+        let wanted = std::mem::take(&mut keeper.wanted);
+        (!keeper.over).then_some(wanted)
     }
 
     /// For the writer: says that it has ended, however it ends.

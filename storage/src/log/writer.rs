@@ -1,12 +1,13 @@
 //! Takes batches to the disk: on a thread of its own, or as a task where there are no threads.
 //!
 //! # Contract
-//! One batch at a time: one write, one sync, then its callbacks. The first error stops the log; nothing is
-//! written after it. The same functions write and sync in both drivers; the task awaits between the two, so that
-//! a simulation can end it there.
+//! One batch at a time: one write, one sync, the high-water mark (not synced), then its callbacks. The first error
+//! stops the log; nothing is written after it. The same functions write and sync in both drivers; the task awaits
+//! between the two, so that a simulation can end it there.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
@@ -16,22 +17,24 @@ use super::batch::Batch;
 use super::error::LogError;
 use super::files::SegmentFile;
 use super::keeper;
+use super::mark::Position;
 use super::shared::Shared;
+use super::state::Phase;
 use crate::planted::{self, Bug};
 use crate::runtime::Tasks;
 
 pub(super) struct Writer {
     shared: Arc<Shared>,
     session: u32,
-    /// Chain after the last batch.
-    chain: u64,
+    /// Position after the last batch that was written.
+    position: Position,
     /// The segment that was written last.
     current: Option<(u64, Arc<SegmentFile>)>,
 }
 
 /// Starts the writer, which runs until the log is closed or stopped.
-pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, chain: u64) -> io::Result<()> {
-    let writer = Writer { shared: Arc::clone(shared), session, chain, current: None };
+pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, position: Position) -> io::Result<()> {
+    let writer = Writer { shared: Arc::clone(shared), session, position, current: None };
     if !tasks.has_threads() {
         tasks.spawn(writer.run_as_task());
         return Ok(());
@@ -58,6 +61,7 @@ impl Writer {
                 Some(false) => {}
             }
         }
+        self.close();
     }
 
     async fn run_as_task(mut self) {
@@ -78,6 +82,15 @@ impl Writer {
                 return shared.stop(&error, Vec::new());
             }
         }
+        self.close();
+    }
+
+    /// Leaves an exact mark behind after a clean shutdown.
+    fn close(&self) {
+        let is_clean = matches!(self.shared.state.lock().phase, Phase::Closing);
+        if is_clean && let Err(error) = sync_mark(&self.shared) {
+            tracing::warn!(%error, "failed to sync the high-water mark while closing the log");
+        }
     }
 
     fn write(&mut self, batch: &mut Batch) -> Result<(), LogError> {
@@ -86,8 +99,12 @@ impl Writer {
         }
         *self.shared.busy_since.lock() = Some(Instant::now());
         let file = self.file(batch)?;
-        self.chain = batch.seal(self.session, self.chain);
-        file.file.write_at(batch.sealed(), batch.offset).map_err(|error| stopped("write", &file, &error))
+        if batch.begins_segment {
+            self.position.enter(batch.segment, &file);
+        }
+        self.position.batch = batch.number;
+        self.position.chain = batch.seal(self.session, self.position.chain);
+        file.file.write_at(batch.sealed(), batch.offset).map_err(|error| stopped("write", &file.path, &error))
     }
 
     fn sync(&self, batch: &Batch) -> Result<(), LogError> {
@@ -95,12 +112,21 @@ impl Writer {
             Some(_) if planted::has(Bug::AckBeforeSync) => Ok(()),
             Some((_, file)) if !batch.is_empty() => match file.file.sync_data() {
                 Err(_) if planted::has(Bug::SyncErrorIgnored) => Ok(()),
-                synced => synced.map_err(|error| stopped("sync", file, &error)),
+                synced => synced.map_err(|error| stopped("sync", &file.path, &error)),
             },
             _ => Ok(()),
         };
+        let marked = synced.and_then(|()| self.mark(batch));
         *self.shared.busy_since.lock() = None;
-        synced
+        marked
+    }
+
+    fn mark(&self, batch: &Batch) -> Result<(), LogError> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let mark = &self.shared.mark;
+        mark.write(&self.position, batch.begins_segment).map_err(|error| stopped("write", &mark.path, &error))
     }
 
     /// Lets other tasks run while the disk would be busy.
@@ -137,8 +163,13 @@ impl Writer {
     }
 }
 
-fn stopped(what: &str, file: &SegmentFile, error: &io::Error) -> LogError {
-    by_kind(format!("{what} of {}: {error}", file.path.display()), error)
+/// Makes the high-water mark durable.
+pub(super) fn sync_mark(shared: &Shared) -> Result<(), LogError> {
+    shared.mark.sync().map_err(|error| stopped("sync", &shared.mark.path, &error))
+}
+
+fn stopped(what: &str, path: &Path, error: &io::Error) -> LogError {
+    by_kind(format!("{what} of {}: {error}", path.display()), error)
 }
 
 /// A segment file could not be made.

@@ -91,6 +91,13 @@ impl ModelStore {
     pub fn crash(&self) -> Self {
         let mut state = self.state.write();
         state.poisoned = Some("it crashed".into());
+        drop(state);
+        self.durable_copy()
+    }
+
+    /// Another store with the rows that are durable now, like a copy of this one's files.
+    pub fn durable_copy(&self) -> Self {
+        let state = self.state.read();
         let durable = state.durable.clone();
         let reopened = State { visible: durable.clone(), durable, full: state.full, ..State::default() };
         Self { files: self.files.clone(), options: self.options, state: RwLock::new(reopened) }

@@ -12,6 +12,7 @@
 //! Any error but a damaged block met by a read, or a snapshot that cannot be written, stops the store. RocksDB's own
 //! repair of background errors is switched off: what failed once is not tried again.
 
+mod integrity;
 mod pacer;
 mod sst;
 #[cfg(test)]
@@ -38,6 +39,7 @@ use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
 use super::store::{Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use integrity::ManifestMark;
 use pacer::Pacer;
 use sst::SstSink;
 
@@ -58,13 +60,18 @@ pub struct RocksStore {
     options: RocksOptions,
     /// `None`: in memory.
     directory: Option<PathBuf>,
+    manifest_mark: ManifestMark,
 }
 
 impl RocksStore {
     /// Opens the store of a directory, which is made if need be, and which one process may open at a time.
+    /// [`Error::Corrupt`] names a file that is corrupt, missing or older than the others.
     pub fn open(directory: &Path, options: RocksOptions) -> Result<Self> {
         make_directory(directory).map_err(|error| io_error(directory, &error))?;
-        Self::open_in(directory, None, options)
+        integrity::check(directory)?;
+        let store = Self::open_in(directory, None, options).map_err(|error| integrity::blame(directory, error))?;
+        store.manifest_mark.advance(directory);
+        Ok(store)
     }
 
     /// An empty store that keeps its files in memory.
@@ -94,6 +101,7 @@ impl RocksStore {
             poisoned: OnceLock::new(),
             options,
             directory: env.is_none().then(|| directory.to_owned()),
+            manifest_mark: ManifestMark::default(),
         })
     }
 
@@ -174,6 +182,9 @@ impl RocksStore {
         let failures = self.property(properties::BACKGROUND_ERRORS)?;
         if failures > 0 {
             return Err(self.poison(Error::Io(format!("{failures} failed flushes or compactions"))));
+        }
+        if let Some(directory) = &self.directory {
+            self.manifest_mark.advance(directory);
         }
         Ok(())
     }
@@ -357,7 +368,7 @@ impl StateStore for RocksStore {
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, self.options.open_files_max, &part);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
-            verified.map_err(classify)?;
+            verified.map_err(|error| integrity::blame(directory, classify(error)))?;
         }
         Ok(())
     }

@@ -207,11 +207,10 @@ fn a_hole_before_a_later_batch_is_damage() {
             holed.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], batch * 512).unwrap();
             assert!(refuses(&holed).await.contains("is damaged"));
         }
-        // The very last one missing is what a crash before its sync leaves.
+        // The last one was acknowledged too, which only the high-water mark knows.
         let torn = vfs.fork(1);
         torn.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], 7 * 512).unwrap();
-        let log = open(&torn, SMALL, &sessions).await.unwrap();
-        assert_eq!(log.state(1).last, Some(id(1, 6)));
+        assert!(refuses(&torn).await.contains("batch 8 was synced"));
     });
 }
 
@@ -241,27 +240,21 @@ fn a_batch_of_another_history_is_damage() {
     });
 }
 
-/// A file that is shorter than it was: what is cut off was never written, or it is damage.
+/// Segments are preallocated, so no crash makes one shorter.
 #[test]
-fn a_cut_file_loses_only_its_last_batch() {
+fn a_truncated_segment_is_damage() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for index in 1..4 {
             done(|done| log.append(1, entries(1, index..index + 1, 1_400), done)).await.unwrap();
         }
-        let end = log.owner.shared.state.lock().end;
         log.close().await;
         let path = dir().join("00000001.seg");
-        for cut in 1..1_400 {
+        for len in (0..SMALL.segment_bytes).step_by(251) {
             let short = vfs.fork(1);
-            short.open(&path, crate::vfs::Open::Existing).unwrap().truncate(end - cut).unwrap();
-            let log = open(&short, SMALL, &sessions).await.unwrap();
-            assert_eq!(log.state(1).last, Some(id(1, 2)), "{cut} bytes cut off");
-            done(|done| log.append(1, entries(2, 3..9, 1_400), done)).await.unwrap();
-            short.crash();
-            let log = open(&short, SMALL, &sessions).await.unwrap();
-            assert_eq!(log.state(1).last, Some(id(2, 8)));
+            short.open(&path, crate::vfs::Open::Existing).unwrap().truncate(len).unwrap();
+            assert!(refuses(&short).await.contains("00000001.seg"), "cut to {len} bytes");
         }
     });
 }

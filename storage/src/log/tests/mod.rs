@@ -1,6 +1,7 @@
 //! Tests of the log on the model disk and on a real one; here what they share: a log that is driven step by
 //! step, and the plain map that it must agree with.
 
+mod at_rest;
 mod crash;
 mod damage;
 mod operations;

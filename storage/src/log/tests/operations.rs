@@ -204,7 +204,7 @@ fn one_write_and_one_sync_for_all_that_waits() {
         assert_eq!(*answers.lock(), []);
         flush(&log).await.unwrap();
         let after = vfs.counts();
-        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
+        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (2, 1), "the batch and the mark");
         assert_eq!(*answers.lock(), (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>());
 
         log.save_committed(1, Bytes::from_static(b"mark"));
@@ -226,9 +226,9 @@ fn a_slow_disk_gathers_larger_batches() {
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
         vfs.set_sync_delay(std::time::Duration::from_millis(20));
         let answers = Answers::default();
-        let syncs = vfs.counts().syncs;
+        let (writes, syncs) = (vfs.counts().writes, vfs.counts().syncs);
         log.append(1, entries(1, 1..2, 9), answer(&answers, 0));
-        while vfs.counts().writes == vfs.counts().syncs {
+        while vfs.counts().writes == writes {
             tokio::task::yield_now().await;
         }
         for number in 1..100 {

@@ -85,7 +85,8 @@ fn a_failed_sync_never_comes_back_as_durable() {
 fn a_full_disk_stops_the_log_and_it_opens_again() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
-        vfs.set_capacity(3 * SMALL.segment_bytes);
+        // Three segments and the high-water mark.
+        vfs.set_capacity(3 * SMALL.segment_bytes + (8 << 10));
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let mut next = 1;
         let error = loop {

@@ -11,6 +11,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::state::conformance::{self, Subject};
 use crate::state::keys::{ChainRow, Key, RunRow};
+use crate::vfs::RealVfs;
+use crate::vfs::damage::{Damage, Image};
 
 fn options() -> RocksOptions {
     RocksOptions {
@@ -284,6 +286,57 @@ fn every_flipped_bit_is_noticed_or_harmless() {
     subject.open();
     assert_eq!(rows(subject.store()), Ok(expected));
     subject.store().verify().expect("the files are whole again");
+}
+
+/// Every file damaged in every way while the store is closed: all flushed rows are there, or the file is named.
+#[test]
+fn damage_to_one_file_is_named_or_harmless() {
+    let mut subject = DiskSubject::new();
+    let state = subject.state();
+    let mut olders = Vec::new();
+    for round in 0..4u32 {
+        for number in 0..100 {
+            let (key, bytes) = (format!("{round} {number}"), if number % 20 == 0 { 6_000 } else { 100 });
+            let row = batch(|batch| batch.put(key.as_bytes(), &noise(round * 100 + number, bytes)));
+            subject.store().write(&[row]).expect("the write succeeds");
+        }
+        subject.store().flush().expect("the flush succeeds");
+        if round % 2 == 0 {
+            olders.push(Image::capture(&RealVfs, &state).expect("the files can be read"));
+        }
+        if round == 1 {
+            // A new MANIFEST, so that one older copy is of this one and the other of the one before.
+            subject.store = None;
+            subject.open();
+        }
+    }
+    let expected = rows(subject.store()).expect("nothing is damaged");
+    subject.store = None;
+    let intact = Image::capture(&RealVfs, &state).expect("the files can be read");
+    let (mut named, mut wrong) = (0, Vec::new());
+    for path in intact.paths() {
+        let name = path.file_name().expect("a file has a name").to_string_lossy();
+        for damage in Damage::ALL {
+            for older in &olders[..if damage == Damage::OlderCopy { 2 } else { 1 }] {
+                intact.restore(&RealVfs, &state).expect("the files can be written");
+                damage.apply(&RealVfs, &path, older).expect("the file can be written");
+                // The second start must not succeed because of what the first one did.
+                for start in 1..=2 {
+                    let store = RocksStore::open(&state, options());
+                    match store.and_then(|store| store.verify().and_then(|()| rows(&store))) {
+                        Ok(found) if found == expected => {}
+                        Err(Error::Corrupt { file, .. }) if file.ends_with(&*name) => named += 1,
+                        other => {
+                            let rows = other.map(|found| found.len());
+                            wrong.push(format!("{damage:?} of {name}, start {start}: {rows:?}"));
+                        }
+                    }
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(named > 100, "only {named} refusals");
 }
 
 /// A flip that goes unnoticed must not change a row; one that is noticed must be blamed on its file.

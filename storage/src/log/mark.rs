@@ -1,0 +1,183 @@
+//! The high-water mark: a small file next to the log's directory that records the last synced batch.
+//!
+//! # Contract
+//! The segments alone cannot tell a lost tail from one that was never written. The mark can:
+//! - It is written after a batch is synced and before its callbacks run, so it never claims more than is durable,
+//!   and after a process crash it covers everything that was acknowledged.
+//! - It is not synced on the commit path. It is synced at opening, at closing, when a segment begins, and every
+//!   [`SYNC_EVERY`] in the background, so after a power loss it may lag by that much.
+//! - It lives outside the directory, so that it also exposes an older copy of the whole directory.
+//!
+//! The file has two slots in separate pages, written in turn: the kernel may write a page back while it is being
+//! changed, which can tear one slot but not both. The valid slot with the higher batch number counts. A slot is one
+//! sector (integers are little-endian):
+//!
+//! | bytes | what |
+//! | --- | --- |
+//! | 0..4 | CRC32C of bytes 4..512 |
+//! | 4..8 | magic |
+//! | 8..16 | number of the last synced batch, 0 when there is none |
+//! | 16..24 | hash chain after that batch |
+//! | 24..32 | its segment |
+//! | 32..40 | length of that segment's file |
+//! | 40..512 | file numbers (4 bytes each) of that segment and the ones before it, 0 when unknown |
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::error::Corruption;
+use super::files::SegmentFile;
+use super::sector::SECTOR;
+use crate::vfs::{Open, Vfs, VfsFile};
+
+/// How long a written mark may stay unsynced.
+pub(super) const SYNC_EVERY: Duration = Duration::from_secs(1);
+
+const MAGIC: [u8; 4] = *b"BLM1";
+/// Offset of the second slot.
+const PAGE: usize = 4096;
+/// Bytes of a slot before the file numbers.
+const FIXED: usize = 40;
+const FILES_MAX: usize = (SECTOR - FIXED) / 4;
+
+/// What an operator writes into the file to have the mark rebuilt from the segments. Corruption cannot produce it.
+const REBUILD: &[u8] = b"rebuild";
+
+/// Path of the high-water mark of the log in `dir`.
+pub fn mark_path(dir: &Path) -> PathBuf {
+    dir.with_extension("mark")
+}
+
+/// How far the log is synced.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) batch: u64,
+    pub(super) chain: u64,
+    pub(super) segment: u64,
+    pub(super) segment_bytes: u64,
+    /// Newest first. Only used to name a file that is missing.
+    files: Vec<u32>,
+}
+
+impl Position {
+    /// Moves on to the next segment, which is stored in `file`.
+    pub(super) fn enter(&mut self, segment: u64, file: &SegmentFile) {
+        self.files.truncate(FILES_MAX - 1);
+        self.files.insert(0, file.number().unwrap_or(0));
+        (self.segment, self.segment_bytes) = (segment, file.bytes);
+    }
+
+    /// Number of the file that held a segment, if it is recorded.
+    pub(super) fn file_of(&self, segment: u64) -> Option<u32> {
+        let age = usize::try_from(self.segment.checked_sub(segment)?).ok()?;
+        self.files.get(age).copied().filter(|number| *number != 0)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut slot = Vec::with_capacity(SECTOR);
+        slot.extend_from_slice(&[0; 4]);
+        slot.extend_from_slice(&MAGIC);
+        for field in [self.batch, self.chain, self.segment, self.segment_bytes] {
+            slot.extend_from_slice(&field.to_le_bytes());
+        }
+        for number in &self.files {
+            slot.extend_from_slice(&number.to_le_bytes());
+        }
+        slot.resize(SECTOR, 0);
+        let (crc, body) = slot.split_at_mut(4);
+        crc.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
+        slot
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (crc, body) = bytes.get(..SECTOR)?.split_first_chunk::<4>()?;
+        if u32::from_le_bytes(*crc) != crc32c::crc32c(body) {
+            return None;
+        }
+        let (fields, files) = body.strip_prefix(&MAGIC)?.split_at_checked(FIXED - 8)?;
+        let mut fields = fields.as_chunks::<8>().0.iter().map(|field| u64::from_le_bytes(*field));
+        Some(Self {
+            batch: fields.next()?,
+            chain: fields.next()?,
+            segment: fields.next()?,
+            segment_bytes: fields.next()?,
+            files: files.as_chunks::<4>().0.iter().map(|number| u32::from_le_bytes(*number)).collect(),
+        })
+    }
+}
+
+/// Reads the mark. `None` when there is no file and none is `required`, or when the operator asked for a rebuild.
+pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<Position>, Corruption> {
+    let corrupt = |what: String| Corruption { file: path.to_owned(), offset: 0, what };
+    let mut bytes = vec![0; PAGE + SECTOR];
+    match vfs.open(path, Open::Existing).and_then(|file| file.read_at(&mut bytes, 0)) {
+        Ok(read) => bytes.truncate(read),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
+        Err(error) => return Err(corrupt(format!("the high-water mark cannot be read: {error}"))),
+    }
+    if bytes.trim_ascii() == REBUILD {
+        tracing::warn!(path = %path.display(), "rebuilding the high-water mark as requested; a lost tail goes undetected");
+        return Ok(None);
+    }
+    let slots = bytes.chunks(PAGE).filter_map(Position::decode);
+    let newest = slots.max_by_key(|position| position.batch);
+    newest.map(Some).ok_or_else(|| corrupt("the high-water mark is corrupt".to_owned()))
+}
+
+/// The open mark file. One thread writes it; another may sync it.
+#[derive(Debug)]
+pub(super) struct Mark {
+    pub(super) path: PathBuf,
+    file: Arc<dyn VfsFile>,
+    unsynced: Mutex<Unsynced>,
+}
+
+/// What was written since the last sync began.
+#[derive(Debug, Default)]
+struct Unsynced {
+    batch: bool,
+    segment: bool,
+}
+
+impl Mark {
+    /// Stores `position` durably. A file that `was_valid` is overwritten in place, which works on a full disk; any
+    /// other is replaced atomically, so that a crash never leaves a mark without a valid slot.
+    pub(super) fn store(vfs: &dyn Vfs, path: PathBuf, position: &Position, was_valid: bool) -> io::Result<Self> {
+        let mut page = position.encode();
+        page.resize(PAGE, 0);
+        let target = if was_valid { path.clone() } else { path.with_extension("mark.new") };
+        let file = vfs.open(&target, Open::Create)?;
+        file.write_at(&page.repeat(2), 0)?;
+        file.sync_all()?;
+        if !was_valid {
+            vfs.rename(&target, &path)?;
+        }
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        vfs.sync_dir(parent.unwrap_or(Path::new(".")))?;
+        Ok(Self { path, file, unsynced: Mutex::default() })
+    }
+
+    /// Records a batch that is synced. Does not sync.
+    pub(super) fn write(&self, position: &Position, begins_segment: bool) -> io::Result<()> {
+        self.file.write_at(&position.encode(), position.batch % 2 * PAGE as u64)?;
+        let mut unsynced = self.unsynced.lock();
+        unsynced.batch = true;
+        unsynced.segment |= begins_segment;
+        Ok(())
+    }
+
+    /// Whether a segment has begun since the last sync.
+    pub(super) fn has_unsynced_segment(&self) -> bool {
+        self.unsynced.lock().segment
+    }
+
+    /// Makes the mark durable, if it changed.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let changed = std::mem::take(&mut *self.unsynced.lock()).batch;
+        if changed { self.file.sync_data() } else { Ok(()) }
+    }
+}

@@ -1,0 +1,186 @@
+//! Checks of the store's files that RocksDB does not make itself.
+//!
+//! # Contract
+//! RocksDB takes a missing `CURRENT` for a new store, and a `MANIFEST` with a zeroed or missing part for one that a
+//! crash cut short. It then opens an older state and deletes the newer tables. To prevent that, each flush records
+//! the length and checksum of the synced `MANIFEST` in `manifest.mark`, and [`check`] runs before RocksDB does.
+//!
+//! The mark is only a lower bound, so it is never synced and may be lost: the Raft log still exposes rows that are
+//! too old to be replayed.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use super::io_error;
+use crate::state::error::{Error, Result};
+
+const CURRENT: &str = "CURRENT";
+const MARK: &str = "manifest.mark";
+
+/// The first bytes of a `MANIFEST`, which is append-only.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Prefix {
+    manifest: u64,
+    bytes: u64,
+    crc: u32,
+}
+
+impl Prefix {
+    fn encode(&self) -> String {
+        let fields = format!("{} {} {}", self.manifest, self.bytes, self.crc);
+        format!("{fields} {}\n", crc32c::crc32c(fields.as_bytes()))
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let mut fields = text.split(' ');
+        let (manifest, bytes) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let prefix = Self { manifest, bytes, crc: fields.next()?.parse().ok()? };
+        (prefix.encode() == text).then_some(prefix)
+    }
+}
+
+/// Keeps `manifest.mark` up to date.
+#[derive(Debug, Default)]
+pub(super) struct ManifestMark {
+    recorded: Mutex<Prefix>,
+}
+
+impl ManifestMark {
+    /// Records the present `MANIFEST`. A failure only leaves an earlier mark, or none.
+    pub(super) fn advance(&self, directory: &Path) {
+        if let Err(error) = self.try_advance(directory) {
+            tracing::warn!(%error, directory = %directory.display(), "failed to update {MARK}");
+        }
+    }
+
+    fn try_advance(&self, directory: &Path) -> io::Result<()> {
+        let mut recorded = self.recorded.lock();
+        let manifest = current_manifest(directory)?.ok_or(io::ErrorKind::InvalidData)?;
+        let mut file = File::open(manifest_path(directory, manifest))?;
+        let known = if recorded.manifest == manifest { *recorded } else { Prefix { manifest, ..Prefix::default() } };
+        file.seek(SeekFrom::Start(known.bytes))?;
+        let (more, crc) = checksum(&file, known.crc)?;
+        if more == 0 {
+            return Ok(());
+        }
+        // A compaction may have appended to it, or replaced it, without having synced yet.
+        file.sync_all()?;
+        if known.bytes == 0 {
+            File::open(directory)?.sync_all()?;
+        }
+        let prefix = Prefix { manifest, bytes: known.bytes + more, crc };
+        fs::write(directory.join(MARK), prefix.encode())?;
+        *recorded = prefix;
+        Ok(())
+    }
+}
+
+/// Checks that `CURRENT` and the `MANIFEST` have lost nothing. Changes no file.
+pub(super) fn check(directory: &Path) -> Result<()> {
+    let current = directory.join(CURRENT);
+    let mark = fs::read_to_string(directory.join(MARK)).ok().and_then(|text| Prefix::decode(&text));
+    let manifest = match current_manifest(directory) {
+        Ok(Some(manifest)) => manifest,
+        Ok(None) => return Err(corrupt(&current, "it names no MANIFEST")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let is_new = mark.is_none() && files(directory, "sst").is_empty();
+            return if is_new { Ok(()) } else { Err(corrupt(&current, "the file is missing")) };
+        }
+        Err(error) => return Err(io_error(&current, &error)),
+    };
+    if mark.is_some_and(|mark| manifest < mark.manifest) {
+        return Err(corrupt(&current, "it names an earlier MANIFEST: it was replaced by an older copy"));
+    }
+    let path = manifest_path(directory, manifest);
+    let file = File::open(&path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => corrupt(&path, "CURRENT names it, but the file is missing"),
+        _ => io_error(&path, &error),
+    })?;
+    let Some(mark) = mark.filter(|mark| mark.manifest == manifest) else { return Ok(()) };
+    let found = checksum(file.take(mark.bytes), 0).map_err(|error| io_error(&path, &error))?;
+    if found == (mark.bytes, mark.crc) {
+        return Ok(());
+    }
+    Err(corrupt(&path, &format!("its first {} bytes are not the ones that were synced", mark.bytes)))
+}
+
+/// Completes an error of opening or verifying the store: a missing data file is corruption, and RocksDB does not say
+/// which blob file is corrupt. May read all blob files.
+pub(super) fn blame(directory: &Path, error: Error) -> Error {
+    match error {
+        Error::Io(detail) if detail.contains("No such file") => match super::file_in(&detail) {
+            Some(file) => Error::Corrupt { file: file.to_owned(), detail },
+            None => Error::Io(detail),
+        },
+        Error::Corrupt { file, detail } if !file.ends_with(".sst") && !file.ends_with(".blob") => {
+            // Oldest first, because one that is still being written looks truncated.
+            let blob = files(directory, "blob").into_iter().find(|path| is_corrupt_blob_file(path));
+            Error::Corrupt { file: blob.map_or(file, |path| path.display().to_string()), detail }
+        }
+        other => other,
+    }
+}
+
+fn is_corrupt_blob_file(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| !matches!(is_whole_blob_file(file), Ok(true)))
+}
+
+/// The format is described in RocksDB's `db/blob/blob_log_format.h`.
+fn is_whole_blob_file(file: File) -> io::Result<bool> {
+    const MAGIC: [u8; 4] = 0x0024_8f37_u32.to_le_bytes();
+    let masked = |crc: u32| crc.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes();
+    let mut left = file.metadata()?.len();
+    let mut file = BufReader::new(file);
+    let mut header = [0; 30];
+    file.read_exact(&mut header)?;
+    left = left.saturating_sub(30);
+    loop {
+        // The head of a record and the footer have the same length.
+        let mut head = [0; 32];
+        file.read_exact(&mut head)?;
+        left = left.saturating_sub(32);
+        if left == 0 {
+            let (footer, crc) = head.split_at(28);
+            return Ok(header.starts_with(&MAGIC) && crc == masked(crc32c::crc32c(footer)));
+        }
+        let (fields, crcs) = head.split_at(24);
+        let lengths = fields.as_chunks::<8>().0.iter().take(2).map(|length| u64::from_le_bytes(*length));
+        let (read, crc) = checksum((&mut file).take(lengths.fold(0, u64::saturating_add)), 0)?;
+        if crcs != [masked(crc32c::crc32c(fields)), masked(crc)].as_flattened() {
+            return Ok(false);
+        }
+        left = left.saturating_sub(read);
+    }
+}
+
+/// Reads to the end; the number of bytes, and `crc` continued over them.
+fn checksum(mut from: impl Read, crc: u32) -> io::Result<(u64, u32)> {
+    let mut sink = crc32c::Crc32cWriter::new_with_seed(io::sink(), crc);
+    Ok((io::copy(&mut from, &mut sink)?, sink.crc32c()))
+}
+
+/// Number of the `MANIFEST` that `CURRENT` names; `None` when its content is something else.
+fn current_manifest(directory: &Path) -> io::Result<Option<u64>> {
+    let bytes = fs::read(directory.join(CURRENT))?;
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.strip_prefix("MANIFEST-").and_then(|rest| rest.strip_suffix('\n')?.parse().ok()))
+}
+
+fn manifest_path(directory: &Path, number: u64) -> PathBuf {
+    directory.join(format!("MANIFEST-{number:06}"))
+}
+
+/// The files with this extension, oldest first.
+fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect();
+    found.sort_by_cached_key(|path| (path.as_os_str().len(), path.clone()));
+    found
+}
+
+fn corrupt(path: &Path, detail: &str) -> Error {
+    Error::Corrupt { file: path.display().to_string(), detail: detail.to_owned() }
+}

@@ -1,0 +1,168 @@
+//! Damage at rest, for tests: what a disk, a file system check or a careless restore does to a stopped node's files.
+//!
+//! # Used by
+//! The tests of the log and of the state store, the simulation, and the tests of real clusters.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::{Open, SECTOR, Vfs, VfsFile, read_exact_at};
+
+/// One way to damage a file. Positions refer to its written part, since segments are preallocated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    ZeroStart,
+    ZeroMiddle,
+    ZeroEnd,
+    ZeroSecondHalf,
+    ZeroAll,
+    /// Cuts off the last written byte and everything after it.
+    TruncateEnd,
+    TruncateHalf,
+    TruncateAll,
+    Remove,
+    /// Puts the file back as it is in an [`Image`], or removes it if it did not exist then.
+    OlderCopy,
+}
+
+impl Damage {
+    pub const ALL: [Self; 10] = [
+        Self::ZeroStart,
+        Self::ZeroMiddle,
+        Self::ZeroEnd,
+        Self::ZeroSecondHalf,
+        Self::ZeroAll,
+        Self::TruncateEnd,
+        Self::TruncateHalf,
+        Self::TruncateAll,
+        Self::Remove,
+        Self::OlderCopy,
+    ];
+
+    /// Damages the file at `path`, or every file below it if it is a directory. `older` serves
+    /// [`Damage::OlderCopy`].
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn apply(self, vfs: &dyn Vfs, path: &Path, older: &Image) -> io::Result<()> {
+        match self {
+            Self::Remove => remove(vfs, path),
+            Self::OlderCopy => older.restore(vfs, path),
+            _ => files_below(vfs, path).iter().try_for_each(|file| self.change(&*vfs.open(file, Open::Existing)?)),
+        }
+    }
+
+    fn change(self, file: &dyn VfsFile) -> io::Result<()> {
+        let Content { len, written } = Content::read(file)?;
+        let used = written.len();
+        // Whole sectors, unless the file is so small that its start, middle and end would be the same one.
+        let unit = if len >= 8 * SECTOR as u64 { SECTOR } else { used.div_ceil(3).max(1) };
+        let (middle, last) = (used / 2 / unit * unit, used.saturating_sub(1) / unit * unit);
+        let zero = |range: Range<usize>| file.write_at(&vec![0; range.end.min(used) - range.start], range.start as u64);
+        match self {
+            Self::ZeroStart => zero(0..unit),
+            Self::ZeroMiddle => zero(middle..middle + unit),
+            Self::ZeroEnd => zero(last..used),
+            Self::ZeroSecondHalf => zero(middle..used),
+            Self::ZeroAll => zero(0..used),
+            Self::TruncateEnd => file.truncate(used.saturating_sub(1) as u64),
+            Self::TruncateHalf => file.truncate(middle as u64),
+            Self::TruncateAll => file.truncate(0),
+            Self::Remove | Self::OlderCopy => Ok(()),
+        }?;
+        file.sync_all()
+    }
+}
+
+/// A copy in memory of all files below a directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Image {
+    files: BTreeMap<PathBuf, Content>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Content {
+    len: u64,
+    /// Without trailing zeros.
+    written: Vec<u8>,
+}
+
+impl Image {
+    /// Copies the files below `dir`.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn capture(vfs: &dyn Vfs, dir: &Path) -> io::Result<Self> {
+        let mut files = BTreeMap::new();
+        for path in files_below(vfs, dir) {
+            let content = Content::read(&*vfs.open(&path, Open::Existing)?)?;
+            files.insert(path, content);
+        }
+        Ok(Self { files })
+    }
+
+    /// Paths of the files, sorted.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.files.keys().cloned().collect()
+    }
+
+    /// Paths of the files that are different in `older`, or not in it.
+    pub fn changed_since(&self, older: &Self) -> Vec<PathBuf> {
+        let changed = self.files.iter().filter(|(path, content)| older.files.get(*path) != Some(content));
+        changed.map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Replaces the file or directory at `path` with what this image has there.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn restore(&self, vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
+        remove(vfs, path)?;
+        for (path, content) in self.files.iter().filter(|(file, _)| file.starts_with(path)) {
+            let dir = path.parent().unwrap_or(path);
+            vfs.create_dir_all(dir)?;
+            let file = vfs.open(path, Open::CreateNew)?;
+            file.write_at(&content.written, 0)?;
+            file.truncate(content.len)?;
+            file.sync_all()?;
+            vfs.sync_dir(dir)?;
+        }
+        Ok(())
+    }
+}
+
+impl Content {
+    fn read(file: &dyn VfsFile) -> io::Result<Self> {
+        let len = file.len()?;
+        let mut written = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+        read_exact_at(file, &mut written, 0)?;
+        // By sectors first: most of a segment is zeros.
+        while written.ends_with(&[0; SECTOR]) {
+            written.truncate(written.len() - SECTOR);
+        }
+        written.truncate(written.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+        written.shrink_to_fit();
+        Ok(Self { len, written })
+    }
+}
+
+/// The files below a directory; `path` itself if it is not a directory.
+fn files_below(vfs: &dyn Vfs, path: &Path) -> Vec<PathBuf> {
+    match vfs.list(path) {
+        Ok(names) => names.iter().flat_map(|name| files_below(vfs, &path.join(name))).collect(),
+        Err(_) => vec![path.to_owned()],
+    }
+}
+
+fn remove(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
+    if vfs.list(path).is_ok() {
+        vfs.remove_dir_all(path)?;
+    } else if vfs.exists(path)? {
+        vfs.remove(path)?;
+    } else {
+        return Ok(());
+    }
+    vfs.sync_dir(path.parent().unwrap_or(path))
+}
