@@ -7,9 +7,10 @@
 //! | --- | --- | --- |
 //! | create: rows written | nothing, or the rows | create again, or the group opens |
 //! | create: rows flushed | rows, and the log of an earlier replica | the group opens with what it can use |
-//! | remove: rows deleted | the group, or nothing of it but its log | remove again; [`Groups::orphans`] |
+//! | remove: log emptied | the rows, the vote and a tombstone | the group opens and is removed again |
+//! | remove: rows deleted | the vote and a tombstone | nothing: they stay |
 //!
-//! A log without rows is never dropped unasked, as the rows may have been lost and a vote must not be.
+//! A vote is never dropped: a replica that is added again votes by it and by its tombstone (`tombstone.rs`).
 //!
 //! # Used by
 //! The node in `src`, which owns one, and its transport, which feeds it.
@@ -39,7 +40,7 @@ use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::error::Error;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
 use crate::purge::{Growth, Purger};
@@ -47,6 +48,7 @@ use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
+use crate::tombstone;
 use crate::transport::Transport;
 use crate::types::{self, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::{GroupId, NodeId};
@@ -167,8 +169,8 @@ impl Groups {
         self.node.groups.read().values().cloned().collect()
     }
 
-    /// Removes this node's replica with its rows and its log. The group's members have to be changed
-    /// before.
+    /// Removes this node's replica with its rows and its entries; its vote and last log id stay. The group's members
+    /// have to be changed before.
     pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
         let removed = self.node.groups.write().remove(&id);
@@ -182,8 +184,7 @@ impl Groups {
         batch.delete_range(&keys::group_rows(id));
         let batch = batch.finish().map_err(|error| Error::Refused(error.to_string()))?;
         // While the rows go, the log is not that of a replica whose rows were lost.
-        let nothing = types::log_id_to(&BEFORE_ALL);
-        wait_for(|done| self.node.env.log.reset(id, nothing, done)).await?;
+        self.node.empty_log(id).await?;
         let store = self.node.env.state.clone();
         let remove = move || {
             store.write(&[batch])?;
@@ -194,7 +195,6 @@ impl Groups {
             }
         };
         self.node.env.tasks.blocking(remove).await.map_err(storage)?;
-        self.node.remove_log(id).await?;
         self.node.snapshots.forget(id);
         Ok(())
     }
@@ -269,8 +269,8 @@ impl Node {
         let applied = shared.applied();
         self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
         self.align_log(id, &applied).await?;
-        let link =
-            Link::new(env.node_id, shared.clone(), env.transport.clone(), self.snapshots.clone(), env.config.clone());
+        let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
+        let link = Link::new(env.node_id, shared.clone(), transport, snapshots, env.config.clone(), env.log.clone());
         let link = Arc::new(link);
         let log_store =
             LogStore::new(shared.clone(), env.log.clone(), self.growth.clone(), env.config.append_bytes_max);
@@ -331,8 +331,19 @@ impl Node {
         Ok(())
     }
 
-    async fn remove_log(&self, id: GroupId) -> Result<(), Error> {
-        wait_for(|done| self.env.log.remove_group(id, done)).await
+    /// Drops the entries of a replica that has stopped, and leaves a tombstone in their place.
+    async fn empty_log(&self, id: GroupId) -> Result<(), Error> {
+        let log = &self.env.log;
+        let state = log.state(id);
+        wait_for(|done| tombstone::raise(log, id, state.last, done)).await?;
+        if let Some(vote) = state.vote.and_then(|bytes| decode_vote(bytes).ok()) {
+            // The same promise, but a later replica must not take that node for the present leader.
+            let vote = types::vote_to(&Vote { committed: false, ..vote });
+            wait_for(|done| log.save_vote(id, Bytes::from(vote.encode_to_vec()), done)).await?;
+        }
+        let nothing = types::log_id_to(&BEFORE_ALL);
+        log.save_committed(id, Bytes::from(nothing.encode_to_vec()));
+        wait_for(|done| log.reset(id, nothing, done)).await
     }
 }
 

@@ -18,6 +18,7 @@ use crate::frame::{
 use crate::group::Group;
 use crate::groups::{Groups, Node};
 use crate::log_store::decode_vote;
+use crate::tombstone;
 use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
 
@@ -111,17 +112,14 @@ fn consecutive(previous: Option<LogId>, entries: &[crate::entry::Entry]) -> bool
 async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let ask: VoteAsk = decode(body)?;
     let candidate = ask.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    if group.is_quarantined() {
-        // It no longer knows what it promised, so it promises nothing.
+    let last_log_id = ask.last.as_ref().map(types::log_id_from);
+    // A quarantined replica no longer knows what it promised, so it promises nothing.
+    if group.is_quarantined() || tombstone::forbids(&group.inner.log, group.id(), last_log_id) {
         let (vote, last) = local_vote(group);
         let answer = VoteAnswer { vote: vote.as_ref().map(types::vote_to), last, granted: false };
         return Ok(frame::answer(&answer));
     }
-    let request = VoteRequest {
-        vote: candidate,
-        last_log_id: ask.last.as_ref().map(types::log_id_from),
-        leadership_transfer: ask.transfer,
-    };
+    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer: ask.transfer };
     let core = &group.inner.core;
     let response = if pre { core.pre_vote(request).await } else { core.vote(request).await };
     let response = response.map_err(|_| Status::Stopped)?;
@@ -164,6 +162,8 @@ fn quarantine(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status>
     if vote.leader_id.node_id == from && vote.committed && known.is_none_or(|known| known.leader_id <= vote.leader_id) {
         if !group.is_quarantined() {
             tracing::error!(group = group.id(), leader = from, "this replica lost entries: it is quarantined");
+            // The quarantine ends with the process; what the replica lost must not be forgotten with it.
+            tombstone::raise(&group.inner.log, group.id(), news.acknowledged, Box::new(drop));
         }
         group.quarantine();
     }

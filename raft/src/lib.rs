@@ -35,6 +35,7 @@ mod shared;
 mod snapshot;
 mod snapshot_send;
 mod state_machine;
+mod tombstone;
 mod transport;
 mod types;
 

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::log::Log;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -38,6 +39,7 @@ use crate::frame::{
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
 use crate::snapshot::{SnapshotData, Snapshots};
+use crate::tombstone;
 use crate::transport::{Lane, Transport, TransportError};
 use crate::types::{self, LogId, Member, TypeConfig, Vote};
 
@@ -51,6 +53,7 @@ pub(crate) struct Link {
     pub transport: Arc<dyn Transport>,
     pub snapshots: Arc<Snapshots>,
     pub config: RaftConfig,
+    log: Log,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
 }
 
@@ -107,8 +110,9 @@ impl Link {
         transport: Arc<dyn Transport>,
         snapshots: Arc<Snapshots>,
         config: RaftConfig,
+        log: Log,
     ) -> Self {
-        Self { me, shared, transport, snapshots, config, peers: Mutex::new(BTreeMap::new()) }
+        Self { me, shared, transport, snapshots, config, log, peers: Mutex::new(BTreeMap::new()) }
     }
 
     /// Replicas that lost entries which they had acknowledged to this node.
@@ -280,6 +284,11 @@ impl Client {
         ask: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
+        // A candidate votes for itself, so the tombstone applies to its own log as well.
+        if tombstone::forbids(&self.link.log, self.link.shared.group, ask.last_log_id) {
+            let error = "this replica lacks entries that it once acknowledged, so it does not campaign";
+            return Err(RPCError::Unreachable(Unreachable::from_string(error)));
+        }
         let message = VoteAsk {
             vote: Some(types::vote_to(&ask.vote)),
             last: ask.last_log_id.as_ref().map(types::log_id_to),

@@ -11,5 +11,6 @@ mod mutated;
 mod network;
 mod purging;
 mod snapshots;
+mod tombstones;
 
 pub(crate) use cluster::{Cluster, Driver};
