@@ -37,7 +37,7 @@ use crate::error::{Error, ProposeError, ReadError};
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::state_machine::StateMachine;
-use crate::types::{CommittedLeaderId, Outcome, TypeConfig};
+use crate::types::{self, CommittedLeaderId, Outcome, TypeConfig};
 use crate::{GroupId, NodeId, PAYLOAD_MAX};
 
 /// Bytes of an entry that fits into one call of the transport with what stands around it.
@@ -250,6 +250,8 @@ impl Group {
         // The link also remembers those that were taken out since.
         let mut quarantined = self.inner.link.quarantined();
         quarantined.retain(|node| membership.get_node(node).is_some());
+        let is_joint = membership.get_joint_config().len() > 1;
+        let joint_configs = if is_joint { types::membership_to(None, membership).configs } else { Vec::new() };
         record::GroupStatus {
             group_id: self.id(),
             term: metrics.current_term,
@@ -266,6 +268,7 @@ impl Group {
             matched,
             state_hash: applied.cursor.chain,
             quarantined,
+            joint_configs,
         }
     }
 

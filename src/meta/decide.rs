@@ -293,10 +293,27 @@ fn set_member_state(
     }
     let mut member = (**known).clone();
     if member.state() != wanted {
+        check_concurrent_changes(view, &member, &request.relies_on)?;
         member.set_state(wanted);
         rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, &member);
     }
     Ok(member)
+}
+
+/// The node that took the operator's request checked it against its own view, which a concurrent request may have
+/// made obsolete. Changes are serialized only here.
+fn check_concurrent_changes(view: &MetaView, member: &record::Member, relies_on: &[u64]) -> Result<(), Rejection> {
+    let is_removed = |node: &&u64| view.member(**node).is_none_or(|other| other.state() == State::Removed);
+    if let Some(removed) = relies_on.iter().find(is_removed) {
+        let message = format!("node {removed} was removed at the same time, so the quorum check is out of date; retry");
+        return Err(reply::plain(reply::code::ABORTED, message));
+    }
+    let active = view.members().filter(|other| other.state() == State::Active).count();
+    if member.state() == State::Active && active == 1 {
+        let message = format!("node {} is the last active member of the cluster", member.node_id);
+        return Err(reply::failed_precondition(message));
+    }
+    Ok(())
 }
 
 /// A member reports its addresses and version after a start.
@@ -320,4 +337,38 @@ fn update_member(
         rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, &member);
     }
     Ok(member)
+}
+
+#[cfg(test)]
+mod member_tests {
+    use super::*;
+
+    fn active(count: u64) -> MetaView {
+        (1..=count).fold(MetaView::default(), |view, node_id| {
+            let member = record::Member { node_id, state: State::Active.into(), ..record::Member::default() };
+            let rows = found(&record::Cluster::default(), &member, &[]).finish().expect("small");
+            view.after(node_id, &rows).expect("own rows")
+        })
+    }
+
+    fn set(view: &MetaView, node_id: u64, state: State, relies_on: &[u64]) -> Result<MetaView, i32> {
+        let change = SetMemberState { node_id, state: state.into(), relies_on: relies_on.to_vec() };
+        let (rows, _) = decide(view, meta_call::Kind::SetMemberState(change), 0).map_err(|rejection| rejection.code)?;
+        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+    }
+
+    #[test]
+    fn of_two_removals_that_rely_on_each_other_only_the_first_happens() {
+        let view = set(&active(3), 2, State::Removed, &[1, 3]).expect("the first one");
+        assert_eq!(set(&view, 3, State::Removed, &[1, 2]).err(), Some(reply::code::ABORTED));
+        assert!(set(&view, 2, State::Removed, &[1, 3]).is_ok(), "a retry is idempotent");
+    }
+
+    #[test]
+    fn the_last_active_member_stays_active() {
+        for state in [State::Draining, State::Leaving, State::Removed] {
+            let view = set(&active(2), 1, state, &[]).expect("another one is active");
+            assert_eq!(set(&view, 2, state, &[]).err(), Some(reply::code::FAILED_PRECONDITION));
+        }
+    }
 }

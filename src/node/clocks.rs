@@ -155,7 +155,7 @@ impl Clocks {
         self.readings.lock().get(&node_id).and_then(VecDeque::back).map(|heard| heard.at)
     }
 
-    /// How many members the cluster has, this node among them, by metadata that is recent.
+    /// Sets how many members count towards agreement, this node among them, by metadata that is recent.
     pub fn set_members(&self, members: usize) {
         self.members.store(members, Ordering::Relaxed);
     }

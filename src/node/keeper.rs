@@ -109,7 +109,7 @@ async fn know_members(cluster: Cluster) {
         }
         parts.queues.set_members(brokers(parts, &view));
         if parts.health.is_caught_up() {
-            parts.clocks.set_members(view.present_members().count());
+            parts.clocks.set_members(clock_witnesses(parts, &view));
         }
         parts.health.set_ready(is_ready(parts, &view));
         pass = pass.wrapping_add(1);
@@ -117,6 +117,17 @@ async fn know_members(cluster: Cluster) {
             look_at_disk(parts).await;
         }
     }
+}
+
+/// The number of members of which a majority must agree with this node's clock: the voters of the metadata group and
+/// all others that report their time. A silent non-voter, such as a join that never came up, must not keep a node
+/// that has its quorum from leading.
+fn clock_witnesses(parts: &Parts, view: &MetaView) -> usize {
+    let voters = parts.meta.group().status().voters;
+    let counts = |node: &u64| {
+        voters.is_empty() || voters.contains(node) || *node == parts.me || parts.clocks.last_told(*node).is_some()
+    };
+    view.present_members().map(|member| member.node_id).filter(counts).count()
 }
 
 async fn look_at_disk(parts: &Parts) {
@@ -431,7 +442,7 @@ async fn report(cluster: Cluster, me: Member, seeds: Vec<String>) {
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
                     parts.health.set_caught_up();
                     // Shards wait for it: not with the next pass.
-                    parts.clocks.set_members(cluster.meta().present_members().count());
+                    parts.clocks.set_members(clock_witnesses(parts, &cluster.meta()));
                 }
                 return;
             }

@@ -12,6 +12,9 @@ pub(in crate::cli) struct Args {
     /// Removes it although it still answers.
     #[arg(long)]
     force: bool,
+    /// Removes it although shards have no quorum without it. Their workflows may be lost for good.
+    #[arg(long)]
+    accept_data_loss: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -19,6 +22,7 @@ pub(in crate::cli) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(ASK_TIME).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    admin.remove_node(RemoveNodeRequest { node_id, force: args.force }).await.map_err(refused)?;
+    let request = RemoveNodeRequest { node_id, force: args.force, accept_data_loss: args.accept_data_loss };
+    admin.remove_node(request).await.map_err(refused)?;
     Ok(print_change(args.target.output, node_id, "is removed", 0, ""))
 }

@@ -1,11 +1,13 @@
 //! `LeaveNode`: a live node's replicas go elsewhere, then it is a member no more.
 
+use bristlecone_machine::reply::code;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use bristlecone_proto::record::member::State;
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::super::Result;
+use super::quorum::Survey;
 use super::{Admin, LOOK_EVERY, STATUS_TIME};
 use crate::meta::META_GROUP;
 
@@ -16,12 +18,21 @@ pub(super) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Ins
         admin.set_state(node_id, State::Leaving, by).await?;
     }
     loop {
-        let left = replicas_on(admin, node_id).await;
+        let mut left = replicas_on(admin, node_id).await;
         if left == 0 {
-            admin.set_state(node_id, State::Removed, by).await?;
-            return Ok(LeaveNodeResponse { replicas_left: 0 });
+            // A leader drops the node from its voters before that change is committed.
+            let survey = Survey::take(admin).await;
+            left = u32::try_from(survey.groups_needing(node_id).len()).unwrap_or(u32::MAX);
+            if left == 0 {
+                match admin.remove(node_id, &survey, by).await {
+                    Ok(()) => return Ok(LeaveNodeResponse { replicas_left: 0 }),
+                    // Another node left at the same time: look again.
+                    Err(rejection) if rejection.code == code::ABORTED && Instant::now() + LOOK_EVERY < by => {}
+                    Err(rejection) => return Err(rejection),
+                }
+            }
         }
-        if Instant::now() + LOOK_EVERY >= by {
+        if left > 0 && Instant::now() + LOOK_EVERY >= by {
             return Ok(LeaveNodeResponse { replicas_left: left });
         }
         tokio::time::sleep(LOOK_EVERY).await;

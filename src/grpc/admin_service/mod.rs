@@ -15,6 +15,7 @@ mod cluster_status;
 mod drain_node;
 mod join_node;
 mod leave_node;
+mod quorum;
 mod release_workflow;
 mod remove_node;
 mod transfer_leader;
@@ -59,7 +60,13 @@ impl Admin {
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
-        let change = SetMemberState { node_id, state: state.into() };
+        let change = SetMemberState { node_id, state: state.into(), relies_on: Vec::new() };
+        self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+    }
+
+    /// Removes a member for good, unless a concurrent removal has made the survey obsolete.
+    async fn remove(&self, node_id: u64, survey: &quorum::Survey, deadline: Instant) -> Result<()> {
+        let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: survey.others(node_id) };
         self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
