@@ -10,6 +10,7 @@
 //! updates.rs  updates and resets         fitting.rs  which promise finds which planted bug
 //! schedules.rs  schedules, and what was asked of them
 //! tenants.rs  other namespaces: foreign run ids, inputs at the size limits
+//! damage.rs   files that are damaged at rest
 //! ```
 //!
 //! # Contract
@@ -28,6 +29,7 @@
 pub mod campaign;
 mod clients;
 mod clock;
+mod damage;
 pub mod fitting;
 pub mod invariants;
 mod ledger;

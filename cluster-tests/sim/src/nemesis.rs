@@ -24,7 +24,7 @@ use super::wire::Wire;
 use super::world::World;
 
 /// Machines that a run may use, those that left among them.
-const MACHINES_MAX: u64 = 8;
+pub const MACHINES_MAX: u64 = 8;
 /// Where the power goes in some runs, and within how many changes of the disk: when a process begins, when the log gets
 /// or loses a file, when a snapshot is cut, when one arrives.
 const RARE: [(&str, u64); 4] = [("", 40), ("/log/", 8), ("/snapshots/cut", 8), ("/snapshots/in", 12)];
@@ -120,8 +120,9 @@ pub async fn revive(world: Arc<World>, mut happened: mpsc::UnboundedReceiver<Hap
                     continue;
                 }
                 if node.has_power() && !is_of_disk(&world, &why) && !is_passing(&why) {
-                    let log =
-                        ["log is damaged", "log is gone", "its log begins after"].iter().any(|word| why.contains(word));
+                    let log = ["log is damaged", "is an older copy", "its log begins after"]
+                        .iter()
+                        .any(|word| why.contains(word));
                     let log = if log { "the log: " } else { "" };
                     world.violated(format!("node: {log}node {number} ended: {why}"));
                 }
@@ -312,6 +313,7 @@ async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<Sim
             lie_in_wait(world, &world.add_node());
         }
         Fault::BitFlip => return flip(world, rng, node, &other).await,
+        Fault::DamageAtRest => return super::damage::inflict(world, rng, node, &other).await,
         Fault::Leave | Fault::Replace => return replace(world, fault, node, &other).await,
     }
     true
@@ -407,14 +409,15 @@ async fn leave(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>, no
 }
 
 /// A machine is gone for good: its member is removed, and another machine comes.
-async fn gone(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
+pub async fn gone(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let Some(node_id) = node.id() else { return false };
     let mut client = admin(world, other);
     world.drop_node(node.number);
     world.trace.line(&format!("node {} is gone for good", node.number));
     lie_in_wait(world, &world.add_node());
-    let request = RemoveNodeRequest { node_id, force: true };
-    for _ in 0..20 {
+    let request = RemoveNodeRequest { node_id, force: true, accept_data_loss: false };
+    // Refused for as long as another fault keeps a second voter away.
+    for _ in 0..120 {
         if matches!(timeout(Duration::from_secs(5), client.remove_node(request)).await, Ok(Ok(_))) {
             return true;
         }

@@ -29,7 +29,7 @@ use super::rng::Rng;
 
 /// Room on a machine: little, so that crashes and full disks are cheap to simulate.
 pub const CAPACITY: u64 = 64 << 20;
-const DATA: &str = "/data";
+pub const DATA: &str = "/data";
 
 /// What happens to a node that nobody outside of it decided.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl SimNode {
         Self { number, host, disk, clock: Arc::new(clock), damaged, store, state }
     }
 
-    fn fresh_store(disk: &ModelVfs) -> ModelStore {
+    pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
         ModelStore::new(Arc::new(disk.clone()), ModelOptions::default())
     }
 
@@ -137,6 +137,11 @@ impl SimNode {
 
     pub fn store(&self) -> Arc<ModelStore> {
         Arc::clone(&self.store.lock())
+    }
+
+    /// Replaces the rows of a machine that is off.
+    pub fn set_store(&self, store: ModelStore) {
+        *self.store.lock() = Arc::new(store);
     }
 
     /// Starts a process on this machine.

@@ -32,6 +32,7 @@ pub enum Fault {
     Replace,
     Pause,
     BitFlip,
+    DamageAtRest,
 }
 
 impl Fault {
@@ -114,6 +115,7 @@ impl Options {
             faults.push(Fault::PowerCut);
         }
         faults.extend(Fault::MORE.into_iter().filter(|_| more.per_mille(400)));
+        faults.extend(Rng::of(seed, "damage at rest").per_mille(300).then_some(Fault::DamageAtRest));
         let rough = rng.per_mille(600);
         let mut share = |most: u64| if rough { rng.below(most) } else { 0 };
         let (lost, answers_lost, doubled, given_up) = (share(40), share(40), share(60), share(40));

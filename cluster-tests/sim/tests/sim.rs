@@ -85,6 +85,7 @@ fn usual_finder(bug: Bug) -> u64 {
         Bug::DedupOff | Bug::VoteNotKept | Bug::TermResumed => 2,
         Bug::OfferedOnce | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
         Bug::RetriedAsNew | Bug::OutboxForgotten => 4,
+        Bug::LostTailAccepted => 5,
         Bug::ReceiptsLost => 6,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
         Bug::HoleApplied => 10,

@@ -51,6 +51,25 @@ impl SyncFault {
     }
 }
 
+/// The writes of one node to its log.
+#[derive(Debug)]
+pub struct TornWrite(PathBuf);
+
+impl TornWrite {
+    /// Which sectors of a write can be lost.
+    pub const PARTS: [&str; 3] = ["first", "middle", "last"];
+
+    /// From the node's next start on.
+    pub fn install(node: &mut Node) -> Self {
+        Self(preload(node, include_str!("tear.c"), "TORN_WRITE"))
+    }
+
+    /// The next batch of several sectors loses this one of [`TornWrite::PARTS`], and the process dies before its sync.
+    pub fn tear_next(&self, part: &str) {
+        symlink(part, &self.0).expect("the last one was torn");
+    }
+}
+
 /// Builds a library for a node, which has one at a time. Returns the path that the library finds in `variable`.
 fn preload(node: &mut Node, code: &str, variable: &str) -> PathBuf {
     let [source, library, order] = ["preload.c", "preload.so", "order"].map(|name| node.dir.join(name));

@@ -5,6 +5,7 @@ mod bench;
 mod configuration;
 mod connections;
 mod damage;
+mod durability;
 mod isolation;
 mod life;
 mod listings;

@@ -5,14 +5,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bristlecone_cluster_tests::preload::TornWrite;
 use rand::RngExt;
 
 use super::{Stage, rounds};
 
 const TIME: Duration = Duration::from_secs(30);
-/// What is written at once, and torn at once.
-const SECTOR: u64 = 512;
-const TORN_MAX: usize = 64 << 10;
+/// What a node logs when it finds a part of a batch at the end of its log.
+const DISCARDED: &str = "discarding a torn batch";
 
 /// The file of the log that was written last, and where its data end.
 fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
@@ -33,26 +33,20 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn f11_the_end_of_the_log_is_torn() {
     let rounds = rounds(6);
-    let mut stage = Stage::set("torn").await;
+    let (mut stage, faults) = Stage::preloaded("torn", TornWrite::install).await;
     for round in 0..rounds {
         let victim = round % 3 + 1;
         let led = stage.led_by(victim).await;
         stage.measure();
-        stage.cluster.node(victim).kill();
-        // A write that the power left half done: without its first sector, with anything in others. (A disk writes
-        // a sector as a whole: one with anything in it, where a write began, is damage, and is refused.)
-        let (segment, end) = end_of_log(&stage.cluster.node(victim).data_dir());
-        let torn_from = end.next_multiple_of(SECTOR) + SECTOR;
-        let room = fs::metadata(&segment).expect("there").len().saturating_sub(torn_from);
-        let garbage: Vec<u8> = {
-            let mut rng = rand::rng();
-            let length = rng.random_range(1..=TORN_MAX).min(room as usize);
-            (0..length).map(|_| rng.random()).collect()
-        };
-        let file = OpenOptions::new().write(true).open(&segment).expect("there");
-        file.write_all_at(&garbage, torn_from).expect("writable");
-        stage.cluster.node(victim).start().expect("the program starts");
+        let node = stage.cluster.node(victim);
+        let discarded = node.log().matches(DISCARDED).count();
+        // Each node meets each part in turn.
+        faults[victim - 1].tear_next(TornWrite::PARTS[(round + round / 3) % 3]);
+        assert!(!node.wait_end(TIME).await.success());
+        node.start().expect("the program starts");
         stage.recover().await;
+        let now = stage.cluster.node(victim).log().matches(DISCARDED).count();
+        assert_eq!(now, discarded + 1, "the node found no torn batch");
         stage.note(&led);
     }
     stage.clear("F-11 a torn end of the log", rounds).await;
@@ -69,11 +63,7 @@ async fn f12_a_bit_flips() {
         assert!(stage.cluster.node(victim).stop().await.success());
         let data_dir = stage.cluster.node(victim).data_dir();
         let (file, end) = match round % 2 {
-            0 => {
-                let (file, end) = end_of_log(&data_dir);
-                // The last batch cannot be told from one that the power tore: that is F-11.
-                (file, end / 2)
-            }
+            0 => end_of_log(&data_dir),
             _ => {
                 let (file, end) = largest_table(&data_dir);
                 // Behind the rows stand the filters: a damaged one is not used, and nothing else comes of it.
