@@ -14,6 +14,7 @@ pub mod dynamic;
 pub mod filter;
 pub mod grpc;
 pub mod health;
+pub mod memory;
 pub mod meta;
 pub mod metrics;
 pub mod node;

@@ -82,6 +82,7 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
         for namespace in cluster.meta().namespaces() {
             crate::shard::announce_counters(&namespace.record.name);
         }
+        cluster.parts().memory.publish();
         handle.run_upkeep();
     }
 }

@@ -19,6 +19,8 @@ pub struct RaftConfig {
     pub election_max: Duration,
     /// Appends in flight per follower and group.
     pub append_window: usize,
+    /// No further append is sent to a follower while so many bytes are in flight to it.
+    pub append_window_bytes: usize,
     /// Entries of one append, and their bytes (one larger entry still goes, alone).
     pub append_entries_max: u64,
     pub append_bytes_max: usize,
@@ -56,6 +58,7 @@ impl Default for RaftConfig {
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
             append_window: 16,
+            append_window_bytes: 32 << 20,
             append_entries_max: 512,
             append_bytes_max: 2 << 20,
             append_timeout: Duration::from_secs(1),

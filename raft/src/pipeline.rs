@@ -103,7 +103,8 @@ where
     }
 
     fn take_requests(&mut self, cx: &mut Context<'_>) {
-        while !self.input_ended && self.in_flight.len() < self.window {
+        let bytes_max = self.link.config.append_window_bytes.max(1);
+        while !self.input_ended && self.in_flight.len() < self.window && self.bytes_in_flight < bytes_max {
             match self.input.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) if request.entries.is_empty() && !self.hold.is_zero() => {
                     self.hold_request(request);

@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::logging::LogFormat;
 use crate::dynamic;
+use crate::memory::Plan;
 use crate::node::{NodeConfig, Role};
 
 /// Shards of a new cluster: it grows into three nodes, and a shard splits when it is busy.
@@ -20,9 +21,8 @@ const SHARDS_DEFAULT: u32 = 3;
 const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
-/// Bytes for the caches of the store when no limit is given.
-const STORE_BYTES_DEFAULT: u64 = 256 << 20;
-const STORE_BYTES_MIN: u64 = 32 << 20;
+/// Bytes for the store when neither the operator nor a control group sets a limit: the machine may be shared.
+const STORE_BYTES_UNLIMITED: usize = 256 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(10);
 
 /// Every flag has the same name in the file and, with `BRISTLECONE_` before it, in the environment.
@@ -65,7 +65,8 @@ pub(super) struct Settings {
     /// Serves Prometheus metrics at this port of the API's address.
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     metrics_port: Option<u16>,
-    /// Memory of this node, as 8GiB or 70% of the machine's; half of it is for the store's caches [default: caches of 256MiB].
+    /// Memory that the process stays below, as 8GiB or 70% of what is available; at least 256MiB [default: the
+    /// control group's limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
     memory_limit: Option<String>,
     /// trace, debug, info, warn, error, off, or filter directives [default: info].
@@ -172,7 +173,7 @@ impl Settings {
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             settings,
             dynamic_config: self.dynamic_config,
-            memory_budget: store_bytes(self.memory_limit.as_deref())?,
+            memory: memory_plan(self.memory_limit.as_deref())?,
             drain_time: DRAIN_TIME,
         })
     }
@@ -236,9 +237,31 @@ fn told(flag: &str, given: Option<String>, listening: SocketAddr) -> anyhow::Res
     }
 }
 
-/// Bytes for the store's caches: half of the node's memory.
-fn store_bytes(limit: Option<&str>) -> anyhow::Result<usize> {
-    let Some(text) = limit else { return Ok(usize::try_from(STORE_BYTES_DEFAULT)?) };
+/// How the node divides its memory, by `--memory-limit` or else by its environment.
+fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
+    let plan = |bytes: u64| Plan::of(usize::try_from(bytes).unwrap_or(usize::MAX));
+    match (limit, crate::process::cgroup_memory_bytes()) {
+        (Some(text), cgroup) => {
+            let bytes = memory_bytes(text)?;
+            if let Some(cgroup_bytes) = cgroup.filter(|cgroup| *cgroup < bytes) {
+                tracing::warn!(cgroup_bytes, "--memory-limit {text} exceeds the control group's limit; using that");
+                return plan(cgroup_bytes).context("the control group's memory limit");
+            }
+            plan(bytes).with_context(|| format!("--memory-limit {text}"))
+        }
+        (None, Some(cgroup)) => plan(cgroup).context("the control group's memory limit"),
+        (None, None) => {
+            let plan = match crate::process::machine_memory_bytes() {
+                // The system does not tell.
+                0 => plan(Plan::development().limit as u64)?,
+                machine => plan(machine / 2).context("half of the machine's memory; set --memory-limit")?,
+            };
+            Ok(Plan { store: plan.store.min(STORE_BYTES_UNLIMITED), ..plan })
+        }
+    }
+}
+
+fn memory_bytes(text: &str) -> anyhow::Result<u64> {
     let bad = || format!("--memory-limit {text:?} is neither a size such as 8GiB nor a share such as 70%");
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
     let count: u64 = digits.parse().with_context(bad)?;
@@ -250,9 +273,7 @@ fn store_bytes(limit: Option<&str>) -> anyhow::Result<usize> {
         Some("%") if count <= 100 => Some(crate::process::machine_memory_bytes() / 100 * count),
         _ => None,
     };
-    let half = bytes.with_context(bad)? / 2;
-    ensure!(half >= STORE_BYTES_MIN, "--memory-limit {text} is too little: a node needs 64MiB at least");
-    Ok(usize::try_from(half)?)
+    bytes.with_context(bad)
 }
 
 #[cfg(test)]
@@ -279,7 +300,7 @@ mod tests {
         assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });
         assert_eq!(config.namespaces, ["default"]);
         assert_eq!(config.metrics_listen, None);
-        assert_eq!(config.memory_budget, 256 << 20);
+        assert!(config.memory.limit as u64 <= crate::process::machine_memory_bytes().max(4 << 30));
     }
 
     #[test]
@@ -313,7 +334,7 @@ mod tests {
             ("--data-dir /d --advertise here", "is not HOST:PORT"),
             ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
             ("--data-dir /d --memory-limit 1GB", "neither a size"),
-            ("--data-dir /d --memory-limit 1MiB", "too little"),
+            ("--data-dir /d --memory-limit 255MiB", "needs at least 256 MiB"),
             ("--data-dir /d --listn x", "unexpected argument"),
         ] {
             let refused = config(words).expect_err(words);

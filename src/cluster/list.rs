@@ -11,6 +11,9 @@ use bristlecone_machine::reply;
 use bristlecone_proto::node::{ListPage, ListShards, NotLeader, Scan, list_page, request, response};
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
+use futures::TryStreamExt;
+use futures::stream::FuturesUnordered;
+use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +21,8 @@ use super::remains::remains;
 use super::route::unavailable;
 use super::{Cluster, Result};
 use crate::filter::Filter;
-use crate::shard::{SearchError, search};
+use crate::memory;
+use crate::shard::{SearchError, page_bytes, rows_in_page, search};
 
 /// How long a shard may be without a leader before a listing fails.
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
@@ -41,22 +45,21 @@ impl Cluster {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        let pages = self.ask_shards(namespace_id, filter, page_size, after, false, deadline).await?;
-        // Behind the last row of a page that was cut its shard may have more.
-        let cut = pages.iter().filter(|page| page.is_cut).filter_map(|page| page.rows.last());
-        let end = cut.map(|row| row.sort_key.clone()).min();
-        let mut rows: Vec<list_page::Row> = pages.into_iter().flat_map(|page| page.rows).collect();
-        rows.retain(|row| end.as_ref().is_none_or(|end| row.sort_key <= *end));
-        rows.sort_by(|a, b| a.sort_key.cmp(&b.sort_key));
-        rows.truncate(usize::try_from(page_size).unwrap_or(usize::MAX));
-        Ok(ListPage { rows, is_cut: end.is_some(), ..ListPage::default() })
+        let mut pages = self.ask_shards(namespace_id, filter, page_size, after, false, deadline);
+        let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
+        while let Some(page) = pages.try_next().await? {
+            merged.add(page);
+            memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
+        }
+        let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
+        Ok(ListPage { rows, is_cut: merged.end.is_some(), ..ListPage::default() })
     }
 
     /// How many executions match; with the filter's GROUP BY also by status name.
     pub async fn count(&self, namespace_id: &str, filter: &Filter, deadline: Instant) -> Result<ListPage> {
-        let pages = self.ask_shards(namespace_id, filter, 0, Bytes::new(), true, deadline).await?;
+        let mut pages = self.ask_shards(namespace_id, filter, 0, Bytes::new(), true, deadline);
         let mut total = ListPage::default();
-        for page in pages {
+        while let Some(page) = pages.try_next().await? {
             total.count += page.count;
             for (status, count) in page.groups {
                 *total.groups.entry(status).or_default() += count;
@@ -90,7 +93,7 @@ impl Cluster {
         if page.next.is_some() { Ok(page) } else { Err(unavailable("the shard's leader cannot serve the scan")) }
     }
 
-    async fn ask_shards(
+    fn ask_shards(
         &self,
         namespace_id: &str,
         filter: &Filter,
@@ -98,7 +101,7 @@ impl Cluster {
         after: Bytes,
         count_only: bool,
         deadline: Instant,
-    ) -> Result<Vec<ListPage>> {
+    ) -> FuturesUnordered<impl Future<Output = Result<ListPage>>> {
         let groups: Vec<u64> = self.meta().shards().map(|shard| shard.group_id).collect();
         let query = filter.to_string();
         let asks = groups.into_iter().map(|group_id| {
@@ -113,7 +116,7 @@ impl Cluster {
             };
             self.ask_shard_list(list, deadline)
         });
-        futures::future::try_join_all(asks).await
+        asks.collect()
     }
 
     pub(super) async fn ask_shard_list(&self, list: ListShards, deadline: Instant) -> Result<ListPage> {
@@ -220,6 +223,35 @@ impl Cluster {
             Ok(page) => response::Kind::List(page),
             Err(SearchError::Store(error)) => response::Kind::Failed(self.unreadable(&error)),
             Err(error) => response::Kind::Failed(unavailable(&error.to_string())),
+        }
+    }
+}
+
+/// The first rows of the pages that shards have returned so far; never more than one page.
+#[derive(Debug, Default)]
+struct Merged {
+    rows_max: usize,
+    /// In order, each with its size.
+    rows: Vec<(list_page::Row, usize)>,
+    /// Set once a page was cut for its size: rows behind this sort key may be missing.
+    end: Option<Bytes>,
+}
+
+impl Merged {
+    fn add(&mut self, page: ListPage) {
+        let cut_at = page.rows.last().filter(|_| page.is_cut).map(|row| row.sort_key.clone());
+        self.end = self.end.take().into_iter().chain(cut_at).min();
+        self.rows.extend(page.rows.into_iter().map(|row| {
+            let bytes = row.visibility.as_ref().map_or(0, |run| page_bytes(&row.sort_key, &run.encode_to_vec()));
+            (row, bytes)
+        }));
+        self.rows.retain(|(row, _)| self.end.as_ref().is_none_or(|end| row.sort_key <= *end));
+        self.rows.sort_by(|(a, _), (b, _)| a.sort_key.cmp(&b.sort_key));
+        self.rows.truncate(self.rows_max);
+        let fitting = rows_in_page(&self.rows, |(_, bytes)| *bytes);
+        if fitting < self.rows.len() {
+            self.rows.truncate(fitting);
+            self.end = self.rows.last().map(|(row, _)| row.sort_key.clone());
         }
     }
 }

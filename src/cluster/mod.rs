@@ -44,6 +44,7 @@ use bristlecone_raft::Groups;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::slot_of;
+use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -52,6 +53,7 @@ pub use workers::Workers;
 
 use crate::dynamic::{Dynamic, Settings};
 use crate::health::Health;
+use crate::memory::{self, Budget};
 use crate::meta::{Meta, MetaView};
 use crate::node::{Clocks, Disk};
 use crate::peer::{PeerError, Peers};
@@ -92,6 +94,7 @@ pub struct Parts {
     pub clocks: Arc<Clocks>,
     pub disk: Disk,
     pub workers: Workers,
+    pub memory: Arc<Budget>,
     /// One turn for each search that is short, or may be.
     pub searches: Arc<Semaphore>,
     /// One turn for each search that takes long.
@@ -145,7 +148,10 @@ impl Cluster {
         if let Some(input::Kind::Reset(reset)) = &mut input.kind
             && let Err(rejection) = self.read_histories(chain, reset, deadline).await
         {
-            let is_unknown = matches!(rejection.code, reply::code::UNAVAILABLE | reply::code::DEADLINE_EXCEEDED);
+            let is_unknown = matches!(
+                rejection.code,
+                reply::code::UNAVAILABLE | reply::code::DEADLINE_EXCEEDED | reply::code::RESOURCE_EXHAUSTED
+            );
             return if is_unknown { Err(rejection) } else { Ok(reply::rejected(rejection)) };
         }
         self.ask(chain, Ask::Input(Box::new(input)), deadline).await
@@ -208,19 +214,26 @@ impl Cluster {
             let view = self.meta();
             let shard = view.shard_of(slot_of(&chain.namespace_id, &chain.workflow_id));
             let leader = shard.and_then(|shard| self.leader_of(shard));
-            // A node that leads no more may be behind: then the leader is asked once it is known.
-            if leader == Some(self.inner.me)
-                && let Ok(page) = self.read_events_here(&read).await
-            {
-                return Ok(page);
-            }
-            if let Some(node) = leader.filter(|node| *node != self.inner.me) {
-                let answer = self.inner.peers.ask(node, request::Kind::History(read.clone()), deadline).await;
-                match answer {
-                    Ok(Some(response::Kind::History(page))) => return Ok(page),
-                    Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),
-                    _ => {}
+            let answer = match leader {
+                Some(node) if node == self.inner.me => {
+                    self.read_events_here(&read).await.ok().map(response::Kind::History)
                 }
+                Some(node) => match self.inner.peers.ask(node, request::Kind::History(read.clone()), deadline).await {
+                    Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),
+                    answer => answer.ok().flatten(),
+                },
+                None => None,
+            };
+            match answer {
+                Some(response::Kind::History(page)) => {
+                    memory::hold(page.encoded_len())?;
+                    return Ok(page);
+                }
+                Some(response::Kind::Failed(rejection)) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
+                    return Err(rejection);
+                }
+                // A node that leads no more may be behind: then the leader is asked once it is known.
+                _ => {}
             }
             if Instant::now() + READ_PAUSE >= deadline {
                 return Err(unavailable("the history cannot be read at the moment"));
@@ -260,6 +273,7 @@ impl Cluster {
             reverse: read.reverse,
         };
         let slot = slot_of(&chain.namespace_id, &chain.workflow_id);
+        let _turn = self.inner.memory.history_read().await;
         reader.read(slot, wanted).await.map_err(|error| match error {
             ReadError::Store(error) => self.unreadable(&error),
             ReadError::Behind => unavailable(&error.to_string()),

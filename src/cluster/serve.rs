@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
+use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::node::{
     ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, meta_call, notice, request,
     response, shard_control,
@@ -12,10 +13,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::time::Instant;
 
 use super::Cluster;
 use super::route::{Ask, unavailable};
+use crate::memory::{self, Priority};
 use crate::meta::META_GROUP;
 use crate::peer::{Handler, Lane, PeerIdentity};
 use crate::shard::Shard;
@@ -62,11 +65,24 @@ impl Handler for Server {
         };
         async move {
             let time = if request.timeout_ms == 0 { DEFAULT_TIME } else { Duration::from_millis(request.timeout_ms) };
+            let failed =
+                |exhausted: memory::Exhausted| Response { kind: Some(response::Kind::Failed(exhausted.into())) };
+            let tenant = request.kind.as_ref().and_then(tenant_of);
+            let is_of_client = tenant.is_some();
+            if let Some((namespace_id, priority)) = tenant
+                && let Err(exhausted) = memory::assign(namespace_id, Some(priority))
+            {
+                return failed(exhausted);
+            }
             let kind = match request.kind {
                 Some(kind) => cluster.answer(&from, kind, Instant::now() + time).await,
                 None => response::Kind::Failed(reply::invalid_argument("an empty request")),
             };
-            Response { kind: Some(kind) }
+            let response = Response { kind: Some(kind) };
+            match is_of_client.then(|| memory::charge_response(response.encoded_len())) {
+                Some(Err(exhausted)) => failed(exhausted),
+                Some(Ok(())) | None => response,
+            }
         }
         .boxed()
     }
@@ -92,6 +108,21 @@ impl Handler for Server {
         // What a frame is about stands in the frame; the lane was for the transport.
         let _ = lane;
         groups.0.handle(from.node_id, RaftLane::Control, message).map(Ok).boxed()
+    }
+}
+
+/// The namespace whose memory share a request counts against; `None` for the cluster's own requests.
+fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
+    fn of(chain: Option<&ChainId>, priority: Priority) -> Option<(&str, Priority)> {
+        Some((&chain?.namespace_id, priority))
+    }
+    match request {
+        request::Kind::Chain(call) => of(call.chain.as_ref(), Priority::of_input(call.input.as_ref()?)),
+        request::Kind::AwaitHistory(head) => of(head.chain.as_ref(), Priority::of_reader(head.wait_after_event_id)),
+        request::Kind::History(read) => of(read.chain.as_ref(), Priority::Normal),
+        request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
+        _ => None,
     }
 }
 

@@ -24,10 +24,13 @@ use tokio::time::Instant;
 
 use super::route::overloaded;
 use super::{Cluster, Result, nonsense};
+use crate::memory;
 use crate::queue::Delivered;
 
 /// Events of the first page of a workflow task.
 const PAGE_EVENTS: u32 = 256;
+/// Covers the tokens, names and buffer by which the response to a poll exceeds the task that was delivered.
+const RESPONSE_EXTRA_BYTES: usize = 16 << 10;
 
 impl Cluster {
     /// Parks a poll until a task is handed to it or the deadline; `None`: nothing came. Dropping the
@@ -87,7 +90,14 @@ impl Cluster {
         poll.request_id = self.new_id();
         let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
-        self.inner.queues.park(queue, poll, deadline).wait().await.map_err(|error| overloaded(&error.to_string()))
+        let delivered = self.inner.queues.park(queue, poll, deadline).wait().await;
+        let Some(delivered) = delivered.map_err(|error| overloaded(&error.to_string()))? else { return Ok(None) };
+        // Charged while the task can still be given back; the response adds little to it.
+        if let Err(exhausted) = memory::hold(delivered.task.encoded_len() + RESPONSE_EXTRA_BYTES) {
+            self.inner.queues.decline(delivered);
+            return Err(exhausted.into());
+        }
+        Ok(Some(delivered))
     }
 
     /// `RespondWorkflowTaskCompleted`, with the next task and eager activities when there are some.

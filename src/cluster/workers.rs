@@ -3,97 +3,137 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bristlecone_machine::reply;
 use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, ShutWorker, TaskKind, request, response};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::{Cluster, Result};
+use crate::memory::{self, Account, Charge, Priority, Tenant, weigh};
 
-/// Workers that one node remembers.
-const WORKERS_MAX: usize = 100_000;
+/// Bytes in memory of one heartbeat; those of SDKs take a few thousand.
+const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
+/// How often expired heartbeats are looked for.
+const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// A worker that has not reported for so long is forgotten.
 const MEMORY: Duration = Duration::from_secs(300);
 /// How long other nodes are waited for.
 const ASK_TIME: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Default)]
-pub struct Workers(Mutex<Known>);
+/// The heartbeats that one node keeps, within an account of its memory budget.
+#[derive(Debug)]
+pub struct Workers {
+    account: Account,
+    known: Mutex<Known>,
+}
 
 #[derive(Debug, Default)]
 struct Known {
     /// By namespace id and worker instance key.
-    workers: HashMap<(String, String), (Instant, WorkerHeartbeat)>,
+    workers: HashMap<(String, String), (Instant, Box<WorkerHeartbeat>, Charge)>,
     /// When those that are gone were forgotten last: each start of a worker has a key of its own.
     tidied: Option<Instant>,
 }
 
 impl Workers {
-    fn record(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) {
+    pub fn new(account: Account) -> Self {
+        Self { account, known: Mutex::default() }
+    }
+
+    fn record(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
         let now = Instant::now();
-        let Known { workers, tidied } = &mut *self.0.lock();
-        if workers.len() >= WORKERS_MAX || tidied.is_none_or(|at| now.duration_since(at) >= MEMORY) {
-            workers.retain(|_, (at, _)| now.duration_since(*at) < MEMORY);
+        let Known { workers, tidied } = &mut *self.known.lock();
+        if tidied.is_none_or(|at| now.duration_since(at) >= TIDY_INTERVAL) {
+            workers.retain(|_, (at, ..)| now.duration_since(*at) < MEMORY);
             *tidied = Some(now);
         }
         for heartbeat in heartbeats {
+            let bytes = weigh(&heartbeat) + namespace_id.len() + heartbeat.worker_instance_key.len();
+            if bytes > HEARTBEAT_BYTES_MAX {
+                let text =
+                    format!("a worker heartbeat takes {bytes} bytes of memory; the limit is {HEARTBEAT_BYTES_MAX}");
+                return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
+            }
             let key = (namespace_id.to_string(), heartbeat.worker_instance_key.clone());
-            if workers.len() < WORKERS_MAX || workers.contains_key(&key) {
-                workers.insert(key, (now, heartbeat));
+            if let Some((at, known, charge)) = workers.get_mut(&key) {
+                charge.try_resize(bytes, Priority::Normal)?;
+                (*at, **known) = (now, heartbeat);
+            } else {
+                let charge = self.account.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?;
+                workers.insert(key, (now, Box::new(heartbeat), charge));
             }
         }
+        Ok(())
     }
 
-    pub(super) fn of(&self, namespace_id: &str) -> Vec<WorkerHeartbeat> {
+    /// Copies of a namespace's heartbeats, charged to the current call.
+    fn of(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+        memory::hold(self.account.held(Tenant::of(namespace_id)).0)?;
         let now = Instant::now();
-        let known = self.0.lock();
+        let known = self.known.lock();
         let live = known
             .workers
             .iter()
-            .filter(|((namespace, _), (at, _))| namespace == namespace_id && now.duration_since(*at) < MEMORY);
-        live.map(|(_, (_, heartbeat))| heartbeat.clone()).collect()
+            .filter(|((namespace, _), (at, ..))| namespace == namespace_id && now.duration_since(*at) < MEMORY);
+        Ok(live.map(|(_, (_, heartbeat, _))| (**heartbeat).clone()).collect())
     }
 }
 
 impl Cluster {
     /// Remembers what workers report of themselves, on this node.
-    pub fn record_worker_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) {
-        self.inner.workers.record(namespace_id, heartbeats);
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED`: a heartbeat is too large, or the namespace has used up its share. Those before it are kept.
+    pub fn record_worker_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+        self.inner.workers.record(namespace_id, heartbeats)
     }
 
     /// The latest report of every worker of a namespace that has not said that it is gone, from all nodes that answer.
-    pub async fn worker_heartbeats(&self, namespace_id: &str) -> Vec<WorkerHeartbeat> {
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED`: a node has no memory for the list.
+    pub async fn worker_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
         let others = self.other_members().into_iter().map(|node| {
             let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
             let request = Request { timeout_ms: 0, kind: Some(request::Kind::ListWorkers(list)) };
             self.inner.peers.call(node, request, ASK_TIME)
         });
         let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
-        let answers = futures::future::join_all(others).await.into_iter().flatten();
-        let lists = answers.filter_map(|answer| match answer.kind {
-            Some(response::Kind::Workers(list)) => Some(list.heartbeats),
-            _ => None,
-        });
-        for heartbeat in lists.flatten().chain(self.inner.workers.of(namespace_id)) {
+        let mut answers: FuturesUnordered<_> = others.collect();
+        let mut all = self.inner.workers.of(namespace_id)?;
+        while let Some(answer) = answers.next().await {
+            match answer.ok().and_then(|answer| answer.kind) {
+                Some(response::Kind::Workers(list)) => {
+                    memory::hold(weigh(&list))?;
+                    all.extend(list.heartbeats);
+                }
+                Some(response::Kind::Failed(rejection)) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
+                    return Err(rejection);
+                }
+                _ => {}
+            }
+        }
+        for heartbeat in all {
             let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::stamp::nanos);
             let known = latest.get(&heartbeat.worker_instance_key);
             if known.is_none_or(|known| time(known) <= time(&heartbeat)) {
                 latest.insert(heartbeat.worker_instance_key.clone(), heartbeat);
             }
         }
-        latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect()
+        Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
     }
 
     /// A worker says goodbye to a task queue: its parked polls there end on every node, and its sticky queue is given
     /// up. What it polls elsewhere goes on: a worker that changes its client shuts a part of itself.
     pub async fn shutdown_worker(&self, namespace_id: &str, request: ShutdownWorkerRequest) {
-        let kinds = match &request.task_queue_types[..] {
-            [] => [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec(),
-            // The numbers are the API's.
-            named => named.to_vec(),
-        };
+        let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
+        // The numbers are the API's. Naming none means all.
+        kinds.retain(|kind| request.task_queue_types.is_empty() || request.task_queue_types.contains(kind));
         let shut = ShutWorker {
             namespace_id: namespace_id.to_string(),
             sticky_queue: request.sticky_task_queue,
@@ -138,7 +178,10 @@ impl Cluster {
     }
 
     pub(super) fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
-        response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats: self.inner.workers.of(namespace_id) })
+        match self.inner.workers.of(namespace_id) {
+            Ok(heartbeats) => response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats }),
+            Err(rejection) => response::Kind::Failed(rejection),
+        }
     }
 
     /// Members other than this node.

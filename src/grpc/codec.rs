@@ -19,6 +19,12 @@ use tonic::server::Grpc;
 
 use super::observe::REQUEST_BYTES_MAX;
 use super::{Result, shape, status};
+use crate::memory;
+
+/// Memory of a call apart from its handler and its request: the HTTP/2 stream, the task, a parked poll's registration.
+const CALL_BYTES: usize = 8 << 10;
+/// The transport's buffer for a response is at least this large.
+const RESPONSE_BUFFER_BYTES: usize = 8 << 10;
 
 /// A handler from an encoded request to an encoded response.
 type Handle = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<Vec<u8>>> + Send>;
@@ -31,16 +37,25 @@ where
     F: FnOnce(Q) -> W + Send + 'static,
     W: Future<Output = Result<A>> + Send + 'static,
 {
-    let handle: Handle = Box::new(|bytes| match decode(bytes) {
-        Ok(message) => handle(message).map(|response| Ok(response?.encode_to_vec())).boxed(),
+    let handle: Handle = Box::new(|bytes| match decode(bytes, size_of::<W>()) {
+        Ok(message) => handle(message).map(|response| encode(&response?)).boxed(),
         Err(rejection) => std::future::ready(Err(rejection)).boxed(),
     });
     serve_bytes(request, handle)
 }
 
-fn decode<Q: Message + Name + Default>(bytes: Bytes) -> Result<Q> {
+fn decode<Q: Message + Name + Default>(bytes: Bytes, handler_bytes: usize) -> Result<Q> {
     let checked = shape::check::<Q>(bytes)?;
-    Q::decode(checked.bytes).map_err(|error| invalid_argument(error.to_string()))
+    // Each attempt to reach the shard works on a copy, which shares the payloads.
+    let copy_bytes = checked.decoded_bytes.saturating_sub(checked.bytes.len());
+    memory::charge_request(checked.decoded_bytes, copy_bytes + handler_bytes + CALL_BYTES)?;
+    // Decoded from a slice, payloads are copied: one that is kept must not keep the whole request alive.
+    Q::decode(&checked.bytes[..]).map_err(|error| invalid_argument(error.to_string()))
+}
+
+fn encode(response: &impl Message) -> Result<Vec<u8>> {
+    memory::charge_response(response.encoded_len().max(RESPONSE_BUFFER_BYTES))?;
+    Ok(response.encode_to_vec())
 }
 
 fn serve_bytes(request: http::Request<Body>, handle: Handle) -> BoxFuture<'static, http::Response<Body>> {

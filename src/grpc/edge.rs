@@ -11,6 +11,7 @@ use super::Result;
 use super::rates::{Quota, Rates};
 use super::waits::{Place, Waits};
 use crate::cluster::Cluster;
+use crate::memory::{self, Priority};
 
 /// The names under which health is asked for: the node as a whole, and its two services.
 const HEALTH_NAMES: [&str; 3] =
@@ -56,7 +57,11 @@ impl Edge {
     pub(super) fn admit_to(&self, namespace: &str) -> Result<()> {
         let Some((_, quota)) = self.rpc else { return Ok(()) };
         let settings = self.cluster().settings_of(namespace);
-        self.inner.rates.admit(namespace, quota, &settings.edge, || self.nodes())
+        self.inner.rates.admit(namespace, quota, &settings.edge, || self.nodes())?;
+        if let Some(namespace) = self.cluster().meta().namespace(namespace) {
+            memory::assign(&namespace.record.id, (quota == Quota::READER).then_some(Priority::Waiter))?;
+        }
+        Ok(())
     }
 
     /// A place for a client's call that is about to wait, to be kept as long as it does.

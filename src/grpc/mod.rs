@@ -20,6 +20,7 @@ mod batches;
 mod call;
 mod check;
 mod codec;
+mod connections;
 mod edge;
 mod errors;
 mod freshness;
@@ -44,6 +45,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod updates;
+mod upload;
 mod version;
 mod waits;
 mod workers;

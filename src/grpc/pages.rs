@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::{Edge, Result, errors};
+use crate::shard::rows_in_page;
 use crate::token::{BadToken, NamePageToken};
 
 impl Edge {
@@ -18,16 +19,20 @@ impl Edge {
         opened.map(|NamePageToken { after }| after).map_err(|BadToken| errors::bad_list_token())
     }
 
-    /// The first `size` of what is left, and the token for the page after them, if there is one.
+    /// The first `size` of what is left, fewer if they are large, and the token for the page after them, if there is one.
     pub(super) fn page<'a, T>(
         &self,
         mut rest: impl Iterator<Item = &'a T>,
         size: usize,
         name: impl FnOnce(&'a T) -> &'a str,
+        bytes: impl Fn(&T) -> usize,
     ) -> (Vec<&'a T>, Bytes) {
-        let page: Vec<_> = rest.by_ref().take(size).collect();
-        let token = match (page.last(), rest.next()) {
-            (Some(last), Some(_)) => self.cluster().tokens().seal(&NamePageToken { after: name(last).to_owned() }),
+        let mut page: Vec<_> = rest.by_ref().take(size).collect();
+        let fitting = rows_in_page(&page, |item| bytes(item));
+        let has_more = fitting < page.len() || rest.next().is_some();
+        page.truncate(fitting);
+        let token = match page.last() {
+            Some(last) if has_more => self.cluster().tokens().seal(&NamePageToken { after: name(last).to_owned() }),
             _ => Bytes::new(),
         };
         (page, token)

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use bristlecone_machine::{Limits, reply};
 use bristlecone_proto::chain::Poll;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use prost::Message;
 use tokio::time::Instant;
 
 use super::waits::Place;
@@ -35,6 +37,17 @@ pub(super) struct Waiting {
     pub _place: Option<Place>,
 }
 
+/// Limits the bytes of all names by which a worker describes itself: brokers remember them after the call has ended.
+pub(super) fn check_worker_names(bytes: usize, limits: &Limits) -> Result<()> {
+    const NAMES: usize = 8;
+    let most = limits.id_bytes_max.saturating_mul(NAMES).max(8 << 10);
+    if bytes > most {
+        let text = format!("the worker's identity, instance key, version and task queue names exceed {most} bytes");
+        return Err(reply::invalid_argument(text));
+    }
+    Ok(())
+}
+
 impl Edge {
     pub(super) fn accept_poll(&self, call: &Call, polled: Polled) -> Result<Waiting> {
         let settings = self.cluster().settings();
@@ -57,6 +70,7 @@ impl Edge {
             worker_instance_key: polled.worker_instance_key,
             tasks_per_second_max: polled.tasks_per_second_max,
         };
+        check_worker_names(poll.encoded_len(), limits)?;
         let until = latest.min(call.started + longest);
         Ok(Waiting { namespace, poll, until, _place: self.wait_in(&polled.namespace)? })
     }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use http_body_util::Full;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -18,10 +19,16 @@ use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
 use super::call::Call;
+use super::connections::{Client, Running, until_sent};
 use super::observe::Meter;
 use super::rates::Quota;
 use super::rpcs::{RPCS, Rpc, methods};
+use super::upload::Uploads;
 use super::{Edge, errors, off, status, version};
+use crate::memory::{self, CallMemory, Priority, Tenant};
+
+/// Bytes of a request to the admin, health or reflection service.
+pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// The API, health and reflection, and whatever else the node offers on its API port.
 #[derive(Clone)]
@@ -30,11 +37,13 @@ pub struct ApiService {
     /// By path.
     methods: Arc<HashMap<String, Method>>,
     others: Routes,
+    uploads: Arc<Uploads>,
 }
 
 struct Method {
     meter: Meter,
     quota: Quota,
+    priority: Priority,
     /// `None`: the API has it and this server does not.
     rpc: Option<&'static Rpc>,
 }
@@ -48,16 +57,18 @@ impl ApiService {
             // Methods that are not served share a label: their names come from the descriptors.
             let meter = Meter::new(rpc.map_or("Unimplemented", |rpc| rpc.name));
             let quota = Quota::of(&name);
-            (path, Method { meter, quota, rpc })
+            (path, Method { meter, quota, priority: Priority::of_rpc(&name), rpc })
         });
         let methods = Arc::new(methods.collect());
         // SDKs compress whatever they send.
         let health = HealthServer::new(HealthService::from_health_reporter(edge.health()))
+            .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
         let others = add_reflection(others);
-        Self { edge, methods, others }
+        let uploads = Arc::new(Uploads::new(edge.cluster().parts().memory.uploads.clone()));
+        Self { edge, methods, others, uploads }
     }
 
     pub fn edge(&self) -> &Edge {
@@ -66,22 +77,75 @@ impl ApiService {
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
         let Some(method) = self.methods.get(request.uri().path()) else {
-            return match self.others.clone().oneshot(request).await {
-                Ok(response) => response,
-                Err(never) => match never {},
-            };
+            return Box::pin(self.serve_other(request)).await;
         };
         let call = Call::of(request.headers(), Instant::now());
         let admitted = self.admit(method, &call, &request);
         match admitted {
             Ok((rpc, edge)) => {
-                let work = (rpc.serve)(edge, call.clone(), request);
+                let work = async {
+                    let (request, running) = match self.receive(request).await {
+                        Ok(received) => received,
+                        Err(status) => return status.into_http(),
+                    };
+                    let memory = CallMemory::new(&edge.cluster().parts().memory, method.priority);
+                    let response = memory::within(Some(memory.clone()), (rpc.serve)(edge, call.clone(), request)).await;
+                    until_sent(response, memory.take_response(), running)
+                };
                 method.meter.observe(&call, work).await
             }
             Err(rejection) => {
                 let refused = status::of(rejection).into_http();
                 method.meter.observe(&call, std::future::ready(refused)).await
             }
+        }
+    }
+
+    /// The request with its whole body in memory, and without the headers that nothing reads any more.
+    async fn receive(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<(http::Request<Body>, Option<Running>), tonic::Status> {
+        const ENCODING: &str = "grpc-encoding";
+        let mut received = http::Request::new(Body::empty());
+        *received.method_mut() = request.method().clone();
+        *received.uri_mut() = request.uri().clone();
+        if let Some(encoding) = request.headers().get(ENCODING) {
+            received.headers_mut().insert(ENCODING, encoding.clone());
+        }
+        let client = request.extensions().get::<Client>().cloned();
+        let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
+        *received.body_mut() = Body::new(Full::new(self.uploads.receive(connection, request.into_body()).await?));
+        Ok((received, client.map(Client::begin_call)))
+    }
+
+    /// Admin calls and health checks are small and have the highest priority. Reflection and health watches are
+    /// streams that stay open, so they count as waiting calls.
+    async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
+        let budget = &self.edge.cluster().parts().memory;
+        let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
+        let path = request.uri().path();
+        let admitted = if path.starts_with("/grpc.reflection.") || path.ends_with("/Watch") {
+            let charge = budget.requests.try_charge(connection, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
+            charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
+        } else {
+            // A client that does not read these responses is held to its connection's share, like any other.
+            let admit = |(request, running)| match budget.responses.try_charge(
+                connection,
+                OTHER_REQUEST_BYTES_MAX,
+                Priority::Completion,
+            ) {
+                Ok(charge) => Ok((request, charge, running)),
+                Err(exhausted) => Err(status::of(exhausted.into())),
+            };
+            self.receive(request).await.and_then(admit)
+        };
+        match admitted {
+            Ok((request, charge, running)) => match self.others.clone().oneshot(request).await {
+                Ok(response) => until_sent(response, charge, running),
+                Err(never) => match never {},
+            },
+            Err(status) => status.into_http(),
         }
     }
 
@@ -135,5 +199,7 @@ fn add_reflection(routes: Routes) -> Routes {
     let valid = "the descriptors are generated with this program";
     let v1 = builder().build_v1().expect(valid).accept_compressed(CompressionEncoding::Gzip);
     let v1alpha = builder().build_v1alpha().expect(valid).accept_compressed(CompressionEncoding::Gzip);
-    routes.add_service(v1).add_service(v1alpha)
+    routes
+        .add_service(v1.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
+        .add_service(v1alpha.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
 }

@@ -12,7 +12,6 @@
 //! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
 //! covered without a change here.
 
-mod schema;
 #[cfg(test)]
 mod tests;
 
@@ -20,11 +19,12 @@ use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
 use bytes::Bytes;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
-use prost::{DecodeError, Message, Name};
+use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::{Message, Name};
 
-use self::schema::{Content, Field, Role, SCHEMA, Shape};
 use super::Result;
+use crate::memory::next_field;
+use crate::memory::schema::{Content, Field, Role, SCHEMA, Shape};
 
 /// Largest estimated size of a decoded request. Enough for more commands than a history may have events.
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
@@ -40,7 +40,6 @@ pub struct Checked {
     /// The encoded request; the original bytes unless causes were dropped.
     pub bytes: Bytes,
     /// Estimate of what the decoded request takes on the heap, including the encoded bytes that it points into.
-    #[cfg_attr(not(test), expect(dead_code, reason = "for the memory budget"))]
     pub decoded_bytes: usize,
 }
 
@@ -84,12 +83,6 @@ impl Fault {
     }
 }
 
-impl From<DecodeError> for Fault {
-    fn from(_: DecodeError) -> Self {
-        Self::Malformed
-    }
-}
-
 /// The replacement for a message's encoding; `None` if it stays as it is.
 type Outcome = std::result::Result<Option<Vec<u8>>, Fault>;
 
@@ -120,7 +113,7 @@ impl Scan {
         let (mut rest, mut uncopied, mut previous, mut has_any) = (bytes, bytes, 0, false);
         while !rest.is_empty() {
             let start = rest;
-            let (number, content) = next_field(&mut rest)?;
+            let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
             let Some(field) = shape.field(number) else { continue };
             self.charge(field, content.unwrap_or_default().len(), number != previous)?;
             previous = number;
@@ -181,25 +174,12 @@ const ANY_VALUE: u32 = 2;
 fn packed_type(mut rest: &[u8]) -> std::result::Result<Option<&'static Shape>, Fault> {
     let mut url = None;
     while !rest.is_empty() {
-        if let (ANY_TYPE_URL, Some(text)) = next_field(&mut rest)? {
+        if let (ANY_TYPE_URL, Some(text)) = next_field(&mut rest).ok_or(Fault::Malformed)? {
             url = str::from_utf8(text).ok();
         }
     }
     let name = url.and_then(|url| url.rsplit('/').next()?.rsplit_once('.'));
     Ok(name.and_then(|(package, name)| SCHEMA.named(package, name)))
-}
-
-/// Consumes one field. Returns its number and, if it is length-delimited, its content.
-fn next_field<'a>(rest: &mut &'a [u8]) -> std::result::Result<(u32, Option<&'a [u8]>), Fault> {
-    let (number, wire_type) = decode_key(rest)?;
-    if wire_type != WireType::LengthDelimited {
-        skip_field(wire_type, number, rest, DecodeContext::default())?;
-        return Ok((number, None));
-    }
-    let length = usize::try_from(decode_varint(rest)?).map_err(|_| Fault::Malformed)?;
-    let (content, after) = rest.split_at_checked(length).ok_or(Fault::Malformed)?;
-    *rest = after;
-    Ok((number, Some(content)))
 }
 
 /// The encoded note that replaces a failure which is too far down a chain of causes.

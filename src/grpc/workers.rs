@@ -22,10 +22,11 @@ enum Attribute {
 
 impl Edge {
     /// Remembers what workers tell of themselves, unless that is switched off.
-    pub(super) fn note_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) {
+    pub(super) fn note_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
         if !heartbeats.is_empty() && self.cluster().settings_of(&namespace.name).edge.worker_heartbeats {
-            self.cluster().record_worker_heartbeats(&namespace.id, heartbeats);
+            self.cluster().record_worker_heartbeats(&namespace.id, heartbeats)?;
         }
+        Ok(())
     }
 }
 

@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{endpoints, rules};
+use super::{endpoints, rules, size};
 
 /// Members that a cluster has at most, the removed ones not counted.
 const MEMBERS_MAX: usize = 256;
@@ -64,6 +64,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             }
         }
     }
+    size::check(view, &reply)?;
     Ok((rows, reply))
 }
 

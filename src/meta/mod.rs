@@ -18,6 +18,7 @@ pub mod endpoints;
 pub mod placement;
 pub mod rules;
 mod service;
+mod size;
 mod view;
 
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::dynamic::Settings;
+use crate::memory::Plan;
 
 /// Settings of one node.
 #[derive(Debug, Clone)]
@@ -31,8 +32,8 @@ pub struct NodeConfig {
     pub settings: Settings,
     /// … and by this file, which is read again when it changes.
     pub dynamic_config: Option<PathBuf>,
-    /// Bytes for RocksDB's block cache and memtables together.
-    pub memory_budget: usize,
+    /// The memory limit and its shares.
+    pub memory: Plan,
     /// How long a stop may take to hand leaderships over.
     pub drain_time: Duration,
 }
@@ -64,7 +65,7 @@ impl NodeConfig {
             metrics_listen: None,
             settings: Settings::default(),
             dynamic_config: None,
-            memory_budget: 32 << 20,
+            memory: Plan::development(),
             drain_time: Duration::from_secs(5),
         }
     }

@@ -56,8 +56,8 @@ impl Env {
         // A file of the log or of the rows that cannot be opened ends the node.
         crate::process::raise_open_files();
         let options = |base: RocksOptions| RocksOptions {
-            memtable_bytes: config.memory_budget / 3,
-            cache_bytes: config.memory_budget / 3 * 2,
+            memtable_bytes: config.memory.memtables(),
+            cache_bytes: config.memory.store - config.memory.memtables(),
             ..base
         };
         let (vfs, state, lock): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {

@@ -44,6 +44,7 @@ use crate::dynamic::Dynamic;
 use crate::grpc::admin_service::Admin;
 use crate::grpc::{ApiService, Edge};
 use crate::health::Health;
+use crate::memory::Budget;
 use crate::meta::{META_GROUP, Meta, MetaObserver};
 use crate::peer::{Identity, Peers, Policy};
 use crate::queue::Queues;
@@ -118,6 +119,13 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
     let who = Arc::new(Who { boot, ..Who::default() });
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&who) as Arc<dyn Policy>, env.tasks.clone());
+    let memory = Budget::new(config.memory);
+    peers.set_memory(Arc::clone(&memory));
+    // The resident size is the process's: a simulated node has none of its own, and a node in memory keeps its data there.
+    if env.tasks.has_threads() && config.data_dir.is_some() {
+        tracing::info!(limit_bytes = config.memory.limit, "memory budget");
+        env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
+    }
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
@@ -179,7 +187,11 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         tasks: env.tasks.clone(),
         entropy: Arc::clone(&env.entropy),
         observer,
-        config: RaftConfig { staging_dir: env.snapshots_dir(&config), ..raft_config },
+        config: RaftConfig {
+            staging_dir: env.snapshots_dir(&config),
+            append_window_bytes: config.memory.append_window(),
+            ..raft_config
+        },
     })?;
     server.set_groups(GroupsHandle(groups.clone()));
     let state_dir = env.data_dir(&config)?.state();
@@ -190,7 +202,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     founding::open_meta_group(&config, &env, &groups, &known, &me, view.clone()).await?;
 
     let addresses = (api_address.clone(), internal_address);
-    let parts = assemble(&env, &config, dynamic, known, groups, peers, view, addresses, fatal_sender.clone());
+    let parts = assemble(&env, &config, memory, dynamic, known, groups, peers, view, addresses, fatal_sender.clone());
     let (cluster, meta_actor) = parts;
     env.tasks.spawn(meta_actor.run());
     server.set_cluster(cluster.clone());
@@ -237,7 +249,9 @@ async fn open_log(
 ) -> anyhow::Result<Log> {
     let options = match (&env.tuning, &config.data_dir) {
         (Some(tuning), _) => tuning.log,
-        (None, Some(_)) => LogOptions::default(),
+        (None, Some(_)) => {
+            LogOptions { tail_bytes: config.memory.log, queued_bytes: config.memory.log, ..LogOptions::default() }
+        }
         (None, None) => {
             // The largest request, with copies in the history and in the state, has to fit into half of a segment.
             LogOptions { segment_bytes: 32 << 20, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
@@ -263,6 +277,7 @@ async fn open_log(
 fn assemble(
     env: &Env,
     config: &NodeConfig,
+    memory: Arc<Budget>,
     dynamic: Arc<Dynamic>,
     known: founding::Known,
     groups: Groups,
@@ -288,6 +303,7 @@ fn assemble(
         queues: queues.clone(),
         cluster: OnceLock::new(),
         chains_max: CHAINS_MAX,
+        memory: Arc::clone(&memory),
         fatal,
     });
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -316,7 +332,8 @@ fn assemble(
         health: Arc::new(Health::default()),
         clocks,
         disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
-        workers: Workers::default(),
+        workers: Workers::new(memory.workers.clone()),
+        memory,
         searches: Arc::new(Semaphore::new(cores)),
         long_searches: Arc::new(Semaphore::new(cores.div_ceil(2))),
     });

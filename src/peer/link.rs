@@ -40,6 +40,7 @@ use super::outbox::{Item, Outbox, Payload};
 use super::peers::Change;
 use super::report::Reports;
 use super::stream::{Broken, FrameReader};
+use crate::memory::Budget;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -53,6 +54,8 @@ pub(super) struct Context {
     pub(super) policy: Arc<dyn Policy>,
     pub(super) tasks: Tasks,
     pub(super) reports: Reports,
+    /// Charged for the requests of other nodes, and for responses and tasks that wait to be written.
+    pub(super) memory: OnceLock<Arc<Budget>>,
     /// Who hears of connections of the lane for calls.
     pub(super) changes: OnceLock<mpsc::Sender<Change>>,
 }
@@ -124,7 +127,10 @@ impl Link {
 
     /// Queues a message that has no answer.
     pub(super) fn tell(self: &Arc<Self>, kind: Kind, payload: Payload) -> Result<(), PeerError> {
-        let item = Item::new(kind, payload)?;
+        let mut item = Item::new(kind, payload)?;
+        if let Some(memory) = self.context.memory.get() {
+            item.charge_task(memory)?;
+        }
         self.start();
         let mut calls = self.calls.lock();
         calls.enter()?;

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, Request, Response};
+use bristlecone_proto::node::{Notice, Request, Response, notice};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::error::{Fault, PeerError};
 use super::frame::Kind;
 use super::lane::LaneLimits;
+use crate::memory::{Budget, Charge, Priority, Tenant};
 
 /// Payload bytes after which a batch is full.
 const BATCH_BYTES: usize = 1 << 20;
@@ -38,6 +39,8 @@ pub(super) struct Item {
     pub(super) bytes: usize,
     /// `None`: the frame's own number in its outbox.
     call: Option<u64>,
+    /// Held until the payload is encoded.
+    charge: Option<Charge>,
 }
 
 #[derive(Debug)]
@@ -63,7 +66,27 @@ impl Item {
         if bytes > bytes_max {
             return Err(PeerError::TooLarge { bytes, bytes_max });
         }
-        Ok(Self { kind, payload, bytes, call: None })
+        Ok(Self { kind, payload, bytes, call: None, charge: None })
+    }
+
+    /// Keeps a charge for as long as the item waits.
+    pub(super) fn holding(self, charge: Option<Charge>) -> Self {
+        Self { charge, ..self }
+    }
+
+    /// Charges the item if it delivers a task; other notices are small.
+    ///
+    /// # Errors
+    /// `Busy`: the task's namespace has no room.
+    pub(super) fn charge_task(&mut self, memory: &Budget) -> Result<(), PeerError> {
+        if let Payload::Notice(notice) = &self.payload
+            && let Some(notice::Kind::Deliver(delivery)) = &notice.kind
+        {
+            let tenant = delivery.chain.as_ref().map_or(Tenant::NONE, |chain| Tenant::of(&chain.namespace_id));
+            let charge = memory.responses.try_charge(tenant, self.bytes, Priority::Completion);
+            self.charge = Some(charge.map_err(|_| PeerError::Busy("for memory"))?);
+        }
+        Ok(())
     }
 
     /// Why a call has no answer.

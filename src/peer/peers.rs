@@ -35,6 +35,7 @@ use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
 use super::report::Reports;
 use super::stream::Broken;
+use crate::memory::Budget;
 
 /// Nodes that one node knows at most.
 const PEERS_MAX: usize = 256;
@@ -82,8 +83,20 @@ impl Peer {
 impl Peers {
     /// Must live inside a tokio runtime. Nothing is dialled before there is something to send.
     pub fn new(network: Arc<dyn Network>, policy: Arc<dyn Policy>, tasks: Tasks) -> Self {
-        let context = Context { network, policy, tasks, reports: Reports::default(), changes: OnceLock::new() };
+        let context = Context {
+            network,
+            policy,
+            tasks,
+            reports: Reports::default(),
+            memory: OnceLock::new(),
+            changes: OnceLock::new(),
+        };
         Self { context: Arc::new(context), peers: Arc::default() }
+    }
+
+    /// Charges calls and tasks to this budget from now on. To be called once.
+    pub fn set_memory(&self, memory: Arc<Budget>) {
+        drop(self.context.memory.set(memory));
     }
 
     /// Tells of connections for calls and notices. To be called once; what the receiver has no room for is left out.

@@ -36,11 +36,14 @@ use super::network::{ByteStream, Listener};
 use super::outbox::{Item, Outbox, Payload};
 use super::peers::Peers;
 use super::stream::{Broken, FrameReader};
+use crate::memory::{self, CallMemory, LARGE_BYTES, Priority};
 
 /// Connections that one listener serves at a time.
 const CONNECTIONS_MAX: usize = 2_048;
 /// Pause after the operating system refused to accept (mostly: no file descriptors).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Memory of the task that serves a request, apart from the request.
+const TASK_BYTES: usize = 8 << 10;
 /// A request runs no longer than this, whatever its caller says.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(3_600);
 
@@ -205,12 +208,16 @@ impl Serving<'_> {
 
     fn take_request(&self, call: u64, payload: Bytes) {
         let Some(taken) = self.enter(call, payload.len()) else { return };
+        let Ok(memory) = self.charge(&payload) else { return taken.fail(Fault::Busy, "") };
         let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.restricted);
         let (abort, registration) = AbortHandle::new_pair();
         self.calls.enter_abort(call, abort);
         let task = async move {
-            match run_request(&*handler, peer, restricted, payload).await {
-                Some(Ok(response)) => taken.answer(Item::new(Kind::Response, Payload::Response(Box::new(response)))),
+            match memory::within(memory.clone(), run_request(&*handler, peer, restricted, payload)).await {
+                Some(Ok(response)) => {
+                    let item = Item::new(Kind::Response, Payload::Response(Box::new(response)));
+                    taken.answer(item.map(|item| item.holding(memory.as_ref().map(CallMemory::take_response))));
+                }
                 Some(Err(why)) => taken.fail(Fault::Refused, &why),
                 // Nobody waits any more.
                 None => taken.forget(),
@@ -220,6 +227,17 @@ impl Serving<'_> {
             // Aborted: the caller gave up, and the call was forgotten with that.
             let _ = Abortable::new(task, registration).await;
         });
+    }
+
+    /// Charges a request before it is decoded. A small one is always decoded, because it may be the cluster's own; the
+    /// handler rejects it if its namespace has no room.
+    fn charge(&self, payload: &[u8]) -> Result<Option<CallMemory>, memory::Exhausted> {
+        let Some(budget) = self.context.memory.get() else { return Ok(None) };
+        let decoded_bytes = memory::weigh_encoded::<Request>(payload);
+        if decoded_bytes > LARGE_BYTES {
+            budget.requests.check(memory::Tenant::NONE, decoded_bytes, Priority::Completion)?;
+        }
+        Ok(Some(CallMemory::forwarded(budget, decoded_bytes, TASK_BYTES)))
     }
 
     /// Finds a place for a call, or answers that there is none.
@@ -245,7 +263,10 @@ async fn run_request(
     restricted: bool,
     payload: Bytes,
 ) -> Option<Result<Response, String>> {
-    let request = match Request::decode(payload) {
+    // Decoded from a slice, payloads are copied: one that is kept must not keep the whole read buffer alive.
+    let decoded = Request::decode(&payload[..]);
+    drop(payload);
+    let request = match decoded {
         Ok(Request { kind: None, .. }) => return Some(Err("a request that this version does not know".into())),
         Ok(request) => request,
         Err(error) => return Some(Err(format!("request not understood: {error}"))),

@@ -30,6 +30,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// Payloads from this size on are written from where they lie.
 const LOOSE_BYTES_MIN: usize = 8 << 10;
+/// After reading so many bytes the reader yields, so that the tasks which it woke can charge or drop their frames.
+const READ_BYTES_PER_TURN: usize = 1 << 20;
 /// Slices of one write.
 const SLICES: usize = 32;
 /// A write buffer that had to grow beyond this is not kept.
@@ -69,6 +71,7 @@ pub(super) fn halves(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWriter) 
         decoder: Decoder::default(),
         facts: None,
         heard: now,
+        read_in_turn: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
     };
     (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now })
@@ -81,6 +84,8 @@ pub(super) struct FrameReader {
     /// Whom to note as heard.
     pub(super) facts: Option<Arc<Facts>>,
     heard: Instant,
+    /// Bytes read since the reader last yielded.
+    read_in_turn: usize,
     silence: Pin<Box<Sleep>>,
 }
 
@@ -97,11 +102,17 @@ impl FrameReader {
     }
 
     async fn fill(&mut self) -> Result<(), Broken> {
+        if self.read_in_turn >= READ_BYTES_PER_TURN {
+            self.read_in_turn = 0;
+            tokio::task::yield_now().await;
+        }
         loop {
             tokio::select! {
                 biased;
                 read = self.half.read_buf(self.decoder.room()) => {
-                    if read? == 0 {
+                    let read = read?;
+                    self.read_in_turn += read;
+                    if read == 0 {
                         let whole = self.decoder.is_between_frames();
                         return Err(if whole { Broken::Closed } else { Broken::Io("the stream ends within a frame".into()) });
                     }

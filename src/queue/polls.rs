@@ -56,6 +56,7 @@ pub struct Delivered {
     pub backlog_count_hint: i64,
     /// Polls that the worker should have more or fewer of the queue; 0: no opinion.
     pub poller_delta: i32,
+    poll_id: u64,
     give_back: Box<Undelivered>,
 }
 
@@ -141,6 +142,7 @@ impl Polls {
             from,
             backlog_count_hint: delivery.backlog_count_hint,
             poller_delta: delivery.poller_delta,
+            poll_id: delivery.poll_id,
             give_back: give_back(&delivery),
         };
         waiting.deliver.send(Some(delivered)).map_err(|_| {
@@ -230,9 +232,16 @@ impl Drop for Parked {
         self.delivered.close();
         // The client went away between the delivery and the answer.
         if let Ok(Some(delivered)) = self.delivered.try_recv() {
-            self.queues.inner.polls.not_served(self.id);
-            self.queues.give_back(delivered.from, delivered.give_back);
+            self.queues.decline(delivered);
         }
+    }
+}
+
+impl Queues {
+    /// Gives back a task that will not reach its worker, so that it is offered again.
+    pub fn decline(&self, delivered: Delivered) {
+        self.inner.polls.not_served(delivered.poll_id);
+        self.give_back(delivered.from, delivered.give_back);
     }
 }
 

@@ -24,6 +24,7 @@ use super::erase::Erasure;
 use super::live::{Chains, Entry, Live};
 use super::load::{self, LoadError};
 use super::mailbox::{Answer, Body, Lane, Mail, Mailbox, QueryNews, Respond};
+use super::memory::{LOADED_BYTES_MAX, ShardMemory, weigh_chain, weigh_run};
 use super::mend::Mend;
 use super::outbox::Outbox;
 use super::quarantine::{Faults, Quarantined, Recount};
@@ -37,6 +38,7 @@ use super::start_rate::{self, StartRate};
 use super::status::Monitor;
 use super::updates::UpdateWaits;
 use super::{CallError, ChainKey, Surroundings};
+use crate::memory::Charge;
 
 /// Inputs taken from each lane for one batch.
 const TAKE: [(Lane, usize); 4] =
@@ -71,7 +73,8 @@ pub enum Over {
 /// What reader tasks bring back.
 #[derive(Debug)]
 pub enum Event {
-    Loaded(Vec<(ChainKey, Result<Loaded, bristlecone_storage::state::Error>)>),
+    /// What was fetched, what was left for another task because memory is limited, and the charge for the former.
+    Loaded(Vec<(ChainKey, Result<Loaded, bristlecone_storage::state::Error>)>, Vec<Fetch>, Charge),
     Deadlines(Result<deadlines::Found, bristlecone_storage::state::Error>),
     /// Runs whose retention is over, and how long it took to look for them.
     Expired(Result<Swept, bristlecone_storage::state::Error>, Duration),
@@ -100,6 +103,8 @@ pub struct Loaded {
     chain: Option<Chain>,
     runs: Vec<(String, Option<(machine::Run, WrittenHistory)>)>,
     faults: Faults,
+    /// In memory.
+    bytes: usize,
 }
 
 /// The owner of a shard during one epoch.
@@ -116,6 +121,7 @@ pub struct Actor {
     /// By the wall clock: this node led at that time or later.
     pub led_at: UnixNanos,
     pub chains: Chains,
+    pub memory: ShardMemory,
     pub fetches: Vec<Fetch>,
     /// Inputs whose chains were in memory when they were taken.
     pub ready: Ready,
@@ -194,6 +200,7 @@ impl Actor {
             self.take_mail();
             self.wake_due();
             self.expire();
+            self.trim_cache();
             self.decide_batch();
             self.start_fetching();
             let idle = self.pending.is_empty();
@@ -366,9 +373,11 @@ impl Actor {
     /// in the page cache.
     pub fn start_fetching(&mut self) {
         let at_once = self.fetches.len().div_ceil(READERS).min(FETCHED_AT_ONCE);
-        while !self.fetches.is_empty() {
-            let some = self.fetches.split_off(self.fetches.len().saturating_sub(at_once));
-            self.read_rows(move |store| Event::Loaded(some.into_iter().map(|one| fetch(store, one)).collect()));
+        while !self.fetches.is_empty()
+            && let Some(charge) = self.begin_load()
+        {
+            let some = self.fetches.drain(..at_once.min(self.fetches.len())).collect();
+            self.read_rows(move |store| fetch_some(store, some, charge));
         }
     }
 
@@ -389,7 +398,9 @@ impl Actor {
 
     pub fn take_event(&mut self, event: Event) -> Result<(), Over> {
         match event {
-            Event::Loaded(all) => {
+            Event::Loaded(all, left, _charge) => {
+                self.memory.end_load();
+                self.fetches.extend(left);
                 // One that cannot be read keeps none of the others waiting.
                 let mut over = Ok(());
                 for (key, loaded) in all {
@@ -432,7 +443,7 @@ impl Actor {
         let Some(entry) = self.chains.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         match loaded {
-            Ok(Loaded { chain, runs, faults }) => {
+            Ok(Loaded { chain, runs, faults, bytes }) => {
                 if let Some(chain) = chain {
                     entry.live = Some(Box::new(Live::new(chain)));
                 }
@@ -457,6 +468,7 @@ impl Actor {
                 for first in read {
                     self.chains.push_recent(key, first);
                 }
+                self.reweigh(key, bytes, 0);
             }
             Err(error) => return Err(self.storage(&error)),
         }
@@ -578,6 +590,20 @@ async fn ask_for_polls(around: Arc<Surroundings>, mailbox: Mailbox, chain: Chain
     }
 }
 
+fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge) -> Event {
+    let mut fetches = fetches.into_iter();
+    let (mut all, mut bytes) = (Vec::new(), 0);
+    while bytes < LOADED_BYTES_MAX
+        && let Some(one) = fetches.next()
+    {
+        let (key, loaded) = fetch(store, one);
+        bytes += loaded.as_ref().map_or(0, |loaded| loaded.bytes);
+        all.push((key, loaded));
+    }
+    charge.resize(bytes);
+    Event::Loaded(all, fetches.collect(), charge)
+}
+
 fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, bristlecone_storage::state::Error>) {
     let Fetch { key, chain, runs, also } = fetch;
     let loaded = match fetch_rows(store, key.slot(), &chain, runs, also) {
@@ -588,6 +614,7 @@ fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, bris
             chain: Some(Chain { record, ..Chain::new(chain) }),
             runs: Vec::new(),
             faults: Faults::corrupt(reason),
+            bytes: 0,
         }),
     };
     let loaded = loaded.and_then(|mut loaded| {
@@ -631,7 +658,9 @@ fn fetch_rows(
         };
         runs.push((run_id, run));
     }
-    Ok(Loaded { chain, runs, faults })
+    let run_bytes = runs.iter().filter_map(|(_, run)| run.as_ref()).map(|(run, _)| weigh_run(run));
+    let bytes = chain.as_ref().map_or(0, weigh_chain) + run_bytes.sum::<usize>();
+    Ok(Loaded { chain, runs, faults, bytes })
 }
 
 /// Nobody repeats a wake, or the answer to a message that the chain sent: they are never refused.

@@ -75,7 +75,10 @@ impl Pending {
         self.releases.push(release);
     }
 
-    pub fn reply(&mut self, respond: Answer, reply: Reply) {
+    pub fn reply(&mut self, mut respond: Answer, reply: Reply) {
+        if !respond.charge_reply(&reply) {
+            return drop(respond.send(Err(CallError::Busy)));
+        }
         self.release(Release::Reply { respond, reply: Box::new(reply) });
     }
 
@@ -218,11 +221,10 @@ impl Actor {
     /// Readers whose run has grown look again, with the next batch.
     fn wake_readers(&mut self, grown: Vec<ChainKey>) {
         for key in grown {
-            let Some(live) = self.chains.loaded(&key) else { continue };
-            let chain = live.chain.id.clone();
-            for waiter in std::mem::take(&mut live.waiters) {
+            for waiter in self.chains.take_waiters(&key) {
+                let chain = waiter.head.chain.clone().unwrap_or_default();
                 let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
-                self.ready.push_back(Mail { chain: chain.clone(), body, deadline: Some(waiter.deadline) });
+                self.ready.push_back(Mail { chain, body, deadline: Some(waiter.deadline) });
             }
         }
     }
@@ -340,11 +342,13 @@ async fn read(around: &Surroundings, slot: Slot, wanted: Wanted) -> Option<Event
     let reader = EventReader { store: Arc::clone(&around.store), tasks: around.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
+        let turn = around.memory.history_read().await;
         match reader.read(slot, wanted.clone()).await {
             Ok(page) => return Some(page),
             Err(ReadError::Store(error)) => around.unreadable(&error),
             Err(error) => tracing::warn!(%error, "events cannot be read"),
         }
+        drop(turn);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     None

@@ -22,7 +22,7 @@ use super::live::Entry;
 use super::mailbox::{Body, Mail, QueryNews, Respond};
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
-use super::{CallError, ChainKey};
+use super::{CallError, ChainKey, memory};
 use crate::meta::NamespaceEntry;
 
 /// Readers that wait for one chain's histories to grow.
@@ -113,12 +113,14 @@ impl Actor {
             Body::AnswerQuery { .. } | Body::OfQuery { .. } | Body::Mend { .. } => Vec::new(),
         };
         let missing: Vec<String> = needed
-            .into_iter()
-            .filter(|run| !run.is_empty() && !live.chain.runs.contains_key(run) && !live.unknown_runs.contains(run))
+            .iter()
+            .filter(|run| !run.is_empty() && !live.chain.runs.contains_key(*run) && !live.unknown_runs.contains(*run))
+            .cloned()
             .collect();
         if missing.is_empty() {
             return false;
         }
+        live.forget_runs_except(&needed);
         self.fetches.push(Fetch { key: key.clone(), chain: mail.chain.clone(), runs: Some(missing), also: None });
         if let Some(entry) = self.chains.get(key) {
             entry.waiting = Some(Default::default());
@@ -247,6 +249,11 @@ impl Actor {
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);
         }
+        if let Some(live) = self.chains.loaded(key)
+            && let Err(exhausted) = memory::check_pinning(&self.around.memory, &live.chain, input, &step)
+        {
+            return Ok((reply::rejected(exhausted.into()), Noted::default()));
+        }
         let before = self.pending.rows.bytes_len();
         let (step, written) = self.append_step(key, input, step)?;
         let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
@@ -281,6 +288,7 @@ impl Actor {
         if was_quarantined && self.chains.loaded(key).is_some_and(|live| live.quarantine_reason().is_none()) {
             self.quarantine_ended(key);
         }
+        self.reweigh(key, 0, self.pending.rows.bytes_len() - before);
         if noted.history_grew {
             self.pending.grown.push(key.clone());
         }
@@ -296,6 +304,9 @@ impl Actor {
         let mut noted = Noted::default();
         let slot = key.slot();
         for row in rows {
+            if let Row::Send { sequence, send } = &row {
+                self.memory.note_send(&self.around.memory, key, *sequence, send.as_deref());
+            }
             match &row {
                 Row::Task { key, task } => self.backlog.row(&id.namespace_id, key, task.clone()),
                 Row::Deadline { due, armed } => self.deadlines.row(slot, key, *due, *armed),

@@ -140,6 +140,7 @@ impl Actor {
                 }
                 for sequence in sends {
                     self.outbox.removed(key, sequence);
+                    self.memory.note_send(&self.around.memory, key, sequence, None);
                 }
                 self.forget_erased(key, run_ids, left);
                 reply::done()

@@ -22,6 +22,7 @@ use super::deadlines::{self, Deadlines};
 use super::live::Chains;
 use super::load::report_undecodable;
 use super::mailbox::{Mail, Mailbox};
+use super::memory::ShardMemory;
 use super::outbox::Outbox;
 use super::queries::Queries;
 use super::reoffer::Reoffers;
@@ -53,6 +54,7 @@ pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
     let shard = Shard {
         group: group.clone(),
         mailbox: mailbox.clone(),
+        memory: Arc::clone(&around.memory),
         reoffer: Arc::clone(&reoffer),
         leads: leading,
         stop: Arc::new(stopping),
@@ -143,7 +145,9 @@ impl Host {
         deadlines.found(recovered.deadlines, ChainKey::of);
         let mut outbox = Outbox::default();
         let sends = if planted::has(Bug::OutboxForgotten) { Vec::new() } else { recovered.sends };
+        let mut memory = ShardMemory::default();
         for (sender, sequence, send) in sends {
+            memory.note_send(&self.around.memory, &sender, sequence, Some(&send));
             outbox.added(&sender, sequence, send);
         }
         let first_query = self.around.entropy.next() as u64;
@@ -159,6 +163,7 @@ impl Host {
             led_at: 0,
             size_warnings: SizeWarnings::default(),
             chains: Chains::new(self.around.chains_max),
+            memory,
             fetches: Vec::new(),
             ready: Default::default(),
             pending: Pending::default(),

@@ -3,30 +3,30 @@
 //! # Contract
 //! A chain is here when it was used lately or something depends on its memory (a soft start, a waiting
 //! query, an update, a reader, an effect under way). Forgetting is by generations: what was not used during the
-//! time that it took to fill the current one goes.
+//! time that it took to fill the current one goes. When the cache exceeds its bytes (`memory.rs`), entities are evicted
+//! earlier, the older generation first; readers of their histories keep waiting without them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use bristlecone_machine::Chain;
+use bristlecone_machine::{Chain, Run};
 use bristlecone_proto::chain::ChainId;
 use bytes::Bytes;
-use prost::Message;
 
-use super::ChainKey;
 use super::history::covered;
 use super::mailbox::Mail;
+use super::memory::Weight;
 use super::quarantine::Faults;
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
 use super::updates::WaitingUpdate;
+use super::{CallError, ChainKey};
 
 /// Bytes of recent events kept for one chain.
 const RECENT_MAX: usize = 64 << 10;
 /// Runs of one chain that are kept in memory.
 const RUNS_MAX: usize = 8;
-/// With so many bytes of events a generation of chains is full, however few they are: what a run was started with stays
-/// with it, and may be long.
-const GENERATION_BYTES: usize = 32 << 20;
+/// Run ids that one entity remembers as unknown.
+const UNKNOWN_RUNS_MAX: usize = 32;
 
 /// One chain in memory.
 #[derive(Debug)]
@@ -50,6 +50,7 @@ pub struct Live {
     pub faults: Faults,
     /// The next message has waited for a metadata read barrier.
     pub passed_barrier: bool,
+    pub weight: Weight,
 }
 
 impl Live {
@@ -66,28 +67,55 @@ impl Live {
             unknown_runs: BTreeSet::new(),
             faults: Faults::default(),
             passed_barrier: false,
+            weight: Weight::default(),
         }
     }
 
     /// The batch that changed the chain is applied: whatever is not here can be read.
     pub fn applied(&mut self) {
         self.in_flight = false;
+        self.forget_runs_except(&[]);
+    }
+
+    /// Limits the former and the unknown runs of an entity that is always in use, and therefore never evicted.
+    pub fn forget_runs_except(&mut self, needed: &[String]) {
+        // The rows are older than what is known here.
+        if self.in_flight {
+            return;
+        }
         if self.chain.runs.len() > RUNS_MAX {
-            // A chain that is always in use is never forgotten, so its former runs have to be.
             let current = self.chain.record.as_ref().map(|record| &record.current_run_id);
-            self.chain.runs.retain(|run_id, _| Some(run_id) == current);
-            self.unknown_runs.clear();
+            self.chain.runs.retain(|run_id, _| Some(run_id) == current || needed.contains(run_id));
+            self.weight.forget();
+        }
+        if self.unknown_runs.len() > UNKNOWN_RUNS_MAX {
+            self.unknown_runs.retain(|run_id| needed.contains(run_id));
         }
     }
 
     fn is_needed(&self) -> bool {
+        self.is_pinned() || self.waiters.iter().any(|waiter| !waiter.respond.is_closed())
+    }
+
+    /// Whether something other than a reader of its history depends on the entity's memory.
+    fn is_pinned(&self) -> bool {
+        self.is_in_use() || self.chain.runs.values().any(|run| !run.admitted.is_empty())
+    }
+
+    fn is_in_use(&self) -> bool {
         self.in_flight
             || self.awaited
             // Callers who have gone keep nothing here.
             || self.queries.iter().any(|query| !query.respond.is_closed())
-            || self.waiters.iter().any(|waiter| !waiter.respond.is_closed())
             || !self.updates.is_empty()
-            || self.chain.runs.values().any(|run| run.soft_start.is_some() || !run.admitted.is_empty())
+            || self.chain.runs.values().any(|run| run.soft_start.is_some())
+    }
+
+    /// Whether it is pinned only by admitted updates that no worker has seen and no caller waits for. Losing those is
+    /// what a failover does too: a caller that comes back sends its update again.
+    fn is_abandoned(&self) -> bool {
+        let is_known = |run: &Run| run.speculative.is_some() || run.admitted.iter().any(|update| update.sent);
+        self.is_pinned() && !self.is_in_use() && !self.chain.runs.values().any(|run| is_known(run))
     }
 }
 
@@ -101,6 +129,10 @@ pub struct Recent {
 }
 
 impl Recent {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub fn push(&mut self, written: WrittenHistory) {
         if self.run_id != written.run_id {
             *self = Self { run_id: written.run_id, ..Self::default() };
@@ -132,12 +164,6 @@ pub struct Entry {
 }
 
 impl Entry {
-    fn bytes(&self) -> usize {
-        let Some(live) = &self.live else { return 0 };
-        let started = live.chain.runs.values().map(|run| run.started.encoded_len());
-        started.sum::<usize>() + live.recent.bytes
-    }
-
     fn is_needed(&self) -> bool {
         self.waiting.is_some() || self.live.as_ref().is_some_and(|live| live.is_needed())
     }
@@ -151,21 +177,20 @@ pub struct Chains {
     max: usize,
     /// With so many chains the young generation is full.
     full_at: usize,
-    /// Of events that came into the young generation.
-    bytes: usize,
+    /// Readers of the histories of entities that were evicted.
+    parked: HashMap<ChainKey, Vec<Waiter>>,
 }
 
 impl Chains {
     pub fn new(max: usize) -> Self {
         let max = max.max(2);
-        Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, bytes: 0 }
+        Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, parked: HashMap::new() }
     }
 
     /// The chain's entry, if there is one; it counts as used.
     pub fn get(&mut self, key: &ChainKey) -> Option<&mut Entry> {
         if !self.young.contains_key(key) {
             let entry = self.old.remove(key)?;
-            self.bytes += entry.bytes();
             self.young.insert(key.clone(), entry);
         }
         self.young.get_mut(key)
@@ -177,20 +202,76 @@ impl Chains {
 
     /// Events of a chain were read or written.
     pub fn push_recent(&mut self, key: &ChainKey, written: WrittenHistory) {
-        let Some(live) = self.loaded(key) else { return };
-        // What a run was started with stays; of what follows only as much as is recent.
-        let started = if written.first_event_id == 1 { written.bytes.len() } else { 0 };
-        let before = live.recent.bytes;
-        live.recent.push(written);
-        let grown = live.recent.bytes.saturating_sub(before);
-        self.bytes += started.max(grown);
+        if let Some(live) = self.loaded(key) {
+            live.recent.push(written);
+        }
+    }
+
+    /// Takes the readers that wait for the entity's histories to grow.
+    pub fn take_waiters(&mut self, key: &ChainKey) -> Vec<Waiter> {
+        let mut waiters = self.loaded(key).map(|live| std::mem::take(&mut live.waiters)).unwrap_or_default();
+        if !self.parked.is_empty() {
+            waiters.extend(self.parked.remove(key).into_iter().flatten());
+        }
+        waiters
+    }
+
+    /// Evicts entities that are not pinned until `bytes` are freed; returns how many were.
+    pub fn evict(&mut self, bytes: usize) -> usize {
+        let mut freed = 0;
+        let mut is_enough = |generation: &mut HashMap<ChainKey, Entry>| {
+            unload(generation, &mut self.parked, "entities", |live| {
+                let goes = freed < bytes && !live.is_pinned();
+                freed += if goes { live.weight.bytes() } else { 0 };
+                goes
+            });
+            freed >= bytes
+        };
+        if !is_enough(&mut self.old) {
+            is_enough(&mut self.young);
+            // A new generation, so that the next eviction can tell what was used since.
+            self.old.extend(self.young.drain());
+            self.full_at = self.max / 2;
+        }
+        freed
+    }
+
+    /// Drops the messages of callers that have gone; with `evicts_abandoned` also the updates that they left.
+    pub fn sweep(&mut self, evicts_abandoned: bool) {
+        for live in self.lives() {
+            live.waiters.retain(|waiter| !waiter.respond.is_closed());
+            live.queries.retain(|query| !query.respond.is_closed());
+            live.updates.retain(|update| !update.is_abandoned());
+        }
+        self.parked.retain(|_, waiters| {
+            waiters.retain(|waiter| !waiter.respond.is_closed());
+            !waiters.is_empty()
+        });
+        if evicts_abandoned {
+            for generation in [&mut self.old, &mut self.young] {
+                unload(generation, &mut self.parked, "pinned", Live::is_abandoned);
+            }
+        }
+    }
+
+    /// Tells callers to retry whose queries and updates keep an entity of more than `bytes` in memory.
+    pub fn reject_callers_of_large(&mut self, bytes: usize) {
+        for live in self.lives().filter(|live| live.weight.bytes() > bytes) {
+            let queries = live.queries.drain(..).map(|query| query.respond);
+            for respond in queries.chain(live.updates.drain(..).map(WaitingUpdate::into_respond)) {
+                drop(respond.send(Err(CallError::Busy)));
+            }
+        }
+    }
+
+    fn lives(&mut self) -> impl Iterator<Item = &mut Live> {
+        self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.live.as_deref_mut())
     }
 
     pub fn insert(&mut self, key: ChainKey, entry: Entry) {
         self.old.remove(&key);
         self.young.insert(key, entry);
-        if self.young.len() >= self.full_at || self.bytes >= GENERATION_BYTES {
-            self.bytes = 0;
+        if self.young.len() >= self.full_at {
             let full = std::mem::take(&mut self.young);
             for (key, entry) in std::mem::replace(&mut self.old, full) {
                 if entry.is_needed() {
@@ -213,8 +294,31 @@ impl Chains {
 
     /// Takes everything out.
     pub fn drain(&mut self) -> impl Iterator<Item = (ChainKey, Entry)> {
+        // These readers see their channels close, and ask again.
+        self.parked.clear();
         std::mem::take(&mut self.young).into_iter().chain(std::mem::take(&mut self.old))
     }
+}
+
+/// Removes the entities that `goes` picks, unless they are being loaded, and parks their readers.
+fn unload(
+    generation: &mut HashMap<ChainKey, Entry>,
+    parked: &mut HashMap<ChainKey, Vec<Waiter>>,
+    account: &'static str,
+    mut goes: impl FnMut(&Live) -> bool,
+) {
+    let before = generation.len();
+    generation.retain(|key, entry| {
+        let (Some(live), None) = (&mut entry.live, &entry.waiting) else { return true };
+        if !goes(live) {
+            return true;
+        }
+        if !live.waiters.is_empty() {
+            parked.entry(key.clone()).or_default().append(&mut live.waiters);
+        }
+        false
+    });
+    metrics::counter!("memory_budget_evictions", "account" => account).increment((before - generation.len()) as u64);
 }
 
 #[cfg(test)]
@@ -237,6 +341,35 @@ mod tests {
         }
         assert!((0..100).all(|id| chains.get(&key(id)).is_some()), "somebody waits for them");
         assert!(chains.get(&key(100)).is_none(), "it was not used for long");
+    }
+
+    #[tokio::test]
+    async fn a_reader_outlives_the_eviction_of_its_entity_until_its_caller_goes() {
+        let (mut chains, key) = (Chains::new(8), ChainKey::new("n", "w"));
+        let mut live = Box::new(Live { awaited: false, ..Live::new(Chain::new(ChainId::default())) });
+        let [stays, goes] = [(); 2].map(|()| {
+            let (respond, caller) = crate::shard::mailbox::Answer::for_test();
+            live.waiters.push(Waiter { head: Default::default(), respond, deadline: tokio::time::Instant::now() });
+            caller
+        });
+        chains.insert(key.clone(), Entry { live: Some(live), waiting: None });
+        chains.evict(1);
+        assert!(chains.get(&key).is_none());
+        drop(goes);
+        chains.sweep(false);
+        assert_eq!(chains.take_waiters(&key).len(), 1);
+        drop(stays);
+    }
+
+    #[test]
+    fn unknown_runs_are_not_remembered_without_limit() {
+        let mut live = Live::new(Chain::new(ChainId::default()));
+        for id in (0..1_000).map(|id| id.to_string()) {
+            live.forget_runs_except(&["0".to_owned()]);
+            live.unknown_runs.insert(id);
+        }
+        assert!(live.unknown_runs.len() <= UNKNOWN_RUNS_MAX + 1);
+        assert!(live.unknown_runs.contains("0"), "the message that is being decided needs it");
     }
 
     #[test]

@@ -11,16 +11,18 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::{ChainId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input};
+use bristlecone_proto::chain::{ChainId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply};
 use bristlecone_proto::node::{self, OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::CallError;
 use super::mend::Mend;
+use crate::memory::{Budget, Charge, Priority, weigh};
 
 /// Messages that one lane holds.
 const LANE_MAX: usize = 8_192;
@@ -78,7 +80,53 @@ pub enum QueryNews {
     NotPolled,
 }
 
-pub type Answer = oneshot::Sender<Result<Reply, CallError>>;
+/// The way back to a caller. It carries the memory charge of the caller's message wherever that waits.
+#[derive(Debug)]
+pub struct Answer {
+    sender: oneshot::Sender<Result<Reply, CallError>>,
+    charge: Charge,
+    budget: Arc<Budget>,
+}
+
+impl Answer {
+    pub fn new(sender: oneshot::Sender<Result<Reply, CallError>>, charge: Charge, budget: Arc<Budget>) -> Self {
+        Self { sender, charge, budget }
+    }
+
+    #[cfg(test)]
+    pub fn for_test() -> (Self, super::Answered) {
+        let (budget, (sender, answered)) = (Budget::new(crate::memory::Plan::development()), oneshot::channel());
+        (Self::new(sender, budget.requests.charge(crate::memory::Tenant::NONE, 1), budget), answered)
+    }
+
+    /// Returns the outcome if the caller has gone.
+    pub fn send(self, outcome: Result<Reply, CallError>) -> Option<Result<Reply, CallError>> {
+        self.sender.send(outcome).err()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    /// Charges a reply that waits for its batch in place of the request; whether there is room. Only descriptions are
+    /// charged: they copy an entity's state, hundreds can ride with one batch, and dropping one loses nothing.
+    pub fn charge_reply(&mut self, reply: &Reply) -> bool {
+        const SMALL_BYTES: usize = 4 << 10;
+        use reply::Kind::{Describe, DescribeStandalone, Schedule};
+        if !matches!(reply.kind, Some(Describe(_) | DescribeStandalone(_) | Schedule(_))) {
+            return true;
+        }
+        let (account, tenant, length) = (&self.budget.responses, self.charge.tenant(), reply.encoded_len());
+        if length <= SMALL_BYTES {
+            return true;
+        }
+        // The length is known cheaply, the weight is not.
+        let charge = account
+            .check(tenant, length, Priority::Normal)
+            .and_then(|()| account.try_charge(tenant, weigh(reply), Priority::Normal));
+        charge.map(|charge| self.charge = charge).is_ok()
+    }
+}
 
 /// What happens with the reply once it may leave.
 #[derive(Debug)]

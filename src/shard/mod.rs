@@ -11,7 +11,7 @@
 //! updates.rs   callers who wait for updates         search.rs     the shard's part of a listing
 //! retention.rs closed runs that are old enough to go  audit.rs, mend.rs  are rows behind listings right? make them
 //! ready.rs     the work budget of a batch           start_rate.rs the rate limit for scheduled starts
-//! reoffer.rs   requests to offer tasks again
+//! reoffer.rs   requests to offer tasks again        memory.rs     entity weights, eviction, pinned state
 //! tally.rs     what batches add to metrics          sizes.rs      warnings of workflows that grow large
 //! limits.rs    what fits into a batch               quarantine.rs entities that cannot be decided
 //! erase.rs     deleting without decoding            freshness.rs  waiting for current metadata
@@ -41,6 +41,7 @@ mod limits;
 mod live;
 pub mod load;
 mod mailbox;
+mod memory;
 mod mend;
 mod outbox;
 mod quarantine;
@@ -63,6 +64,7 @@ use std::sync::{Arc, OnceLock};
 use bristlecone_proto::chain::{ChainId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, QueueKey, Undelivered};
+use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
 use bristlecone_storage::runtime::{Entropy, Tasks};
@@ -77,15 +79,16 @@ pub use audit::{Listing, audit};
 pub use backlog::OFFERED_IN_ALL_MAX;
 pub use history::EventReader;
 pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
-pub use search::{SearchError, search};
+pub use search::{SearchError, page_bytes, rows_in_page, search};
 pub use tally::announce_counters;
 
 use crate::cluster::Cluster;
 use crate::dynamic::Dynamic;
+use crate::memory::{Budget, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::meta::MetaView;
 use crate::node::Clocks;
 use crate::queue::Queues;
-use mailbox::{Body, Mail, Mailbox, QueryNews, Respond};
+use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
 
 /// Names a chain within its shard; clones share the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -152,6 +155,7 @@ pub struct Surroundings {
     pub cluster: OnceLock<Cluster>,
     /// Chains that one shard keeps in memory when nothing waits for them.
     pub chains_max: usize,
+    pub memory: Arc<Budget>,
     /// Hears why the process has to stop.
     pub fatal: UnboundedSender<String>,
 }
@@ -179,6 +183,7 @@ impl Surroundings {
 pub struct Shard {
     pub group: Group,
     mailbox: Mailbox,
+    memory: Arc<Budget>,
     reoffer: Arc<reoffer::Reoffers>,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
@@ -193,7 +198,7 @@ impl Shard {
 
     /// Sends an input to a chain and waits for the reply.
     pub async fn call(&self, chain: ChainId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
-        let (respond, reply) = oneshot::channel();
+        let (respond, reply) = self.answer(&chain, input_bytes(&input), Priority::of_input(&input))?;
         let body = Body::Input { input: Box::new(input), respond: Respond::To(respond) };
         self.send(chain, body, deadline)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
@@ -206,7 +211,7 @@ impl Shard {
         request: QueryWorkflowRequest,
         deadline: Instant,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = oneshot::channel();
+        let (respond, reply) = self.answer(&chain, weigh(&request), Priority::Waiter)?;
         self.send(chain, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -218,7 +223,7 @@ impl Shard {
         query_id: u64,
         answer: RespondQueryTaskCompletedRequest,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = oneshot::channel();
+        let (respond, reply) = self.answer(&chain, weigh(&answer), Priority::Completion)?;
         self.send(chain, Body::AnswerQuery { query_id, answer: Box::new(answer), respond }, None)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -226,14 +231,14 @@ impl Shard {
     /// Where a run's history ends, once it has grown beyond an event.
     pub async fn await_history(&self, head: AwaitHistory, deadline: Instant) -> Result<Reply, CallError> {
         let chain = head.chain.clone().unwrap_or_default();
-        let (respond, reply) = oneshot::channel();
+        let (respond, reply) = self.answer(&chain, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
         self.send(chain, Body::AwaitHistory { head, respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Makes rows behind listings right in one slot.
     pub async fn mend(&self, slot: Slot, mend: Mend, deadline: Instant) -> Result<(), CallError> {
-        let (respond, reply) = oneshot::channel();
+        let (respond, reply) = self.answer(&ChainId::default(), 0, Priority::Completion)?;
         let body = Body::Mend { slot, mend: Box::new(mend), respond };
         self.send(ChainId::default(), body, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
@@ -242,6 +247,14 @@ impl Shard {
     /// Whether this replica's actor decides at the moment.
     pub fn leads(&self) -> watch::Receiver<bool> {
         self.leads.clone()
+    }
+
+    /// The way back for a message of `bytes`, which stay charged for as long as the actor keeps the message, even if its
+    /// caller has gone.
+    fn answer(&self, chain: &ChainId, bytes: usize, priority: Priority) -> Result<(Answer, Answered), CallError> {
+        let charge = self.memory.requests.try_charge(Tenant::of(&chain.namespace_id), MAIL_BYTES + bytes, priority);
+        let (sender, answered) = oneshot::channel();
+        Ok((Answer::new(sender, charge.map_err(|_| CallError::Busy)?, Arc::clone(&self.memory)), answered))
     }
 
     fn tell(&self, chain: ChainId, input: input::Kind) {
@@ -257,6 +270,24 @@ impl Shard {
             return Err(CallError::NotLeader { hint: leadership.leader.filter(|_| !leadership.is_local) });
         }
         self.mailbox.push(Mail { chain, body, deadline }).map_err(|_| CallError::Busy)
+    }
+}
+
+type Answered = oneshot::Receiver<Result<Reply, CallError>>;
+
+/// A message's place in a mailbox or among the waiters, and its channel.
+const MAIL_BYTES: usize = 2 << 10;
+
+/// Bytes that an input takes in memory while it is decided.
+fn input_bytes(input: &Input) -> usize {
+    match &input.kind {
+        // The step decodes these histories.
+        Some(input::Kind::Reset(reset)) => {
+            let batches = reset.runs.iter().flat_map(|run| &run.batches);
+            batches.map(|batch| weigh_encoded::<History>(batch)).sum::<usize>()
+                + reset.request.as_ref().map_or(0, weigh)
+        }
+        _ => decoded_bytes().unwrap_or_else(|| weigh(input)),
     }
 }
 

@@ -198,6 +198,7 @@ impl Actor {
         live.drop_unwritten_state(&error);
         let tasks = machine::waiting_tasks(&live.chain).into_iter().map(|(task, _)| task).collect();
         self.remove_tasks(key, tasks);
+        self.reweigh(key, 0, 0);
         self.deadlines.set_soft(key, None);
         self.pending.touched.push(key.clone());
         self.pending.release(Release::CountQuarantined);

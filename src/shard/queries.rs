@@ -276,7 +276,7 @@ mod tests {
     fn a_query_with_a_long_deadline_looks_for_pollers_after_29_seconds() {
         let (now, mut queries) = (Instant::now(), Queries::new(0));
         let at = |seconds| now + Duration::from_secs(seconds);
-        let (respond, _caller) = tokio::sync::oneshot::channel();
+        let (respond, _caller) = Answer::for_test();
         let query = WaitingQuery {
             id: 1,
             run_id: String::new(),

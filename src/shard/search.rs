@@ -30,11 +30,15 @@ use prost::Message;
 use self::lookup::Lookup;
 use super::visibility::order_of;
 use crate::filter::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
+use crate::memory::weigh_encoded;
 
 /// Ranges and rows between two looks at the clock.
 const ROWS_A_LOOK: u32 = 256;
-/// Bytes of a page's rows: they have to fit into one message between nodes.
-const PAGE_BYTES_MAX: usize = 16 << 20;
+/// Bytes of a page's rows, by [`page_bytes`]; one larger row still goes, alone. Clients take 4 MiB by default, and a
+/// response repeats some fields of its rows.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// A page may take so many times more memory than it may have bytes.
+const PAGE_MEMORY_FACTOR: usize = 4;
 /// Slots in which the ways are tried.
 const SAMPLED_SLOTS: usize = 4;
 /// What a way may cost there: first this, then four times as much as often as no way gets by with it.
@@ -72,22 +76,26 @@ pub fn search(
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
     let mut search = Search::new(&*rows, filter, list, page_size, give_up);
     search.slots(slots.clone(), &slots, &plan)?;
-    let row = |(key, run)| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
+    let row = |(key, (run, _))| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
     search.page.rows = search.best.into_iter().map(row).collect();
-    cut(&mut search.page);
+    search.page.is_cut = search.cut.is_some();
     Ok(search.page)
 }
 
-/// Leaves out the rows with which the page would be too large, but never the first one.
-fn cut(page: &mut ListPage) {
-    let mut bytes = 0;
-    let fitting = page.rows.iter().take_while(|row| {
-        bytes += row.encoded_len();
-        bytes <= PAGE_BYTES_MAX
+/// How many of the rows fit into a page by their sizes; at least one.
+pub fn rows_in_page<T>(rows: &[T], bytes: impl Fn(&T) -> usize) -> usize {
+    let mut total = 0;
+    let fitting = rows.iter().take_while(|row| {
+        total += bytes(row);
+        total <= PAGE_BYTES_MAX
     });
-    let rows = fitting.count().max(1);
-    page.is_cut = rows < page.rows.len();
-    page.rows.truncate(rows);
+    fitting.count().max(1)
+}
+
+/// What a row counts towards the size of a page: its length, or more if it has so many elements that it decodes to much
+/// more than that.
+pub fn page_bytes(sort_key: &[u8], record: &[u8]) -> usize {
+    sort_key.len() + record.len().max(weigh_encoded::<Visibility>(record) / PAGE_MEMORY_FACTOR)
 }
 
 /// What can be said of a run's place in the listing by its index row alone.
@@ -118,8 +126,11 @@ struct Search<'a> {
     rows_max: usize,
     /// Where the page before ended: no index row in the order of listings that comes before it is on this page.
     from: Option<Position>,
-    /// The first rows of the page, by sort key.
-    best: BTreeMap<Vec<u8>, Visibility>,
+    /// The first rows of the page by sort key, with their sizes, and the sum of those.
+    best: BTreeMap<Vec<u8>, (Visibility, usize)>,
+    best_bytes: usize,
+    /// The first row that was left out because the page would be too large: the page ends before it.
+    cut: Option<(Vec<u8>, Visibility)>,
     page: ListPage,
     give_up: Instant,
     looked_at: u32,
@@ -150,6 +161,8 @@ impl<'a> Search<'a> {
             rows_max,
             from: position(filter, order, &list.after),
             best: BTreeMap::new(),
+            best_bytes: 0,
+            cut: None,
             page: ListPage::default(),
             give_up,
             looked_at: 0,
@@ -299,7 +312,8 @@ impl<'a> Search<'a> {
 
     /// The row behind which nothing can be on the page, once that is known.
     fn bound(&self) -> Option<(&Vec<u8>, &Visibility)> {
-        self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max)
+        let last = self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max);
+        last.map(|(key, (run, _))| (key, run)).or(self.cut.as_ref().map(|(key, run)| (key, run)))
     }
 
     fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
@@ -358,13 +372,28 @@ impl<'a> Search<'a> {
         let (close, start) = order_of(&run);
         let mut key = self.filter.sort_values(&run);
         listing_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
-        if key.as_slice() > &self.list.after[..] {
-            self.best.insert(key, run);
-            if self.best.len() > self.rows_max {
-                self.best.pop_last();
-            }
+        if key.as_slice() > &self.list.after[..] && self.bound().is_none_or(|(bound, _)| key < *bound) {
+            let bytes = page_bytes(&key, record);
+            self.keep(key, run, bytes);
         }
         Ok(())
+    }
+
+    /// Adds a row to the page, and drops the last ones while there are too many or they are too large.
+    fn keep(&mut self, key: Vec<u8>, run: Visibility, bytes: usize) {
+        self.best_bytes += bytes;
+        self.best_bytes -= self.best.insert(key, (run, bytes)).map_or(0, |(_, bytes)| bytes);
+        loop {
+            let is_too_long = self.best.len() > self.rows_max;
+            if !is_too_long && (self.best_bytes <= PAGE_BYTES_MAX || self.best.len() == 1) {
+                return;
+            }
+            let Some((key, (run, bytes))) = self.best.pop_last() else { return };
+            self.best_bytes -= bytes;
+            if !is_too_long {
+                self.cut = Some((key, Visibility { memo: None, search_attributes: None, ..run }));
+            }
+        }
     }
 }
 

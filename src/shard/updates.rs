@@ -66,6 +66,11 @@ impl WaitingUpdate {
         self.respond
     }
 
+    /// Whether the caller has stopped waiting.
+    pub fn is_abandoned(&self) -> bool {
+        self.respond.is_closed()
+    }
+
     fn started_its_run(&self) -> bool {
         self.start.as_ref().is_some_and(|start| start.started)
     }

@@ -56,7 +56,7 @@ pub struct Admin {
 
 impl Admin {
     pub fn server(cluster: Cluster) -> AdminServiceServer<Self> {
-        AdminServiceServer::new(Self { cluster })
+        AdminServiceServer::new(Self { cluster }).max_decoding_message_size(super::service::OTHER_REQUEST_BYTES_MAX)
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

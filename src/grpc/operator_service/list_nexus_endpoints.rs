@@ -5,6 +5,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{ListNexusEndpointsRequest, ListNexusEndpointsResponse};
 use bytes::Bytes;
+use prost::Message;
 
 use crate::dynamic::EdgeSettings;
 use crate::grpc::call::Call;
@@ -20,7 +21,7 @@ pub async fn handle(edge: Edge, _: Call, request: ListNexusEndpointsRequest) -> 
     let size = page_size(request.page_size, &edge.cluster().settings().edge)?;
     let after = edge.page_after(&request.next_page_token)?;
     let rest = meta.endpoints().range::<str, _>((Excluded(after.as_str()), Unbounded)).map(|(_, endpoint)| endpoint);
-    let (page, next_page_token) = edge.page(rest, size, |endpoint| &endpoint.id);
+    let (page, next_page_token) = edge.page(rest, size, |endpoint| &endpoint.id, |endpoint| endpoint.encoded_len());
     let endpoints = page.into_iter().map(|endpoint| endpoints::shown(&meta, endpoint)).collect();
     Ok(ListNexusEndpointsResponse { next_page_token, endpoints })
 }

@@ -7,7 +7,7 @@ use crate::grpc::{Edge, Result, workers};
 
 pub async fn handle(edge: Edge, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await;
+    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
     let matching = workers::matching(&request.query, all)?;
     Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
 }

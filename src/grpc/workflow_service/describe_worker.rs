@@ -9,7 +9,7 @@ use crate::grpc::{Edge, Result};
 
 pub async fn handle(edge: Edge, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    let workers = edge.cluster().worker_heartbeats(&namespace.record.id).await;
+    let workers = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
     let key = request.worker_instance_key;
     match workers.into_iter().find(|worker| worker.worker_instance_key == key) {
         Some(worker) => Ok(DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(worker) }) }),

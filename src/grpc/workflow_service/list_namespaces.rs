@@ -2,6 +2,7 @@
 
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListNamespacesRequest, ListNamespacesResponse};
+use prost::Message;
 
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result};
@@ -19,7 +20,8 @@ pub async fn handle(edge: Edge, _: Call, request: ListNamespacesRequest) -> Resu
         .namespaces()
         .filter(|namespace| namespace.record.name > after)
         .filter(|namespace| with_deleted || namespace.record.state() != NamespaceState::Deleted);
-    let (page, next_page_token) = edge.page(rest, size, |namespace| &namespace.record.name);
+    let (page, next_page_token) =
+        edge.page(rest, size, |namespace| &namespace.record.name, |namespace| namespace.record.encoded_len());
     let namespaces = page.into_iter().map(|namespace| edge.describe_namespace(&namespace.record)).collect();
     Ok(ListNamespacesResponse { namespaces, next_page_token })
 }

@@ -3,9 +3,11 @@
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkersRequest, ListWorkersResponse};
+use prost::Message;
 
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result, workers};
+use crate::shard::rows_in_page;
 use crate::token::{BadToken, NamePageToken};
 
 pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
@@ -18,7 +20,7 @@ pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<
         let token: NamePageToken = opened.map_err(|BadToken| reply::invalid_argument("invalid next_page_token"))?;
         Some(token.after)
     };
-    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await;
+    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
     let mut matching = workers::matching(&request.query, all)?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {
@@ -26,6 +28,8 @@ pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<
     }
     // 0 asks for all of them.
     let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(usize::MAX);
+    // The summaries repeat most of a heartbeat.
+    let size = size.min(rows_in_page(&matching, |worker| 2 * worker.encoded_len()));
     let has_more = matching.len() > size;
     matching.truncate(size);
     let next_page_token = match matching.last() {

@@ -23,7 +23,8 @@ pub async fn handle(edge: Edge, call: Call, request: PollNexusTaskQueueRequest) 
         },
     )?;
     let namespace = &waiting.namespace.record;
-    edge.note_workers(namespace, request.worker_heartbeat);
+    // The poll does not depend on it.
+    drop(edge.note_workers(namespace, request.worker_heartbeat));
     let poll = edge.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until);
     edge.unless_draining(poll).await.transpose()?;
     Ok(PollNexusTaskQueueResponse::default())

@@ -13,6 +13,6 @@ pub async fn handle(
     request: RecordWorkerHeartbeatRequest,
 ) -> Result<RecordWorkerHeartbeatResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    edge.note_workers(&namespace.record, request.worker_heartbeat);
+    edge.note_workers(&namespace.record, request.worker_heartbeat)?;
     Ok(RecordWorkerHeartbeatResponse {})
 }

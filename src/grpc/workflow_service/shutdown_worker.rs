@@ -3,11 +3,15 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::{ShutdownWorkerRequest, ShutdownWorkerResponse};
 
 use crate::grpc::call::Call;
+use crate::grpc::poll::check_worker_names;
 use crate::grpc::{Edge, Result};
 
 pub async fn handle(edge: Edge, _: Call, mut request: ShutdownWorkerRequest) -> Result<ShutdownWorkerResponse> {
     let namespace = edge.namespace(&request.namespace)?;
-    edge.note_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect());
+    // The shutdown does not depend on it.
+    drop(edge.note_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect()));
+    let names = [&request.worker_instance_key, &request.task_queue, &request.sticky_task_queue, &request.identity];
+    check_worker_names(names.iter().map(|name| name.len()).sum(), &edge.cluster().settings().core)?;
     // Workers that are not told that their polls end do it themselves. Some go on with their sticky queue for a while
     // first, so that the workflows that they have come to an end.
     if !edge.cluster().settings_of(&request.namespace).edge.polls_end_at_shutdown {

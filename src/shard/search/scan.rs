@@ -63,7 +63,7 @@ pub(super) fn scan(
         }
         let is_full = search.bound().is_some();
         let slot_scan = SlotScan { rows: &*rows, slot, namespace_id: &list.namespace_id, scan };
-        let last = slot_scan.select(search.best, &mut page)?;
+        let last = slot_scan.select(search.best.into_iter().map(|(key, (run, _))| (key, run)), &mut page)?;
         if is_full {
             page.next = Some(last);
             break;

@@ -355,6 +355,36 @@ fn what_is_sorted_by_is_in_order_and_the_missing_come_last() {
 }
 
 #[test]
+fn large_rows_end_a_page_early_and_none_is_lost() {
+    use bristlecone_proto::temporal::api::common::v1::Memo;
+    let run = |at: u32| {
+        let bytes = [100, 700_000, 100, PAGE_BYTES_MAX + 1, 100, 100, 900_000][at as usize % 7];
+        let memo = Payload { data: vec![0; bytes].into(), ..Payload::default() };
+        Visibility {
+            run_id: uuid::Uuid::from_u128(at.into()).to_string(),
+            start_time: Some(timestamp(i64::from(at))),
+            memo: Some(Memo { fields: [("m".to_owned(), memo)].into() }),
+            ..Visibility::default()
+        }
+    };
+    let runs: Vec<Visibility> = (0..10).map(run).collect();
+    let store = fill(&runs);
+    for order in ORDERS {
+        let filter = Filter::parse(order, &custom()).expect("a valid query");
+        let (mut found, mut after) = (Vec::new(), Bytes::new());
+        loop {
+            let page = answer(&store, &filter, &list(&filter, 100, after, false));
+            assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
+            found.extend(page.rows.iter().map(|row| row.sort_key.to_vec()));
+            let Some(last) = page.rows.last().filter(|_| page.is_cut) else { break };
+            after = last.sort_key.clone();
+        }
+        let expected: BTreeSet<_> = runs.iter().map(|run| sort_key(&filter, run)).collect();
+        assert_eq!(found, Vec::from_iter(expected), "{order}");
+    }
+}
+
+#[test]
 fn the_cheapest_way_is_taken() {
     let run = |at: u32, color: &str| Visibility {
         workflow_id: format!("w{at}"),

@@ -1,4 +1,4 @@
-//! The API's message types as the request check needs them: field numbers, and the heap bytes that a field costs.
+//! All message types as the request check and `weigh.rs` need them: field numbers, and the heap bytes that a field costs.
 //!
 //! # Contract
 //! Sizes are computed from the descriptors and follow the layout of the generated structs closely; tests compare them.
@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use bristlecone_proto::API_DESCRIPTORS;
-use bytes::Bytes;
+use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
+use bytes::{Buf, Bytes};
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
@@ -17,9 +17,9 @@ const VEC_FIRST_CAPACITY: usize = 4;
 /// Entries in a node of a `BTreeMap`. Nodes are at least half full.
 const MAP_NODE_CAPACITY: usize = 11;
 
-pub static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::of_api);
+pub static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::of_descriptors);
 
-/// Every message type of the API.
+/// Every message type of the API and of the server's own protocols.
 #[derive(Debug)]
 pub struct Schema {
     /// Sorted by package and name.
@@ -79,8 +79,9 @@ impl Schema {
         self.shapes.get(index).unwrap_or(&self.opaque)
     }
 
-    fn of_api() -> Self {
-        let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("the descriptors are generated with this program");
+    fn of_descriptors() -> Self {
+        let encoded = API_DESCRIPTORS.chain(OWN_DESCRIPTORS);
+        let set = FileDescriptorSet::decode(encoded).expect("the descriptors are generated with this program");
         let mut types = Types::default();
         for file in &set.file {
             types.add(file.package(), &file.message_type);

@@ -1,0 +1,164 @@
+//! The charges of the call that is being served.
+//!
+//! # Contract
+//! The API port and the internal port run each call [`within`] a [`CallMemory`], which follows it like a tracing span.
+//! The functions here charge to that call. Outside of one, in the node's own background work, they do nothing.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{Budget, Charge, Exhausted, Priority, Tenant};
+
+/// A response of up to so many bytes is never rejected: its call was admitted only because there was room for one.
+const RESPONSE_BYTES_ASSURED: usize = 32 << 10;
+
+tokio::task_local! {
+    static CURRENT: Option<CallMemory>;
+}
+
+/// The charges of one call; clones share them.
+#[derive(Debug, Clone)]
+pub struct CallMemory(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    budget: Arc<Budget>,
+    priority: Priority,
+    decoded_bytes: Option<usize>,
+    request: Charge,
+    response: Charge,
+}
+
+impl CallMemory {
+    pub fn new(budget: &Arc<Budget>, priority: Priority) -> Self {
+        let (request, response) = (budget.requests.charge(Tenant::NONE, 0), budget.responses.charge(Tenant::NONE, 0));
+        Self(Arc::new(Mutex::new(State {
+            budget: Arc::clone(budget),
+            priority,
+            decoded_bytes: None,
+            request,
+            response,
+        })))
+    }
+
+    /// For a request of another node, charged by force until it is [`assign`]ed; see [`charge_request`].
+    pub fn forwarded(budget: &Arc<Budget>, decoded_bytes: usize, other_bytes: usize) -> Self {
+        let memory = Self::new(budget, Priority::Completion);
+        {
+            let mut call = memory.0.lock();
+            call.decoded_bytes = Some(decoded_bytes);
+            call.request.resize(decoded_bytes + other_bytes);
+        }
+        memory
+    }
+
+    /// The charge for the response, to be kept until it is sent.
+    pub fn take_response(&self) -> Charge {
+        self.0.lock().response.take()
+    }
+}
+
+/// Runs the work of a call.
+pub fn within<F: Future>(memory: Option<CallMemory>, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(memory, work)
+}
+
+/// Charges a request before it is decoded: `decoded_bytes` is the estimate for the message, `other_bytes` covers copies
+/// of it and the task that serves it.
+///
+/// # Errors
+/// The account for requests has no room.
+pub fn charge_request(decoded_bytes: usize, other_bytes: usize) -> Result<(), Exhausted> {
+    with_current(|call| {
+        call.decoded_bytes = Some(decoded_bytes);
+        call.request.try_resize(decoded_bytes + other_bytes, call.priority)
+    })
+}
+
+/// The estimate that was given to [`charge_request`].
+pub fn decoded_bytes() -> Option<usize> {
+    CURRENT.try_with(|call| call.as_ref()?.0.lock().decoded_bytes).ok().flatten()
+}
+
+/// Counts the call against its namespace, once that is known; a later assignment is ignored. `priority` replaces the
+/// one that the call began with.
+///
+/// # Errors
+/// The namespace holds its share of requests, or of responses that it has not read.
+pub fn assign(namespace_id: &str, priority: Option<Priority>) -> Result<(), Exhausted> {
+    with_current(|call| {
+        if call.request.tenant() != Tenant::NONE {
+            return Ok(());
+        }
+        let tenant = Tenant::of(namespace_id);
+        call.priority = priority.unwrap_or(call.priority);
+        call.budget.responses.check(tenant, RESPONSE_BYTES_ASSURED, call.priority)?;
+        call.request.assign(tenant, call.priority)?;
+        call.response = call.budget.responses.charge(tenant, call.response.bytes());
+        Ok(())
+    })
+}
+
+/// Charges an intermediate result, which the call keeps until it responds.
+///
+/// # Errors
+/// The account for responses has no room; the result has to be dropped.
+pub fn hold(bytes: usize) -> Result<(), Exhausted> {
+    with_current(|call| call.resize_response(call.response.bytes() + bytes))
+}
+
+/// Charges the response before it is encoded, in place of the intermediate results.
+///
+/// # Errors
+/// The account for responses has no room.
+pub fn charge_response(bytes: usize) -> Result<(), Exhausted> {
+    with_current(|call| call.resize_response(bytes))
+}
+
+impl State {
+    fn resize_response(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        // An eager task repeats its request, and has been started: it must not be dropped.
+        if bytes <= RESPONSE_BYTES_ASSURED + self.decoded_bytes.unwrap_or(0) {
+            self.response.resize(bytes);
+            return Ok(());
+        }
+        self.response.try_resize(bytes, self.priority)
+    }
+}
+
+fn with_current(change: impl FnOnce(&mut State) -> Result<(), Exhausted>) -> Result<(), Exhausted> {
+    CURRENT.try_with(|call| call.as_ref().map_or(Ok(()), |call| change(&mut call.0.lock()))).unwrap_or(Ok(()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::Plan;
+
+    #[tokio::test]
+    async fn a_namespace_that_does_not_read_its_responses_is_not_admitted() {
+        let budget = Budget::new(Plan::of(512 << 20).expect("enough"));
+        let call = |namespace: &'static str, bytes: usize| {
+            let memory = CallMemory::new(&budget, Priority::Normal);
+            within(Some(memory.clone()), async move {
+                charge_request(100, 1_000)?;
+                assign(namespace, None)?;
+                charge_response(bytes).map(|()| memory.take_response())
+            })
+        };
+        let mut unread = Vec::new();
+        for bytes in [2 << 20, 1_000] {
+            while let Ok(response) = call("slow", bytes).await {
+                unread.push(response);
+            }
+        }
+        assert!(budget.responses.used() < budget.responses.capacity());
+        assert!(call("other", 2 << 20).await.is_ok());
+        assert_eq!(budget.requests.used(), 0);
+        drop(unread);
+        assert_eq!(budget.responses.used(), 0);
+        assert_eq!((hold(usize::MAX), decoded_bytes()), (Ok(()), None), "outside of a call");
+    }
+}

@@ -1,0 +1,144 @@
+//! The memory budget of a node.
+//!
+//! ```text
+//! plan.rs      how the limit is divided            account.rs   bytes in use, and who may take more
+//! priority.rs  which calls are rejected first      call.rs      the charges of the call that is being served
+//! weigh.rs     heap size of a decoded message      schema.rs    field sizes, from the protobuf descriptors
+//! ```
+//!
+//! # Contract
+//! Memory that a client can make a node spend is charged to an [`Account`] first, and the [`Charge`] is dropped with
+//! the memory. A charge that does not fit is rejected at once with `RESOURCE_EXHAUSTED`. Nothing waits for an account,
+//! so the budget cannot deadlock. Committed work is never rejected for good: it is charged by force, or retried.
+//!
+//! The budget belongs to a node, not to the process, and reads no clock: the simulation runs many nodes in one process.
+
+mod account;
+mod call;
+mod plan;
+mod priority;
+pub(crate) mod schema;
+mod weigh;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use metrics::gauge;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+pub use account::{Account, Charge, Exhausted, LARGE_BYTES, Tenant};
+pub use call::{CallMemory, assign, charge_request, charge_response, decoded_bytes, hold, within};
+pub use plan::{LimitTooSmall, Plan};
+pub use priority::Priority;
+pub(crate) use weigh::next_field;
+pub use weigh::{weigh, weigh_encoded};
+
+/// How often the resident size of the process is compared with the limit.
+const RESIDENT_INTERVAL: Duration = Duration::from_millis(250);
+/// Resident size, in percent of the limit, at which memory pressure begins and ends.
+const PRESSURE_BEGIN_PERCENT: usize = 88;
+const PRESSURE_END_PERCENT: usize = 80;
+
+/// The accounts of one node.
+#[derive(Debug)]
+pub struct Budget {
+    pub plan: Plan,
+    /// Request bodies that are still arriving, by connection.
+    pub uploads: Account,
+    /// Decoded requests of clients and of other nodes, mailboxes, waiters and parked polls, by namespace.
+    pub requests: Account,
+    /// Results of reads, and responses and tasks that are not sent yet, by namespace.
+    pub responses: Account,
+    /// Cached entities, by shard, and those that are being loaded.
+    pub entities: Account,
+    /// State that cannot be evicted, by namespace: admitted updates with their entities, and outbox messages.
+    pub pinned: Account,
+    /// Worker heartbeats, by namespace.
+    pub workers: Account,
+    history_reads: Semaphore,
+    pressure: Arc<AtomicBool>,
+}
+
+impl Budget {
+    pub fn new(plan: Plan) -> Arc<Self> {
+        let pressure = Arc::new(AtomicBool::new(false));
+        let account = |name, capacity| Account::new(name, capacity, Arc::clone(&pressure));
+        Arc::new(Self {
+            uploads: account("uploads", plan.uploads),
+            requests: account("requests", plan.requests),
+            responses: account("responses", plan.responses),
+            entities: account("entities", plan.entities),
+            pinned: account("pinned", plan.pinned),
+            workers: account("workers", plan.workers),
+            history_reads: Semaphore::new(plan.history_reads()),
+            plan,
+            pressure,
+        })
+    }
+
+    /// Waits for a turn to read a page of history, whose size is unknown until it is read. The holder of a turn must
+    /// wait for nothing but the disk.
+    pub async fn history_read(&self) -> Option<SemaphorePermit<'_>> {
+        self.history_reads.acquire().await.ok()
+    }
+
+    /// Whether the process is close to its limit, whatever the accounts say.
+    pub fn is_under_pressure(&self) -> bool {
+        self.pressure.load(Ordering::Relaxed)
+    }
+
+    /// Compares the resident size of the process with the limit, for ever. This catches what the accounts estimate too
+    /// low or do not cover: under pressure large requests are rejected and entity caches shrink.
+    pub async fn watch_resident_size(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RESIDENT_INTERVAL).await;
+            self.note_resident_size(usize::try_from(crate::process::resident_bytes()).unwrap_or(usize::MAX));
+        }
+    }
+
+    fn note_resident_size(&self, resident_bytes: usize) {
+        let threshold = if self.is_under_pressure() { PRESSURE_END_PERCENT } else { PRESSURE_BEGIN_PERCENT };
+        let limit_bytes = self.plan.limit;
+        let pressure = resident_bytes > percent(limit_bytes, threshold);
+        match (self.pressure.swap(pressure, Ordering::Relaxed), pressure) {
+            (false, true) => tracing::warn!(resident_bytes, limit_bytes, "memory pressure: rejecting large requests"),
+            (true, false) => tracing::info!(resident_bytes, limit_bytes, "memory pressure has ended"),
+            _ => {}
+        }
+    }
+
+    /// Sets the `memory_budget_*` gauges.
+    pub fn publish(&self) {
+        gauge!("memory_budget_limit_bytes").set(self.plan.limit as f64);
+        gauge!("memory_budget_pressure").set(f64::from(u8::from(self.is_under_pressure())));
+        for (name, bytes) in self.plan.fixed_shares() {
+            gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
+        }
+        for account in [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers] {
+            account.publish();
+        }
+    }
+}
+
+fn percent(bytes: usize, share: usize) -> usize {
+    bytes / 100 * share
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn near_the_limit_only_small_requests_and_completions_are_admitted() {
+        let budget = Budget::new(Plan::of(512 << 20).expect("enough"));
+        let admits = |bytes, priority| budget.requests.try_charge(Tenant::of("n"), bytes, priority).is_ok();
+        budget.note_resident_size(480 << 20);
+        assert!(!admits(1 << 20, Priority::Start));
+        assert!(admits(1 << 10, Priority::Start) && admits(1 << 20, Priority::Completion));
+        budget.note_resident_size(430 << 20);
+        assert!(budget.is_under_pressure(), "it ends at a lower level than it begins");
+        budget.note_resident_size(300 << 20);
+        assert!(admits(1 << 20, Priority::Start));
+    }
+}

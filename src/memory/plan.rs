@@ -1,0 +1,124 @@
+//! How a node's memory limit is divided.
+
+use super::percent;
+
+const MIB: usize = 1 << 20;
+/// Below this the largest request would not fit into its accounts.
+const LIMIT_MIN: usize = 256 * MIB;
+/// Code, threads, descriptors and metadata of an idle node.
+const BASE: usize = 64 * MIB;
+/// Buffers and tables of one HTTP/2 connection.
+const CONNECTION_BYTES: usize = 48 << 10;
+/// A limit for development servers and the simulation, which must not depend on the machine.
+const DEVELOPMENT_LIMIT: usize = 4095 * MIB;
+
+/// A limit that a node cannot work with.
+#[derive(Debug, thiserror::Error)]
+#[error("a memory limit of {} MiB is too small: a node needs at least {} MiB", .0 / MIB, LIMIT_MIN / MIB)]
+pub struct LimitTooSmall(usize);
+
+/// The shares of a memory limit, all in bytes. What they leave is headroom for the allocator and for short-lived copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Plan {
+    pub limit: usize,
+    /// RocksDB's memtables and block cache.
+    pub store: usize,
+    /// The Raft log's in-memory tail.
+    pub log: usize,
+    /// Appends on their way to followers.
+    pub replication: usize,
+    /// Client connections.
+    pub connections: usize,
+    // The capacities of the accounts of the same names in `Budget`.
+    pub uploads: usize,
+    pub requests: usize,
+    pub responses: usize,
+    pub entities: usize,
+    pub pinned: usize,
+    pub workers: usize,
+}
+
+impl Plan {
+    /// Divides a limit in bytes.
+    ///
+    /// # Errors
+    /// The limit is below 256 MiB.
+    pub fn of(limit: usize) -> Result<Self, LimitTooSmall> {
+        if limit < LIMIT_MIN { Err(LimitTooSmall(limit)) } else { Ok(Self::divide(limit)) }
+    }
+
+    /// For a server that is mostly idle: small storage caches, generous accounts.
+    pub fn development() -> Self {
+        Self { store: 32 * MIB, ..Self::divide(DEVELOPMENT_LIMIT) }
+    }
+
+    fn divide(limit: usize) -> Self {
+        let share = |share| percent(limit - BASE, share);
+        Self {
+            limit,
+            store: share(18),
+            log: share(6).min(64 * MIB),
+            replication: share(4).min(256 * MIB),
+            connections: share(6),
+            uploads: share(5),
+            requests: share(18),
+            responses: share(10),
+            entities: share(12),
+            pinned: share(5),
+            // All heartbeats of a namespace travel between nodes in one frame.
+            workers: share(1).min(64 * MIB),
+        }
+    }
+
+    /// The part of [`Plan::store`] for memtables. They are flushed long before they could fill a larger one.
+    pub fn memtables(&self) -> usize {
+        (self.store / 3).min(128 * MIB)
+    }
+
+    /// Bytes in flight to one follower of one group, assuming a node that leads four groups of three replicas.
+    pub fn append_window(&self) -> usize {
+        self.replication / 8
+    }
+
+    /// Client connections that are kept open.
+    pub fn connections_max(&self) -> usize {
+        self.connections / CONNECTION_BYTES
+    }
+
+    /// Pages of history that are read at the same time.
+    pub(super) fn history_reads(&self) -> usize {
+        (self.limit / (128 * MIB)).clamp(4, 64)
+    }
+
+    /// The shares that size a component instead of backing an account.
+    pub(super) fn fixed_shares(&self) -> [(&'static str, usize); 4] {
+        [("store", self.store), ("log", self.log), ("replication", self.replication), ("connections", self.connections)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::{Budget, Priority, Tenant};
+
+    #[test]
+    fn the_shares_leave_headroom() {
+        for limit in [LIMIT_MIN, 512 * MIB, 64 << 30] {
+            let plan = Plan::of(limit).expect("enough");
+            let fixed: usize = plan.fixed_shares().iter().map(|(_, bytes)| bytes).sum();
+            let accounts = plan.uploads + plan.requests + plan.responses + plan.entities + plan.pinned + plan.workers;
+            assert!(BASE + fixed + accounts < percent(limit, 90), "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn the_smallest_limit_takes_the_largest_request() {
+        let refused = Plan::of(LIMIT_MIN - MIB).expect_err("too small").to_string();
+        assert_eq!(refused, "a memory limit of 255 MiB is too small: a node needs at least 256 MiB");
+        let budget = Budget::new(Plan::of(LIMIT_MIN).expect("enough"));
+        for (account, copies) in [(&budget.uploads, 1), (&budget.requests, 4), (&budget.responses, 2)] {
+            let bytes = copies * (4 * MIB + (32 << 10));
+            account.try_charge(Tenant::of("n"), bytes, Priority::Start).map(drop).expect("it fits");
+        }
+    }
+}

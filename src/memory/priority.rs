@@ -1,0 +1,78 @@
+//! Which calls are rejected first when memory is short.
+
+use bristlecone_proto::chain::{Input, input::Kind};
+
+/// From the first to be rejected to the last. Calls that finish work go last, because they free memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// Holds its memory until a worker acts: updates, queries, long polls of clients.
+    Waiter,
+    /// Begins new work.
+    Start,
+    /// A worker asks for a task.
+    Poll,
+    Normal,
+    /// Reports on a task, ends a run, or delivers an outbox message.
+    Completion,
+}
+
+impl Priority {
+    /// Of an RPC of the API, by its name.
+    pub fn of_rpc(rpc: &str) -> Self {
+        match rpc {
+            "UpdateWorkflowExecution" | "ExecuteMultiOperation" | "QueryWorkflow" => Self::Waiter,
+            "CreateSchedule" | "SignalWithStartWorkflowExecution" => Self::Start,
+            _ if rpc.starts_with("Start") => Self::Start,
+            _ if rpc.starts_with("Poll") && rpc.ends_with("TaskQueue") => Self::Poll,
+            _ if rpc.starts_with("Poll") => Self::Waiter,
+            _ if ["Respond", "RecordActivity", "Terminate", "Delete"].iter().any(|verb| rpc.starts_with(verb)) => {
+                Self::Completion
+            }
+            _ => Self::Normal,
+        }
+    }
+
+    /// Of an input for an entity.
+    pub fn of_input(input: &Input) -> Self {
+        match &input.kind {
+            _ if input.origin.is_some() => Self::Completion,
+            Some(Kind::Update(_) | Kind::UpdateWithStart(_) | Kind::PollUpdate(_) | Kind::Query(_)) => Self::Waiter,
+            Some(Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartStandalone(_) | Kind::CreateSchedule(_)) => {
+                Self::Start
+            }
+            Some(
+                Kind::CompleteWorkflowTask(_)
+                | Kind::FailWorkflowTask(_)
+                | Kind::CompleteActivity(_)
+                | Kind::FailActivity(_)
+                | Kind::CancelActivity(_)
+                | Kind::HeartbeatActivity(_)
+                | Kind::Terminate(_)
+                | Kind::TerminateStandalone(_)
+                | Kind::Delete(_)
+                | Kind::DeleteStandalone(_)
+                | Kind::DeleteSchedule(_)
+                | Kind::Forget(_)
+                | Kind::Raze(_),
+            ) => Self::Completion,
+            _ => Self::Normal,
+        }
+    }
+
+    /// Of a reader of a history that waits for events after this one; 0 means that it does not wait.
+    pub fn of_reader(wait_after_event_id: i64) -> Self {
+        if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
+    }
+
+    /// Percentages: how full the whole account may become, and how much a tenant may hold of what the others leave.
+    pub(super) fn limits(self, is_large: bool) -> (usize, usize) {
+        match (self, is_large) {
+            (Self::Completion, false) => (100, 80),
+            (Self::Normal, false) => (95, 70),
+            (Self::Poll, false) => (90, 60),
+            (Self::Start, false) => (95, 55),
+            (Self::Completion, true) => (90, 65),
+            (Self::Waiter, _) | (_, true) => (85, 50),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Limits the size of the metadata, all of which every node keeps in memory.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::node::MetaReply;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use prost::Message;
+
+use super::view::MetaView;
+use crate::memory::weigh;
+
+/// Bytes in memory of one namespace, Nexus endpoint or task queue configuration.
+const RECORD_BYTES_MAX: usize = 1 << 20;
+/// Bytes in memory of all of them together. Records of ordinary size are exempt; their number is limited.
+const TOTAL_BYTES_MAX: usize = 16 << 20;
+const ORDINARY_BYTES: usize = 4 << 10;
+
+/// Checks the record that a change produces. A namespace may always stay as large as it is.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`: the record is too large. `RESOURCE_EXHAUSTED`: the metadata as a whole is.
+pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejection> {
+    // Covers a new version, a new state, and the name that a deleted namespace gets.
+    const SLACK_BYTES: usize = 256;
+    let (what, weight) = match changed {
+        MetaReply { namespace: Some(namespace), .. } => {
+            let before = view.namespace_by_id(&namespace.id).map_or(0, |known| known.record.encoded_len());
+            let is_deleted = namespace.state() == NamespaceState::Deleted;
+            if namespace.encoded_len() <= before + if is_deleted { SLACK_BYTES + 2 * namespace.name.len() } else { 0 } {
+                return Ok(());
+            }
+            ("namespace, with its data, search attributes and rules,", weigh(namespace))
+        }
+        MetaReply { endpoint: Some(endpoint), .. } => ("Nexus endpoint", weigh(endpoint)),
+        MetaReply { queue_config: Some(config), .. } => ("task queue configuration", weigh(config)),
+        _ => return Ok(()),
+    };
+    if weight > RECORD_BYTES_MAX {
+        return Err(reply::invalid_argument(format!(
+            "the {what} would take {weight} bytes of memory; the limit is {RECORD_BYTES_MAX}"
+        )));
+    }
+    if weight > ORDINARY_BYTES && total_bytes(view) + weight > TOTAL_BYTES_MAX {
+        let text = format!("the cluster's metadata has reached its limit of {TOTAL_BYTES_MAX} bytes");
+        return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
+    }
+    Ok(())
+}
+
+/// Bytes in memory of the records that are larger than ordinary.
+fn total_bytes(view: &MetaView) -> usize {
+    let namespaces = view.namespaces().map(|entry| weigh(&entry.record));
+    let endpoints = view.endpoints().values().map(|endpoint| weigh(&**endpoint));
+    let configs = view.queue_configs().values().map(|config| weigh(&**config));
+    namespaces.chain(endpoints).chain(configs).filter(|bytes| *bytes > ORDINARY_BYTES).sum()
+}

@@ -1,0 +1,233 @@
+//! A shard's use of the memory budget: the weight of its entities, eviction, loading, and state that is pinned.
+//!
+//! # Contract
+//! Half of the `entities` account is cache, divided equally among the shards that this node leads. The other half is
+//! for entities that are being loaded or wait for their step. When it is full a shard still loads one entity at a time,
+//! so committed work always makes progress.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_machine::rows::Rows;
+use bristlecone_machine::{Chain, Row, Run, Step};
+use bristlecone_proto::chain::{Harden, Input, Send, input};
+use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
+use prost::{Message, Name};
+use tokio::time::Instant;
+
+use super::ChainKey;
+use super::actor::Actor;
+use super::live::Live;
+use super::mailbox::Mail;
+use crate::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
+
+/// Reserved for a reader task, which cannot know the size of an entity before it has read it.
+const LOAD_BYTES: usize = 4 << 20;
+/// A reader task returns once it has loaded so many bytes.
+pub const LOADED_BYTES_MAX: usize = LOAD_BYTES / 2;
+/// While there is no room and inputs are waiting to be decided, a shard loads this often anyway.
+const FORCED_LOAD_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the cache is searched for callers that have gone.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Until an entity is weighed again, each byte that its steps write is assumed to take so many in memory.
+const GROWTH_FACTOR: usize = 32;
+/// An entity's entry in the cache, and the empty tables of a run.
+const ENTITY_BYTES: usize = 1 << 10;
+const RUN_BYTES: usize = 2 << 10;
+/// The place of a row in its table and in the indexes derived from it.
+const ROW_BYTES: usize = 192;
+
+/// What the actor keeps for the budget.
+#[derive(Debug, Default)]
+pub struct ShardMemory {
+    /// Reader tasks that are loading entities.
+    loads: usize,
+    forced_at: Option<Instant>,
+    swept_at: Option<Instant>,
+    /// After an eviction that freed too little: the size from which another attempt is worth its time.
+    evict_from: usize,
+    /// Outbox messages, by sender and sequence.
+    sends: HashMap<(ChainKey, u64), Charge>,
+}
+
+/// The charge for one cached entity.
+#[derive(Debug, Default)]
+pub struct Weight {
+    /// Bytes when it was last weighed; 0 if it never was.
+    weighed: usize,
+    /// Bytes of rows written since.
+    written: usize,
+    /// Admitted updates with their weights, so that each is weighed once.
+    admitted: Vec<(Arc<UpdateRequest>, usize)>,
+    /// In the `pinned` account while there are admitted updates, otherwise in `entities`.
+    charge: Option<Charge>,
+}
+
+impl Weight {
+    pub fn bytes(&self) -> usize {
+        self.charge.as_ref().map_or(0, Charge::bytes)
+    }
+
+    /// The entity has shrunk: it is weighed again after its next step.
+    pub fn forget(&mut self) {
+        self.written = self.weighed;
+    }
+}
+
+impl ShardMemory {
+    /// A reader task has returned.
+    pub fn end_load(&mut self) {
+        self.loads = self.loads.saturating_sub(1);
+    }
+
+    /// Charges an outbox message that was written, or releases one that was removed.
+    pub fn note_send(&mut self, budget: &Budget, sender: &ChainKey, sequence: u64, send: Option<&Send>) {
+        let key = (sender.clone(), sequence);
+        match send {
+            Some(send) => self.sends.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send))),
+            None => self.sends.remove(&key),
+        };
+    }
+}
+
+impl Actor {
+    /// Reserves memory for one more reader task; `None` if loading has to wait. It waits only while the actor has a
+    /// load or a ready input that makes it ask again.
+    pub fn begin_load(&mut self) -> Option<Charge> {
+        let account = &self.around.memory.entities;
+        if account.used() + LOAD_BYTES > account.capacity() {
+            let is_due = self.memory.forced_at.is_none_or(|at| at.elapsed() >= FORCED_LOAD_INTERVAL);
+            if self.memory.loads > 0 || !(is_due || self.ready.is_empty()) {
+                return None;
+            }
+            self.memory.forced_at = Some(Instant::now());
+        }
+        self.memory.loads += 1;
+        Some(account.charge(Tenant::NONE, LOAD_BYTES))
+    }
+
+    /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
+    pub fn reweigh(&mut self, key: &ChainKey, loaded: usize, written: usize) {
+        let Some(live) = self.chains.loaded(key) else { return };
+        live.weight.weighed += loaded;
+        live.weight.written += written;
+        reweigh(&self.around.memory, Tenant::numbered(self.group.id()), live);
+    }
+
+    /// Keeps the cache within its share, and releases what callers that have gone left behind.
+    pub fn trim_cache(&mut self) {
+        let budget = &self.around.memory;
+        if self.memory.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
+            self.memory.swept_at = Some(Instant::now());
+            self.memory.evict_from = 0;
+            if budget.pinned.used() > budget.pinned.capacity() {
+                // Entities have grown since their updates were admitted.
+                self.chains.reject_callers_of_large(LARGE_BYTES);
+            }
+            self.chains.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
+        }
+        let (held, shards) = budget.entities.held(Tenant::numbered(self.group.id()));
+        let divisor = if budget.is_under_pressure() { 8 } else { 2 };
+        let share = budget.entities.capacity() / divisor / shards.max(1);
+        if held <= share.max(self.memory.evict_from) {
+            return;
+        }
+        // Well below the share, so that the cache is not searched for every new entity.
+        let left = held.saturating_sub(self.chains.evict(held - share / 4 * 3));
+        self.memory.evict_from = left + share / 8;
+        if left > share {
+            self.chains.reject_callers_of_large(LARGE_BYTES);
+            // A task start that is only in memory keeps its entity there.
+            for (run_id, id) in self.chains.soft_starts() {
+                self.admit(Mail::unanswered(id, input::Kind::Harden(Harden { run_id })));
+            }
+        }
+    }
+}
+
+/// Checks a step that pins memory for an unknown time: one that admits an update, or sends large messages to other
+/// entities. It passes while its namespace is below its share, so a step of any size passes eventually.
+///
+/// # Errors
+/// The step has to be dropped.
+pub fn check_pinning(budget: &Budget, chain: &Chain, input: &Input, step: &Step) -> Result<(), Exhausted> {
+    let sent_bytes = |row: &Row| if let Row::Send { send: Some(send), .. } = row { send.encoded_len() } else { 0 };
+    let pins = match input.kind {
+        Some(input::Kind::Update(_) | input::Kind::UpdateWithStart(_)) => {
+            step.next.as_ref().is_some_and(|next| admitted(next).count() > admitted(chain).count())
+        }
+        Some(input::Kind::CompleteWorkflowTask(_)) => step.rows.iter().map(sent_bytes).sum::<usize>() > LARGE_BYTES,
+        _ => false,
+    };
+    if !pins {
+        return Ok(());
+    }
+    // The completion may accept the very updates that fill the share, so it gets a larger one.
+    budget.pinned.check(Tenant::of(&chain.id.namespace_id), 1, Priority::of_input(input))
+}
+
+fn admitted(chain: &Chain) -> impl Iterator<Item = &Arc<UpdateRequest>> {
+    chain.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
+}
+
+fn reweigh(budget: &Budget, shard: Tenant, live: &mut Live) {
+    let Live { chain, recent, weight, .. } = live;
+    // Weighing takes time linear in the entity's size, so a large one is weighed only after as much was written.
+    if weight.written * GROWTH_FACTOR >= weight.weighed {
+        (weight.weighed, weight.written) = (weigh_chain(chain), 0);
+    }
+    let known = std::mem::take(&mut weight.admitted);
+    weight.admitted.extend(admitted(chain).map(|request| {
+        let known = known.iter().find(|(known, _)| Arc::ptr_eq(known, request));
+        (Arc::clone(request), known.map_or_else(|| weigh(&**request), |(_, bytes)| *bytes))
+    }));
+    let updates: usize = weight.admitted.iter().map(|(_, bytes)| bytes).sum();
+    let bytes = weight.weighed + weight.written * GROWTH_FACTOR + recent.bytes() + updates;
+    match &mut weight.charge {
+        Some(charge) if known.is_empty() == weight.admitted.is_empty() => charge.resize(bytes),
+        charge if weight.admitted.is_empty() => *charge = Some(budget.entities.charge(shard, bytes)),
+        charge => *charge = Some(budget.pinned.charge(Tenant::of(&chain.id.namespace_id), bytes)),
+    }
+}
+
+/// Bytes that an entity and its loaded runs take in memory, without admitted updates.
+pub fn weigh_chain(chain: &Chain) -> usize {
+    // The compiled spec is about as large as the definition.
+    let schedule = chain.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
+    ENTITY_BYTES
+        + 3 * chain.id.workflow_id.len()
+        + chain.record.as_ref().map_or(0, Message::encoded_len)
+        + weigh_rows(&chain.sends)
+        + weigh_rows(&chain.receipts)
+        + schedule.sum::<usize>()
+        + chain.runs.values().map(|run| weigh_run(run)).sum::<usize>()
+}
+
+/// Bytes that a run takes in memory, without admitted updates.
+pub fn weigh_run(run: &Run) -> usize {
+    RUN_BYTES
+        + weigh(&*run.started)
+        + weigh(&*run.head)
+        + weigh(&*run.fields)
+        + run.links.iter().map(weigh).sum::<usize>()
+        + run.user_metadata.as_deref().map_or(0, weigh)
+        + weigh_rows(&run.activities)
+        + weigh_rows(&run.children)
+        + weigh_rows(&run.buffered)
+        + weigh_flat_rows(&run.timers)
+        + weigh_flat_rows(&run.external_signals)
+        + weigh_flat_rows(&run.external_cancels)
+        + weigh_flat_rows(&run.updates)
+        + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
+        + run.signal_requests.iter().map(|(id, ())| ROW_BYTES + id.len()).sum::<usize>()
+}
+
+fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> usize {
+    rows.iter().map(|(_, row)| ROW_BYTES + weigh(row)).sum()
+}
+
+/// For rows without payloads, of which there can be tens of thousands. Their ids are in an index too.
+fn weigh_flat_rows<K: Ord + Clone, V: Message + Clone>(rows: &Rows<K, V>) -> usize {
+    rows.iter().map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len()).sum()
+}
