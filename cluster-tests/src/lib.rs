@@ -32,6 +32,7 @@ pub mod network;
 pub mod node;
 pub mod preload;
 pub mod probe;
+pub mod raw;
 pub mod relay;
 mod replicas;
 pub mod wait;

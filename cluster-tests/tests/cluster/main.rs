@@ -9,6 +9,7 @@ mod durability;
 mod isolation;
 mod life;
 mod listings;
+mod memory;
 mod quarantine;
 mod refusals;
 mod release;

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::wait::pass;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, interval};
 use tonic::{Code, Status};
 
-use super::{Stage, WELL_AGAIN, percentile, rounds};
+use super::{Stage, WELL_AGAIN, percentile, rounds, three_nodes};
 
 /// Starts at once, when the most is looked for that goes through.
 const AT_ONCE: usize = 96;
@@ -27,8 +28,7 @@ const ON_THEIR_WAY_MAX: usize = 8_000;
 const CONNECTIONS: usize = 4;
 /// How often requests leave.
 const TICK: Duration = Duration::from_millis(10);
-/// Acknowledged workflows that are looked for in the end.
-const LOOKED_FOR: usize = 300;
+const MEMORY_LIMIT_MIB: u64 = 512;
 
 /// What became of starts.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ struct Outcomes {
     unanswered: AtomicU64,
     /// Refusals that no overload explains.
     wrong: Mutex<Vec<Status>>,
-    /// Some of those that were acknowledged.
+    /// The workflow ids of all that were acknowledged.
     acknowledged: Mutex<Vec<String>>,
     /// How long a refusal took.
     shed_after: Mutex<Vec<Duration>>,
@@ -54,10 +54,7 @@ impl Outcomes {
         match answer.as_ref().map_err(Status::code) {
             Ok(_) => {
                 self.done.fetch_add(1, Ordering::Relaxed);
-                let mut acknowledged = self.acknowledged.lock();
-                if acknowledged.len() < LOOKED_FOR {
-                    acknowledged.push(id);
-                }
+                self.acknowledged.lock().push(id);
             }
             Err(Code::ResourceExhausted) => {
                 self.shed.fetch_add(1, Ordering::Relaxed);
@@ -136,7 +133,11 @@ async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Durati
 #[tokio::test(flavor = "multi_thread")]
 async fn f19_ten_times_as_much_as_it_can_do() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("overload").await;
+    let mut cluster = three_nodes("overload");
+    for number in cluster.numbers() {
+        cluster.node(number).flags.push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
+    }
+    let mut stage = Stage::at_work("overload", cluster).await;
     let apis = connections(&stage.cluster.addresses());
     let calm = Arc::new(Outcomes::default());
     let most = at_once(&apis, &calm).await;
@@ -170,11 +171,20 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     ));
     let wrong = std::mem::take(&mut *storm.wrong.lock());
     assert!(wrong.is_empty(), "{} refusals such as {:?}", wrong.len(), wrong.first());
-    let api = Api::new(&stage.cluster.addresses());
-    let acknowledged = storm.acknowledged.lock().clone();
-    for id in &acknowledged {
+    stage.target("goodput of at least 80 % of the peak", done >= most * 0.8);
+    stage.target("well again in 10 s", back < Duration::from_secs(10));
+    let api = &Api::new(&stage.cluster.addresses());
+    let acknowledged = [&calm, &storm].map(|outcomes| std::mem::take(&mut *outcomes.acknowledged.lock())).concat();
+    let look_for = |id| async move {
         api.describe(id).await.unwrap_or_else(|status| panic!("{id} was acknowledged and is lost: {status}"));
-    }
-    assert!(!acknowledged.is_empty(), "nothing was done");
+    };
+    stream::iter(acknowledged.iter().map(String::as_str)).for_each_concurrent(AT_ONCE, look_for).await;
+    let peaks: Vec<u64> = stage.cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
+    assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB), "peaks of {peaks:?} MiB");
+    stage.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
     stage.clear("F-19 ten times too much", rounds).await;
+    // Last, so that a failure comes with the figures.
+    assert_eq!(count(&storm.unavailable), 0, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
+    assert_eq!(elections, 0, "overload causes no election");
+    assert!(done >= most / 10.0, "goodput has collapsed from {most:.0}/s to {done:.0}/s");
 }

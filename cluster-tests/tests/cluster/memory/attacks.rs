@@ -1,0 +1,336 @@
+//! Ways to make a node spend memory. Each is large enough to exceed the limit if nothing bounded it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bristlecone_cluster_tests::api::execution;
+use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::{until, within};
+use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, Memo, Payload, Payloads};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, HistoryEventFilterType};
+use bristlecone_proto::temporal::api::namespace::v1::UpdateNamespaceInfo;
+use bristlecone_proto::temporal::api::update::v1 as update;
+use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use http_body_util::{BodyStream, Full, StreamBody};
+use prost::encoding::bytes::encode as encode_field;
+use prost::{Message, Name};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tonic::Code::{self, Cancelled, DeadlineExceeded, InvalidArgument, ResourceExhausted};
+use tonic::body::Body;
+use tower::ServiceExt;
+
+use super::hostile::{HOSTILE, Hostile, PATIENCE, each, endpoint, path, poll_request, queue, start_request, storm};
+
+/// Just below the limits of a payload and of a request.
+const BLOB_BYTES: usize = 2_000_000;
+const REQUEST_BYTES: usize = 4_000_000;
+/// How long an attack that only holds memory goes on, so that the honest client meets it.
+const HOLD: Duration = Duration::from_secs(1);
+
+fn size(short: usize, full: usize) -> usize {
+    if is_full() { full } else { short }
+}
+
+fn blob() -> Payload {
+    Payload { data: vec![7; BLOB_BYTES].into(), ..Default::default() }
+}
+
+fn blobs() -> Option<Payloads> {
+    Some(Payloads { payloads: vec![blob()] })
+}
+
+/// A few kilobytes of gzip that decode to empty commands: too many for any node, and as many as this node takes.
+pub async fn many_commands(hostile: &Hostile) {
+    for (commands, count) in [(2_000_000, 3), (15_000, size(96, 300))] {
+        let request = Bytes::from([2 << 3 | 2, 0].repeat(commands));
+        let send = |n| hostile.send::<RespondWorkflowTaskCompletedRequest>(n, request.clone(), PATIENCE, true);
+        storm(count, count, &[InvalidArgument, ResourceExhausted], send).await;
+    }
+}
+
+pub async fn many_sort_keys(hostile: &Hostile) {
+    let ids = &hostile.ids("sorted", size(600, 1_500));
+    each(ids.len(), 64, |n| async move { hostile.insist(n, &start_request(&ids[n], "sorted")).await }).await;
+    let query = format!("ORDER BY {}", ["RunId"; 40_000].join(","));
+    let list = ListWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query, ..Default::default() };
+    storm(3, 3, &[Code::Ok, InvalidArgument, ResourceExhausted], |n| hostile.call(n, &list, PATIENCE)).await;
+}
+
+/// Huge ones, then more of a size that is taken than the namespace has room for.
+pub async fn worker_heartbeats(hostile: &Hostile) {
+    for bytes in [REQUEST_BYTES, 100_000] {
+        let record = |n: usize| async move {
+            let (worker_instance_key, worker_identity) = (n.to_string(), "x".repeat(bytes));
+            let request = RecordWorkerHeartbeatRequest {
+                namespace: HOSTILE.to_owned(),
+                worker_heartbeat: vec![WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() }],
+                ..Default::default()
+            };
+            hostile.call(0, &request, PATIENCE).await
+        };
+        let codes = storm(size(130, 200), 2, &[Code::Ok, ResourceExhausted], record).await;
+        assert!(codes.contains_key(&ResourceExhausted));
+    }
+    let list = ListWorkersRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
+    let page: ListWorkersResponse = hostile.insist(1, &list).await;
+    assert!(!page.workers.is_empty() && !page.next_page_token.is_empty(), "they take more than one page");
+}
+
+/// Nine for each run; no worker takes them, and their callers leave.
+pub async fn abandoned_updates(hostile: &Hostile) {
+    let ids = &hostile.ids("updated", size(30, 80));
+    each(ids.len(), 16, |n| async move { hostile.insist(n, &start_request(&ids[n], "updated")).await }).await;
+    let send = |n: usize| async move {
+        let request = UpdateWorkflowExecutionRequest {
+            namespace: HOSTILE.to_owned(),
+            workflow_execution: Some(execution(&ids[n / 9], "")),
+            request: Some(update::Request {
+                meta: Some(update::Meta { update_id: n.to_string(), ..Default::default() }),
+                input: Some(update::Input { name: "u".to_owned(), args: blobs(), ..Default::default() }),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        hostile.call(n, &request, Duration::from_secs(1)).await
+    };
+    let codes = storm(ids.len() * 9, 6, &[Code::Ok, ResourceExhausted, DeadlineExceeded, Cancelled], send).await;
+    assert!(codes.contains_key(&ResourceExhausted));
+}
+
+/// All are taken. Then all their workflows are needed at once, and readers wait for each of them.
+pub async fn activity_heartbeats(hostile: &Hostile) {
+    let ids = &hostile.ids("beating", size(200, 600));
+    let schedule = ScheduleActivityTaskCommandAttributes {
+        activity_id: "a".to_owned(),
+        activity_type: Some(ActivityType { name: "A".to_owned() }),
+        task_queue: queue("beating"),
+        start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
+        ..Default::default()
+    };
+    let command = &Command {
+        command_type: CommandType::ScheduleActivityTask.into(),
+        attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(schedule)),
+        ..Default::default()
+    };
+    let namespace = || HOSTILE.to_owned();
+    each(ids.len(), 4, |n| async move {
+        hostile.insist::<_, ()>(n, &start_request(&ids[n], "beating")).await;
+        let task: PollWorkflowTaskQueueResponse = hostile.insist(n, &poll_request(HOSTILE, "beating")).await;
+        let (task_token, commands) = (task.task_token, vec![command.clone()]);
+        let done =
+            RespondWorkflowTaskCompletedRequest { namespace: namespace(), task_token, commands, ..Default::default() };
+        hostile.insist::<_, ()>(n, &done).await;
+        let poll =
+            PollActivityTaskQueueRequest { namespace: namespace(), task_queue: queue("beating"), ..Default::default() };
+        let PollActivityTaskQueueResponse { task_token, .. } = hostile.insist(n, &poll).await;
+        let details = blobs();
+        let heartbeat =
+            RecordActivityTaskHeartbeatRequest { namespace: namespace(), task_token, details, ..Default::default() };
+        hostile.insist(n, &heartbeat).await
+    })
+    .await;
+
+    let describe =
+        |n: usize| DescribeWorkflowExecutionRequest { namespace: namespace(), execution: Some(execution(&ids[n], "")) };
+    let describe_once = |n| async move { hostile.call(n, &describe(n), PATIENCE).await };
+    storm(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], describe_once).await;
+    let described: DescribeWorkflowExecutionResponse = hostile.insist(0, &describe(0)).await;
+    assert_eq!(described.pending_activities[0].heartbeat_details, blobs(), "what was evicted is loaded again");
+
+    let wait = |n: usize| async move {
+        let execution = Some(execution(&ids[n], ""));
+        let close = GetWorkflowExecutionHistoryRequest {
+            namespace: namespace(),
+            execution,
+            history_event_filter_type: HistoryEventFilterType::CloseEvent.into(),
+            wait_new_event: true,
+            ..Default::default()
+        };
+        let response: GetWorkflowExecutionHistoryResponse = hostile.insist(n, &close).await;
+        usize::from(response.history.is_some_and(|history| !history.events.is_empty()))
+    };
+    let terminate = async {
+        pass(HOLD).await;
+        each(ids.len(), 16, |n| async move {
+            let workflow_execution = Some(execution(&ids[n], ""));
+            let request =
+                TerminateWorkflowExecutionRequest { namespace: namespace(), workflow_execution, ..Default::default() };
+            drop(hostile.call(n, &request, PATIENCE).await);
+        })
+        .await;
+    };
+    let (woken, ()) = tokio::join!(join_all((0..ids.len()).map(wait)), terminate);
+    assert!(woken.iter().sum::<usize>() > 0, "readers are woken although their workflows were evicted");
+}
+
+pub async fn burst_of_starts(hostile: &Hostile) {
+    let ids = &hostile.ids("burst", 300);
+    let start = |n: usize| async move {
+        hostile
+            .call(n, &StartWorkflowExecutionRequest { input: blobs(), ..start_request(&ids[n], "burst") }, PATIENCE)
+            .await
+    };
+    let codes = storm(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], start).await;
+    assert!(codes.contains_key(&Code::Ok) && codes.contains_key(&ResourceExhausted));
+}
+
+/// Every page fits into a client's default limit, and the pages together show each run once.
+pub async fn listings_of_memos(hostile: &Hostile) {
+    let (large, medium) = (size(20, 400), 60);
+    each(large + medium, 2, |n| async move {
+        let memo =
+            Payload { data: blob().data.slice(..if n < large { BLOB_BYTES } else { 100_000 }), ..Default::default() };
+        let memo = Some(Memo { fields: [("m".to_owned(), memo)].into() });
+        hostile.insist(n, &StartWorkflowExecutionRequest { memo, ..start_request(&format!("memo-{n}"), "memo") }).await
+    })
+    .await;
+    let query = "WorkflowType = 'memo'".to_owned();
+    let mut list = ListWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query, ..Default::default() };
+    storm(48, 48, &[Code::Ok, ResourceExhausted], |n| hostile.call(n, &list, PATIENCE)).await;
+    let mut listed = BTreeSet::new();
+    loop {
+        let page: ListWorkflowExecutionsResponse = hostile.insist(listed.len(), &list).await;
+        for run in page.executions {
+            assert!(listed.insert(run.execution.expect("named").workflow_id), "listed twice");
+        }
+        if page.next_page_token.is_empty() {
+            break;
+        }
+        list.next_page_token = page.next_page_token;
+    }
+    assert_eq!(listed.len(), large + medium);
+}
+
+/// Large histories for a client whose flow-control window stays closed.
+pub async fn unread_responses(hostile: &Hostile) {
+    hostile
+        .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("unread", "unread") })
+        .await;
+    let read = GetWorkflowExecutionHistoryRequest {
+        namespace: HOSTILE.to_owned(),
+        execution: Some(execution("unread", "")),
+        ..Default::default()
+    };
+    let message = Bytes::from([prefix(read.encoded_len()), read.encode_to_vec()].concat());
+    let channel = endpoint(&hostile.addresses[0]).initial_stream_window_size(16).connect_lazy();
+    let request = || raw_request::<GetWorkflowExecutionHistoryRequest>(Body::new(Full::new(message.clone())));
+    let calls = join_all((0..size(300, 1_000)).map(|_| channel.clone().oneshot(request())));
+    let responses = within("the headers of all responses", PATIENCE, calls).await;
+    let code = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers()).map(|it| it.code());
+    let codes: Vec<_> = responses.iter().map(|response| code(response.as_ref().expect("answered"))).collect();
+    assert!(codes.contains(&None) && codes.contains(&Some(ResourceExhausted)), "{codes:?}");
+    pass(HOLD).await;
+}
+
+/// Bodies that lack their last byte, on many connections to each node.
+pub async fn unfinished_requests(hostile: &Hostile) {
+    let body = Bytes::from([prefix(REQUEST_BYTES), vec![0; REQUEST_BYTES - 1]].concat());
+    let counts = [size(140, 600), 20, 20];
+    let settled = Arc::new(AtomicUsize::new(0));
+    let mut calls = JoinSet::new();
+    for address in hostile.addresses.iter().zip(counts).flat_map(|(address, count)| vec![address; count]) {
+        let (sent, was_sent) = tokio::sync::oneshot::channel::<()>();
+        // The transport asks for the second part only when it has room for more.
+        let parts = [body.slice(..body.len() - 1), body.slice(body.len() - 1..)];
+        let hang = stream::once(async move {
+            drop(sent);
+            std::future::pending().await
+        });
+        let body = StreamBody::new(stream::iter(parts).flat_map(|part| BodyStream::new(Full::new(part))).chain(hang));
+        let call =
+            endpoint(address).connect_lazy().oneshot(raw_request::<StartWorkflowExecutionRequest>(Body::new(body)));
+        let settled = Arc::clone(&settled);
+        calls.spawn(async move {
+            drop(tokio::join!(call, async {
+                drop(was_sent.await);
+                settled.fetch_add(1, Ordering::Relaxed);
+            }));
+        });
+    }
+    until("all bodies sent or rejected", PATIENCE, || async {
+        let settled = settled.load(Ordering::Relaxed);
+        if settled == counts.iter().sum::<usize>() { Ok(()) } else { Err(settled) }
+    })
+    .await;
+    // A large request has to wait only until the stalled ones may be evicted.
+    hostile
+        .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("late", "late") })
+        .await;
+}
+
+/// A tiny input in a request that an unknown field makes huge: the input must not keep the request's buffer alive.
+pub async fn padded_requests(hostile: &Hostile) {
+    let ids = &hostile.ids("padded", size(140, 600));
+    let padding = &vec![0; REQUEST_BYTES];
+    each(ids.len(), 3, |n| async move {
+        let input = Some(Payloads { payloads: vec![Payload { data: "1".into(), ..Default::default() }] });
+        let mut request = StartWorkflowExecutionRequest { input, ..start_request(&ids[n], "padded") }.encode_to_vec();
+        encode_field(9_999, padding, &mut request);
+        hostile.insist_encoded::<StartWorkflowExecutionRequest>(hostile.leader, request.into()).await;
+    })
+    .await;
+}
+
+/// Inputs that take a hundred times more memory than they have bytes.
+pub async fn many_small_payloads(hostile: &Hostile) {
+    let ids = &hostile.ids("small", size(130, 600));
+    let payload = Payload { metadata: [("k".to_owned(), Bytes::new())].into(), ..Default::default() };
+    let input = Some(Payloads { payloads: vec![payload; 5_000] });
+    let input = &StartWorkflowExecutionRequest { input, ..Default::default() }.encode_to_vec();
+    each(ids.len(), 3, |n| async move {
+        let request = [&start_request(&ids[n], "small").encode_to_vec()[..], input].concat();
+        hostile.insist_encoded::<StartWorkflowExecutionRequest>(n, request.into()).await;
+    })
+    .await;
+}
+
+/// More than the node keeps; the honest operator still gets a new one.
+pub async fn idle_connections(hostile: &Hostile) {
+    let mut connections = Vec::new();
+    for _ in 0..700 {
+        let mut stream = TcpStream::connect(&hostile.addresses[0]).await.expect("it listens");
+        drop(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await);
+        connections.push(stream);
+    }
+    bristlecone_cluster_tests::cluster::ask_status(&hostile.addresses[0]).await.expect("a new connection is served");
+    pass(HOLD).await;
+}
+
+/// What nodes would remember after the call has ended.
+pub async fn large_names_and_metadata(hostile: &Hostile) {
+    let huge = || "x".repeat(REQUEST_BYTES);
+    let namespace = || HOSTILE.to_owned();
+    let poll = PollWorkflowTaskQueueRequest { worker_instance_key: huge(), ..poll_request(HOSTILE, "q") };
+    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &poll, PATIENCE)).await;
+    let shutdown = ShutdownWorkerRequest { namespace: namespace(), sticky_task_queue: huge(), ..Default::default() };
+    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &shutdown, PATIENCE)).await;
+    let grow = |n: usize| async move {
+        let data = [(n.to_string(), "x".repeat(300_000))].into();
+        let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
+        hostile
+            .call(0, &UpdateNamespaceRequest { namespace: namespace(), update_info, ..Default::default() }, PATIENCE)
+            .await
+    };
+    let codes = storm(8, 1, &[Code::Ok, InvalidArgument], grow).await;
+    assert!(codes.get(&Code::Ok) <= Some(&3) && codes.contains_key(&InvalidArgument));
+}
+
+/// What precedes an uncompressed gRPC message of this length.
+fn prefix(length: usize) -> Vec<u8> {
+    [&[0], &u32::try_from(length).expect("small").to_be_bytes()[..]].concat()
+}
+
+fn raw_request<Q: Name>(body: Body) -> http::Request<Body> {
+    let request = http::Request::post(path::<Q>()).version(http::Version::HTTP_2);
+    request.header("content-type", "application/grpc").header("te", "trailers").body(body).expect("valid")
+}

@@ -1,0 +1,169 @@
+//! A client that sends whatever it likes, in a namespace of its own.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bristlecone_cluster_tests::cluster::shard_of;
+use bristlecone_cluster_tests::raw::Raw;
+use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::temporal::api::common::v1::WorkflowType;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeNamespaceRequest, DescribeNamespaceResponse, PollWorkflowTaskQueueRequest, RegisterNamespaceRequest,
+    StartWorkflowExecutionRequest,
+};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use prost::{Message, Name};
+use tokio::time::Instant;
+use tonic::client::Grpc;
+use tonic::codec::CompressionEncoding;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
+
+pub const HOSTILE: &str = "hostile";
+/// Far longer than anything should take.
+pub const PATIENCE: Duration = Duration::from_secs(90);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Connections to each node.
+const CONNECTIONS: usize = 4;
+
+pub struct Hostile {
+    pub addresses: Vec<String>,
+    /// The number of a connection to the leader of the shard that is aimed at.
+    pub leader: usize,
+    channels: Vec<Channel>,
+    namespace_id: String,
+    status: ClusterStatusResponse,
+}
+
+impl Hostile {
+    pub async fn register(cluster: &Cluster) -> Self {
+        let addresses = cluster.addresses();
+        let channels = (0..CONNECTIONS).flat_map(|_| &addresses).map(|address| endpoint(address).connect_lazy());
+        let status = cluster.status().await.expect("a healthy cluster answers");
+        let leader = cluster.leader(status.shards[0].group_id).await - 1;
+        let mut hostile = Self { leader, channels: channels.collect(), addresses, namespace_id: String::new(), status };
+        let register = RegisterNamespaceRequest {
+            namespace: HOSTILE.to_owned(),
+            workflow_execution_retention_period: Some(prost_types::Duration { seconds: 86_400, nanos: 0 }),
+            ..Default::default()
+        };
+        hostile.insist::<_, ()>(0, &register).await;
+        let describe = DescribeNamespaceRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
+        for node in 0..hostile.addresses.len() {
+            let described = until("the namespace", PATIENCE, || hostile.call(node, &describe, PATIENCE)).await;
+            let described = DescribeNamespaceResponse::decode(described).expect("valid");
+            hostile.namespace_id = described.namespace_info.expect("it is described").id;
+        }
+        hostile
+    }
+
+    /// Workflow ids that all belong to one shard, so that one leader has to bear everything.
+    pub fn ids(&self, prefix: &str, count: usize) -> Vec<String> {
+        let is_aimed = |id: &String| shard_of(&self.status, &self.namespace_id, id) == self.status.shards[0].group_id;
+        (0..).map(|number| format!("{prefix}-{number}")).filter(is_aimed).take(count).collect()
+    }
+
+    /// One attempt, on the connection that `number` picks. Takes responses of up to 4 MiB, as clients do by default.
+    pub async fn call<Q: Message + Name>(&self, number: usize, request: &Q, time: Duration) -> Result<Bytes, Status> {
+        self.send::<Q>(number, request.encode_to_vec().into(), time, false).await
+    }
+
+    /// The same with an encoded request.
+    pub async fn send<Q: Name>(
+        &self,
+        number: usize,
+        bytes: Bytes,
+        time: Duration,
+        gzip: bool,
+    ) -> Result<Bytes, Status> {
+        let mut grpc = Grpc::new(self.channels[number % self.channels.len()].clone());
+        if gzip {
+            grpc = grpc.send_compressed(CompressionEncoding::Gzip);
+        }
+        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut request = Request::new(bytes);
+        request.set_timeout(time);
+        grpc.unary(request, path::<Q>().parse().expect("valid"), Raw).await.map(tonic::Response::into_inner)
+    }
+
+    /// Retries until the request is taken: being rejected for memory must be temporary.
+    pub async fn insist<Q: Message + Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
+        A::decode(self.insist_encoded::<Q>(number, request.encode_to_vec().into()).await).expect("a valid response")
+    }
+
+    pub async fn insist_encoded<Q: Name>(&self, number: usize, bytes: Bytes) -> Bytes {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            match self.send::<Q>(number, bytes.clone(), PATIENCE, false).await {
+                Ok(response) => return response,
+                Err(status) => {
+                    let is_transient = matches!(status.code(), Code::ResourceExhausted | Code::Unavailable);
+                    assert!(is_transient && Instant::now() < end, "{}: {status}", Q::NAME);
+                }
+            }
+            pass(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Runs `count` calls, `at_once` at a time, and counts their status codes. Only `allowed` ones may occur, and those of
+/// an election on a slow machine.
+pub async fn storm<W>(count: usize, at_once: usize, allowed: &[Code], call: impl Fn(usize) -> W) -> HashMap<Code, usize>
+where
+    W: Future<Output = Result<Bytes, Status>>,
+{
+    let mut outcomes = stream::iter(0..count).map(call).buffer_unordered(at_once);
+    let mut codes = HashMap::new();
+    while let Some(outcome) = outcomes.next().await {
+        let code = outcome.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        assert!(allowed.contains(&code) || code == Code::Unavailable, "{:?}", outcome.as_ref().err());
+        if let Err(status) = &outcome
+            && code == Code::Unavailable
+            && !codes.contains_key(&code)
+        {
+            println!("    {}", status.message());
+        }
+        *codes.entry(code).or_default() += 1;
+    }
+    println!("    {codes:?}");
+    codes
+}
+
+/// Runs `work` for each number below `count`, `at_once` at a time.
+pub async fn each<W: Future<Output = ()>>(count: usize, at_once: usize, work: impl Fn(usize) -> W) {
+    stream::iter(0..count).for_each_concurrent(at_once, work).await;
+}
+
+pub fn endpoint(address: &str) -> Endpoint {
+    Endpoint::from_shared(format!("http://{address}")).expect("host and port")
+}
+
+/// The path of the RPC that takes `Q`.
+pub fn path<Q: Name>() -> String {
+    format!("/{}.WorkflowService/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"))
+}
+
+pub fn queue(name: &str) -> Option<TaskQueue> {
+    Some(TaskQueue { name: name.to_owned(), ..Default::default() })
+}
+
+/// Starts a workflow whose type and task queue have the name `kind`.
+pub fn start_request(id: &str, kind: &str) -> StartWorkflowExecutionRequest {
+    StartWorkflowExecutionRequest {
+        namespace: HOSTILE.to_owned(),
+        workflow_id: id.to_owned(),
+        workflow_type: Some(WorkflowType { name: kind.to_owned() }),
+        task_queue: queue(kind),
+        request_id: id.to_owned(),
+        workflow_task_timeout: Some(prost_types::Duration { seconds: 120, nanos: 0 }),
+        ..Default::default()
+    }
+}
+
+pub fn poll_request(namespace: &str, name: &str) -> PollWorkflowTaskQueueRequest {
+    PollWorkflowTaskQueueRequest { namespace: namespace.to_owned(), task_queue: queue(name), ..Default::default() }
+}
