@@ -16,6 +16,7 @@
 //! `src/grpc` (one file per RPC), and the shard actors for effects on other chains.
 
 mod check;
+mod children;
 mod list;
 mod remains;
 mod route;
@@ -154,7 +155,12 @@ impl Cluster {
             );
             return if is_unknown { Err(rejection) } else { Ok(reply::rejected(rejection)) };
         }
-        self.ask(chain, Ask::Input(Box::new(input)), deadline).await
+        let mut reply = self.ask(chain, Ask::Input(Box::new(input)), deadline).await?;
+        if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {
+            // Boxed because it is rare, and would enlarge the future of every delivery.
+            Box::pin(self.read_child_outcome(chain, outcome, deadline)).await?;
+        }
+        Ok(reply)
     }
 
     /// Where a run's history ends. With `wait_after`, answers when `next_event_id` exceeds it, the run is

@@ -138,6 +138,21 @@ impl Chain {
 }
 
 impl Run {
+    /// Whether the run's pause keeps this activity from being dispatched.
+    pub fn holds_back(&self, activity: &record::Activity) -> bool {
+        self.is_paused() && !activity.exempt_from_workflow_pause
+    }
+
+    /// The task id of the event that this run writes with this event id.
+    pub fn task_id(&self, event_id: i64) -> i64 {
+        self.head.task_id_base.saturating_add(event_id)
+    }
+
+    /// The task id of the last event written so far.
+    pub fn last_task_id(&self) -> i64 {
+        self.task_id(self.head.next_event_id - 1)
+    }
+
     /// Whether the run is open.
     pub fn is_running(&self) -> bool {
         use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;

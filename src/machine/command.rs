@@ -25,7 +25,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::chain::{ChainId, Rejection};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as A;
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload};
@@ -195,16 +195,25 @@ pub(crate) fn pending_limit(pending: usize, most: usize, what: &str, cause: Caus
     Err(CommandFailure::new(cause, message))
 }
 
-/// Commands reach only workflows of their own namespace, which they may name or leave empty.
-fn check_namespace(draft: &Draft<'_>, name: &str, cause: Cause) -> Result<(), CommandFailure> {
-    let own = draft.id();
-    if name.is_empty() || name == own.namespace || name == draft.at().namespace.name {
-        return Ok(());
+/// The workflow that a command addresses. An empty namespace name means the run's own; any other needs
+/// `system.enableCrossNamespaceCommands`.
+fn resolve_target(
+    draft: &Draft<'_>,
+    namespace: &str,
+    workflow_id: &str,
+    cause: Cause,
+) -> Result<ChainId, CommandFailure> {
+    let (own, at) = (draft.id(), draft.at());
+    if namespace.is_empty() || namespace == own.namespace || namespace == at.namespace.name {
+        return Ok(ChainId { workflow_id: workflow_id.into(), ..own.clone() });
     }
-    if draft.at().namespaces.id_of(name).is_none() {
-        return Err(CommandFailure::refused(reply::namespace_not_found(name)));
+    let Some(namespace_id) = at.namespaces.id_of(namespace) else {
+        return Err(CommandFailure::refused(reply::namespace_not_found(namespace)));
+    };
+    if !at.limits.cross_namespace_commands {
+        return Err(CommandFailure::new(cause, "cross namespace commands are not allowed"));
     }
-    Err(CommandFailure::new(cause, "cross namespace commands are not allowed"))
+    Ok(ChainId { namespace_id, workflow_id: workflow_id.into(), namespace: namespace.into() })
 }
 
 /// The id of a timer, or what is wrong with it.

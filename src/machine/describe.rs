@@ -26,7 +26,7 @@ use crate::chain::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::rules::Rule;
 use crate::stamp::{Stamp, duration, duration_nanos, nanos, timestamp};
-use crate::{Step, activity, deadline, reply, retry, successor};
+use crate::{Step, activity, deadline, options, reply, retry, successor};
 
 /// The expiration of a run without a timeout: the time that Go's clients take for none.
 const NEVER: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
@@ -79,7 +79,7 @@ fn info(chain: &ChainId, run: &Run) -> WorkflowExecutionInfo {
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
-    let version = versioning.and_then(|versioning| versioning.deployment_version.as_ref());
+    let (_, version) = options::effective(versioning);
     WorkflowExecutionInfo {
         root_execution: run.started.root_workflow_execution.clone().or_else(|| Some(this.clone())),
         execution: Some(this),
@@ -102,8 +102,8 @@ fn info(chain: &ChainId, run: &Run) -> WorkflowExecutionInfo {
         assigned_build_id: String::new(),
         inherited_build_id: run.started.inherited_build_id.clone(),
         first_run_id: run.started.first_execution_run_id.clone(),
-        versioning_info: versioning.cloned(),
-        worker_deployment_name: version.map(|version| version.deployment_name.clone()).unwrap_or_default(),
+        versioning_info: versioning.map(options::for_description),
+        worker_deployment_name: version.map(|version| version.deployment_name).unwrap_or_default(),
         priority: run.head.priority.clone(),
         external_payload_size_bytes: run.head.external_payload_bytes,
         external_payload_count: run.head.external_payload_count,

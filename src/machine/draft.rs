@@ -22,6 +22,7 @@
 
 mod buffer;
 mod diff;
+mod search_types;
 mod speculative;
 mod task;
 mod weight;
@@ -279,7 +280,7 @@ impl<'a> Draft<'a> {
         let id = run.head.next_event_id;
         run.head.next_event_id += 1;
         event.event_id = id;
-        event.task_id = id;
+        event.task_id = run.task_id(id);
         let batch_id = writing.batch.first().map_or(id, |first| first.event_id);
         fold::apply(run, &event, batch_id, limits);
         writing.batch.push(event);
@@ -390,6 +391,7 @@ impl<'a> Draft<'a> {
         let mut run = run.expect("the event was made with these attributes");
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.chain.id.namespace_id);
+        run.head.task_id_base = self.last_task_id();
         if !request_id.is_empty() {
             let event_type = EventType::WorkflowExecutionStarted.into();
             run.head
@@ -402,6 +404,12 @@ impl<'a> Draft<'a> {
         self.chain.runs.insert(run_id.clone(), Arc::new(run));
         self.writing.insert(run_id.clone(), Writing::default());
         self.number(&run_id, event);
+    }
+
+    /// The greatest task id that this workflow id has used. Call it after the current run has closed.
+    pub fn last_task_id(&self) -> i64 {
+        let recorded = self.record().map_or(0, |record| record.last_task_id);
+        self.chain.current().map_or(0, |run| run.last_task_id()).max(recorded)
     }
 
     /// Adds a run that has a history already, which is written as it is.
@@ -497,6 +505,7 @@ impl<'a> Draft<'a> {
             self.end_updates(&run_id);
             fold::activity::note_changed_pauses(self.raw_run_mut(&run_id));
         }
+        self.record_search_types();
         self.weigh();
     }
 
@@ -507,14 +516,19 @@ impl<'a> Draft<'a> {
         Step { next: Some(self.chain), rows, reply, offers, news: self.news, missed: self.missed, work }
     }
 
-    /// An open run with too long a history, and why it has to end. Making a start durable is no reason, and
-    /// what waits in the buffer does not count yet.
+    /// An open run that this step adds events to although its history is over a limit, and the termination reason.
+    ///
+    /// A buffered event triggers the check but is not counted until it is flushed, as in Temporal 1.31. Persisting a
+    /// workflow task start does not trigger it, because a read can cause that.
     fn too_long(&self) -> Option<(String, &'static str)> {
         let limits = self.at.limits;
         let goes_on = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
-        let touched = self.writing.keys().filter(|run_id| self.new_events(run_id).any(goes_on));
-        let touched = touched.filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
+        let touched = self.writing.keys().filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
         for (before, run) in touched.filter(|(_, run)| run.is_running()) {
+            let buffered_any = run.head.next_arrival != before.head.next_arrival;
+            if !buffered_any && !self.new_events(&run.id).any(goes_on) {
+                continue;
+            }
             if before.head.history_size > limits.history_bytes_max {
                 return Some((run.id.clone(), "Workflow history size exceeds limit."));
             }

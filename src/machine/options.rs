@@ -86,7 +86,7 @@ pub(crate) fn apply(
     }
     draft.begin_transition(run_id);
     let attributes = WorkflowExecutionOptionsUpdatedEventAttributes {
-        versioning_override: merged.versioning_override.clone(),
+        versioning_override: merged.versioning_override.as_ref().and_then(for_event),
         unset_versioning_override: merged.versioning_override.is_none(),
         identity: identity.to_owned(),
         priority: merged.priority.clone(),
@@ -154,6 +154,34 @@ pub(crate) fn in_new_fields(wanted: &VersioningOverride) -> VersioningOverride {
         now = Some(pinned(deployment_name, build_id));
     }
     VersioningOverride { r#override: now, ..VersioningOverride::default() }
+}
+
+/// An override as events record it: in the current fields only. `None` if it overrides nothing.
+pub(crate) fn for_event(sent: &VersioningOverride) -> Option<VersioningOverride> {
+    let current = sent.r#override.clone().or_else(|| in_new_fields(sent).r#override)?;
+    Some(VersioningOverride { r#override: Some(current), ..VersioningOverride::default() })
+}
+
+/// Versioning info as descriptions show it: with the deprecated fields that older clients read filled in too.
+pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> WorkflowExecutionVersioningInfo {
+    let text = |version: &WorkerDeploymentVersion| format!("{}.{}", version.deployment_name, version.build_id);
+    let mut info = stored.clone();
+    if let Some(version) = info.deployment_version.as_ref().filter(|_| info.version.is_empty()) {
+        info.version = text(version);
+    }
+    // Runs started by earlier versions hold the override as it was sent.
+    info.versioning_override = stored.versioning_override.as_ref().and_then(for_event);
+    if let Some(shown) = &mut info.versioning_override {
+        match &shown.r#override {
+            Some(Override::Pinned(pinned)) => {
+                shown.pinned_version = pinned.version.as_ref().map(text).unwrap_or_default();
+                shown.behavior = VersioningBehavior::Pinned.into();
+            }
+            Some(Override::AutoUpgrade(true)) => shown.behavior = VersioningBehavior::AutoUpgrade.into(),
+            _ => {}
+        }
+    }
+    info
 }
 
 /// Whether an override says all that it has to.
@@ -289,6 +317,20 @@ mod tests {
         assert_eq!(merged(nothing(), &nothing(), &paths(&["versioning_override.behavior"])), Err(apart.into()));
         let unknown = merged(nothing(), &nothing(), &paths(&["priorities"])).expect_err("no such path");
         assert!(unknown.starts_with("proto: invalid path \"priorities\""), "{unknown}");
+    }
+
+    #[test]
+    fn events_hold_the_current_fields_and_descriptions_both() {
+        let behavior = VersioningBehavior::Pinned.into();
+        let old = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
+        let new = VersioningOverride { r#override: pinned("d", "1"), ..Default::default() };
+        let both = VersioningOverride { r#override: pinned("d", "1"), ..old.clone() };
+        for sent in [old, new.clone(), both.clone()] {
+            assert_eq!(for_event(&sent), Some(new.clone()));
+            let stored = WorkflowExecutionVersioningInfo { versioning_override: Some(sent), ..Default::default() };
+            assert_eq!(for_description(&stored).versioning_override, Some(both.clone()));
+        }
+        assert_eq!(for_event(&VersioningOverride::default()), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! | workflow task in a worker's hands | goes on; none follows it |
 //! | activities that wait, or wait for their next attempt | out of the backlog; their timeouts run |
 //! | activities in a worker's hands | go on |
+//! | an activity that an operator then unpauses, resets or updates | runs and retries, as in Temporal 1.31 |
 //! | timers, signals, requests to cancel | noted; no workflow task tells the worker yet |
 //! | queries, updates | refused |
 //! | the run's own timeouts, termination, reset | as ever |

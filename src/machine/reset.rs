@@ -95,7 +95,8 @@ fn carry_out(
     fail_started_activities(draft, &new_run_id, &before, &request.reason);
     reapply::reapply(draft, &new_run_id, &after, request);
     resend::resend(draft, &new_run_id, &before);
-    if !was_open {
+    // In both cases the new run may have missed the end of a child.
+    if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
     }
     for operation in operations {
@@ -293,6 +294,7 @@ fn create(
     run.head.last_reset_time = Some(timestamp(now));
     run.head.first_task_backoff_until = None;
     run.head.transitions = 1;
+    run.head.task_id_base = draft.last_task_id().max(draft.run(base_id).last_task_id());
     if run.is_running() {
         draft.adopt_run(run, before.to_vec());
         return Ok(());

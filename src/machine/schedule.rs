@@ -133,6 +133,7 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
         policies: Some(policies(asked.policies)),
         memo: new_run::memo(request.memo.clone()),
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
+        ..record::Schedule::default()
     };
     let head = record::ScheduleHead {
         conflict_token: FIRST_CONFLICT_TOKEN,

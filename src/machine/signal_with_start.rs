@@ -3,8 +3,8 @@
 //!
 //! # Contract
 //! An open run takes the signal of a request once, and a request that started a run is answered with that run when it
-//! comes again, which nobody but its sender can tell from a lost answer. With another signal it is a new request, whatever
-//! its id: the policies say whether another run starts.
+//! comes again, which nobody but its sender can tell from a lost answer. With another signal, reuse policy or conflict
+//! policy it is a new request, whatever its id: the policies say whether another run starts.
 
 use alloc::string::String;
 
@@ -36,15 +36,16 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
         Ok(checked) => checked,
         Err(rejection) => return draft.reject(rejection),
     };
-    if let Some(run_id) = started_by(&draft, &signal) {
+    let fingerprint = fingerprint(request, &signal);
+    if let Some(run_id) = started_by(&draft, &signal, fingerprint) {
         let reply = answer(&draft, run_id, false);
         return draft.unchanged(reply);
     }
     match policy::decide(&draft, checked.workflow_id_reuse_policy(), checked.workflow_id_conflict_policy()) {
         Err(rejection) => draft.reject(rejection),
         Ok(Decision::UseExisting(run_id)) => signal_existing(draft, &run_id, &signal),
-        Ok(Decision::Create) => create(draft, checked, &signal, None),
-        Ok(Decision::TerminateExisting(run_id)) => create(draft, checked, &signal, Some(&run_id)),
+        Ok(Decision::Create) => create(draft, checked, &signal, fingerprint, None),
+        Ok(Decision::TerminateExisting(run_id)) => create(draft, checked, &signal, fingerprint, Some(&run_id)),
     }
 }
 
@@ -59,10 +60,18 @@ fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<Start
 }
 
 /// The current run, if this very request started it.
-fn started_by(draft: &Draft<'_>, signal: &Signal<'_>) -> Option<String> {
+fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Option<String> {
     let record = draft.record()?;
     let info = record.request_ids.get(signal.request_id)?;
-    (info.signal_hash == hash(signal)).then(|| record.current_run_id.clone())
+    // Earlier versions stored the hash of the signal alone.
+    let is_retry = info.signal_hash == fingerprint || info.signal_hash == hash(signal);
+    is_retry.then(|| record.current_run_id.clone())
+}
+
+/// Tells a retry from a new request that reuses the request id. Never 0.
+fn fingerprint(request: &SignalWithStartWorkflowExecutionRequest, signal: &Signal<'_>) -> u64 {
+    let policies = [request.workflow_id_reuse_policy, request.workflow_id_conflict_policy];
+    ids::hash(policies.into_iter().flat_map(i32::to_le_bytes).chain(hash(signal).to_le_bytes())).max(1)
 }
 
 /// Of the signal's name and what it brings; never 0, which stands for no signal.
@@ -90,6 +99,7 @@ fn create(
     mut draft: Draft<'_>,
     request: StartWorkflowExecutionRequest,
     signal: &Signal<'_>,
+    fingerprint: u64,
     terminated: Option<&str>,
 ) -> Step {
     let run_id = draft.new_run_id();
@@ -100,7 +110,7 @@ fn create(
     let new = start::new_run(&draft, request, run_id.clone(), backoff, false);
     draft.create_run(new);
     if let Some(info) = draft.run_mut(&run_id).head.request_ids.get_mut(signal.request_id) {
-        info.signal_hash = hash(signal);
+        info.signal_hash = fingerprint;
     }
     signal::deliver(&mut draft, &run_id, signal);
     new_run::first_task(&mut draft, &run_id);

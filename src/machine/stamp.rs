@@ -32,6 +32,11 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// Called when the step rejects or drops something because the namespace does not define it. The shard keeps
     /// such a step only if its metadata is known to be current.
     fn note_missing(&self) {}
+
+    /// The namespace with this id, against which a child in it is validated. `None` means no custom search attributes.
+    fn by_id(&self, _id: &str) -> Option<&Namespace> {
+        None
+    }
 }
 
 /// What a step has to know of its chain's namespace.
@@ -158,6 +163,9 @@ pub struct Limits {
     pub batch_concurrency: u32,
     /// Whether workflows may be paused (`frontend.WorkflowPauseEnabled`).
     pub pause_enabled: bool,
+    /// Whether commands may signal, cancel and start workflows in other namespaces
+    /// (`system.enableCrossNamespaceCommands`).
+    pub cross_namespace_commands: bool,
     /// Least spacing of runs of one chain, milliseconds (`history.workflowIdReuseMinimalInterval`), and whether
     /// starts that reuse a workflow id keep to it (`history.enableWorkflowIdReuseStartTimeValidation`).
     pub successor_spacing_ms_min: i64,
@@ -250,6 +258,7 @@ impl Default for Limits {
             batch_rps: 50,
             batch_concurrency: 5,
             pause_enabled: false,
+            cross_namespace_commands: false,
             successor_spacing_ms_min: 1_000,
             starts_are_spaced: false,
             schedule_starts_per_second: 0.0,

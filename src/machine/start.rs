@@ -149,7 +149,7 @@ pub(crate) fn new_run(
         header: request.header,
         workflow_id: request.workflow_id,
         completion_callbacks: request.completion_callbacks,
-        versioning_override: request.versioning_override,
+        versioning_override: request.versioning_override.as_ref().and_then(crate::options::for_event),
         priority: request.priority,
         eager_execution_accepted: eager,
         time_skipping_config: request.time_skipping_config,

@@ -75,9 +75,9 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     (key, value)
 }
 
-/// The activity task, while its attempt is due for dispatch and not started, unless the run is paused.
+/// The activity task, while its attempt is due for dispatch and not started, unless the run's pause holds it back.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
-    if !activity.offered || run.is_paused() {
+    if !activity.offered || run.holds_back(activity) {
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());

@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 
 use crate::chain::Run;
 use crate::stamp::{duration_nanos, timestamp};
+use crate::validate::search_attributes::with_registered_types;
 use crate::{payload, standalone, successor};
 
 pub fn of(chain: &ChainId, run: &Run) -> record::Visibility {
@@ -51,7 +52,7 @@ fn task_queue(run: &Run) -> String {
 /// Standalone activities stand in a division of their own, where listings of workflows don't look. Closed runs tell
 /// what their workers keep elsewhere.
 fn search_attributes(run: &Run) -> Option<SearchAttributes> {
-    let own = run.fields.search_attributes.clone();
+    let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
     let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);
     let is_external = count > 0 && !run.is_running();
     if run.head.standalone.is_none() && !is_external {

@@ -220,4 +220,8 @@ impl machine::stamp::NamespaceLookup for MetaView {
         let entry = self.namespace(name)?;
         (entry.record.state() != NamespaceState::Deleted).then(|| entry.record.id.clone())
     }
+
+    fn by_id(&self, id: &str) -> Option<&machine::Namespace> {
+        self.namespace_by_id(id).map(|entry| &entry.for_machine)
+    }
 }

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bristlecone_machine::stamp::NamespaceLookup;
+use bristlecone_machine::stamp::{Namespace, NamespaceLookup};
 
 use super::actor::{Actor, Event, is_wake};
 use super::mailbox::Mail;
@@ -40,6 +40,10 @@ impl NamespaceLookup for Lookup<'_> {
             self.note_missing();
         }
         id
+    }
+
+    fn by_id(&self, id: &str) -> Option<&Namespace> {
+        self.view.by_id(id)
     }
 
     fn note_missing(&self) {

@@ -234,7 +234,7 @@ impl Seen {
                 Some(Attributes::ChildWorkflowExecutionCompletedEventAttributes(a)) => {
                     seen.child_ended(a.workflow_execution.as_ref());
                 }
-                // After a reset a child may have ended while nobody listened, or was ended to begin anew.
+                // After a reset a child may have been terminated, or its history may be gone.
                 Some(Attributes::ChildWorkflowExecutionFailedEventAttributes(a)) => {
                     seen.child_ended(a.workflow_execution.as_ref());
                 }

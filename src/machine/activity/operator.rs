@@ -297,9 +297,13 @@ fn select(
     Ok((run_id, ids))
 }
 
+/// Applies an operator's change. Unless it leaves the activity paused, it overrides a pause of the whole workflow.
 fn change(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, change: impl FnOnce(&mut record::Activity)) {
-    if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) {
+    let run = draft.run_mut(run_id);
+    let is_run_paused = run.is_paused();
+    if let Some(activity) = run.activities.get_mut(&scheduled_event_id) {
         change(activity);
+        activity.exempt_from_workflow_pause = is_run_paused && !activity.paused;
     }
 }
 

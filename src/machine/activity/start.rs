@@ -63,7 +63,7 @@ fn claim(draft: &Draft<'_>, input: &StartActivity, poll: &Poll) -> Result<Claim,
         return if same { Ok(Claim::Repeated) } else { Err(reply::not_found("Activity task already started.")) };
     }
     let current = activity.offered && activity.attempt == input.attempt && activity.stamp == input.stamp;
-    if !current || activity.paused || run.is_paused() {
+    if !current || activity.paused || run.holds_back(activity) {
         return Err(stale());
     }
     Ok(Claim::New)

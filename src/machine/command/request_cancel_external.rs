@@ -3,14 +3,14 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{CancelExternal, ChainId, Input, RunRef, input};
+use bristlecone_proto::chain::{CancelExternal, Input, RunRef, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, check_namespace, pending_limit};
+use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
 use crate::draft::Draft;
 use crate::ids;
 
@@ -23,7 +23,7 @@ pub(crate) fn apply(
     attributes: &RequestCancelExternalWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     let limits = draft.at().limits;
-    check_namespace(draft, &attributes.namespace, CAUSE)?;
+    let chain = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
     check(attributes, ctx, limits.id_bytes_max).map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_cancels.len();
     let cause = Cause::PendingRequestCancelLimitExceeded;
@@ -32,7 +32,7 @@ pub(crate) fn apply(
     let initiated = RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         namespace: attributes.namespace.clone(),
-        namespace_id: draft.id().namespace_id.clone(),
+        namespace_id: chain.namespace_id.clone(),
         workflow_execution: Some(WorkflowExecution {
             workflow_id: attributes.workflow_id.clone(),
             run_id: attributes.run_id.clone(),
@@ -51,7 +51,6 @@ pub(crate) fn apply(
         reason: attributes.reason.clone(),
         request_id: ids::derived(&ctx.run_id, initiated_event_id),
     };
-    let chain = ChainId { workflow_id: attributes.workflow_id.clone(), ..draft.id().clone() };
     let input = Input { kind: Some(input::Kind::CancelExternal(message)), ..Input::default() };
     draft.send(&ctx.run_id, chain, input);
     Ok(())

@@ -3,13 +3,13 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{ChainId, Input, RunRef, SignalExternal, input};
+use bristlecone_proto::chain::{Input, RunRef, SignalExternal, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, SignalExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::SignalExternalWorkflowExecutionInitiatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, check_namespace, pending_limit};
+use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
 use crate::draft::Draft;
 use crate::{ids, validate};
 
@@ -26,7 +26,7 @@ pub(crate) fn apply(
         let message = "Execution is not set on SignalExternalWorkflowExecutionCommand.";
         return Err(CommandFailure::new(CAUSE, message));
     };
-    check_namespace(draft, &attributes.namespace, CAUSE)?;
+    let chain = resolve_target(draft, &attributes.namespace, &target.workflow_id, CAUSE)?;
     check(attributes, &target.workflow_id, &target.run_id, limits.id_bytes_max)
         .map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_signals.len();
@@ -40,7 +40,7 @@ pub(crate) fn apply(
     let initiated = SignalExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         namespace: attributes.namespace.clone(),
-        namespace_id: draft.id().namespace_id.clone(),
+        namespace_id: chain.namespace_id.clone(),
         workflow_execution: Some(target.clone()),
         signal_name: attributes.signal_name.clone(),
         input: attributes.input.clone(),
@@ -60,7 +60,6 @@ pub(crate) fn apply(
         child_workflow_only: attributes.child_workflow_only,
         request_id: ids::derived(&ctx.run_id, initiated_event_id),
     };
-    let chain = ChainId { workflow_id: target.workflow_id.clone(), ..draft.id().clone() };
     let input = Input { kind: Some(input::Kind::SignalExternal(message)), ..Input::default() };
     draft.send(&ctx.run_id, chain, input);
     Ok(())

@@ -15,8 +15,9 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use prost_types::Duration;
 
-use super::{CommandContext, CommandFailure, check_namespace, pending_limit};
+use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
 use crate::draft::Draft;
+use crate::stamp::{Namespace, Stamp};
 use crate::{cron, ids, new_run, tasks, validate};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
@@ -28,14 +29,15 @@ pub(crate) fn apply(
     attributes: &StartChildWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     let mut attributes = attributes.clone();
-    check(draft, &mut attributes, ctx)?;
+    let target = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
+    check(draft, &mut attributes, ctx, &target)?;
     let limits = draft.at().limits;
     check_sizes(draft, &attributes)?;
     let pending = draft.run(&ctx.run_id).children.len();
     let cause = Cause::PendingChildWorkflowsLimitExceeded;
     pending_limit(pending, limits.pending_children_max, "pending child workflow executions", cause)?;
 
-    let initiated = initiated(draft, ctx, attributes);
+    let initiated = initiated(target, ctx, attributes);
     let event = Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(initiated.clone());
     let initiated_event_id = draft.add_command_event(&ctx.run_id, event, command.user_metadata.as_ref());
     ctx.children.insert(initiated.workflow_id.clone());
@@ -53,6 +55,11 @@ pub(crate) fn send(
 ) {
     let run = draft.run(run_id);
     let itself = WorkflowExecution { workflow_id: draft.id().workflow_id.clone(), run_id: run_id.into() };
+    let target = ChainId {
+        namespace_id: initiated.namespace_id.clone(),
+        workflow_id: initiated.workflow_id.clone(),
+        namespace: initiated.namespace.clone(),
+    };
     let message = StartChild {
         parent: Some(RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() }),
         initiated_event_id,
@@ -62,14 +69,11 @@ pub(crate) fn send(
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
         attributes: Some(initiated),
     };
-    let child = message.attributes.as_ref();
-    let target =
-        ChainId { workflow_id: child.map(|child| child.workflow_id.clone()).unwrap_or_default(), ..draft.id().clone() };
     draft.send(run_id, target, Input { kind: Some(input::Kind::StartChild(message.into())), ..Input::default() });
 }
 
 fn initiated(
-    draft: &Draft<'_>,
+    target: ChainId,
     ctx: &CommandContext,
     command: StartChildWorkflowExecutionCommandAttributes,
 ) -> StartChildWorkflowExecutionInitiatedEventAttributes {
@@ -82,8 +86,8 @@ fn initiated(
         reuse => reuse,
     };
     StartChildWorkflowExecutionInitiatedEventAttributes {
-        namespace: draft.id().namespace.clone(),
-        namespace_id: draft.id().namespace_id.clone(),
+        namespace: target.namespace,
+        namespace_id: target.namespace_id,
         workflow_id: command.workflow_id,
         workflow_type: command.workflow_type,
         task_queue: command.task_queue,
@@ -112,15 +116,15 @@ fn check(
     draft: &Draft<'_>,
     command: &mut StartChildWorkflowExecutionCommandAttributes,
     ctx: &CommandContext,
+    target: &ChainId,
 ) -> Result<(), CommandFailure> {
     let at = draft.at();
-    check_namespace(draft, &command.namespace, CAUSE)?;
-    let namespace = draft.id().namespace.clone();
+    let namespace = &target.namespace;
     let workflow_id = command.workflow_id.clone();
     let workflow_type = command.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
     let named = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
-    check_ids(&workflow_id, &workflow_type, &namespace, at.limits.id_bytes_max).map_err(bad)?;
+    check_ids(&workflow_id, &workflow_type, namespace, at.limits.id_bytes_max).map_err(bad)?;
 
     let timeout = |value: Option<Duration>, what: &str| {
         validate::duration(value.as_ref())
@@ -137,7 +141,7 @@ fn check(
     }
     cron::validate(&command.cron_schedule, at.now)
         .map_err(|error| bad(invalid("CronSchedule", error.text().to_owned())))?;
-    validate::search_attributes::check(command.search_attributes.as_ref(), at).map_err(|error| {
+    check_search_attributes(draft, command, target).map_err(|error| {
         let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {named}");
         CommandFailure::new(Cause::BadSearchAttributes, message)
     })?;
@@ -159,6 +163,21 @@ fn check(
     let run = command.workflow_run_timeout.as_ref();
     command.workflow_task_timeout = new_run::task_timeout(command.workflow_task_timeout.as_ref(), run, at.limits);
     Ok(())
+}
+
+/// The attributes must be registered in the child's namespace.
+fn check_search_attributes(
+    draft: &Draft<'_>,
+    command: &StartChildWorkflowExecutionCommandAttributes,
+    target: &ChainId,
+) -> Result<(), String> {
+    let (at, attributes) = (draft.at(), command.search_attributes.as_ref());
+    if target.namespace_id == draft.id().namespace_id {
+        return validate::search_attributes::check(attributes, at);
+    }
+    let bare = Namespace { name: target.namespace.clone(), ..Namespace::default() };
+    let namespace = at.namespaces.by_id(&target.namespace_id).unwrap_or(&bare);
+    validate::search_attributes::check(attributes, &Stamp { namespace, ..at.clone() })
 }
 
 fn check_ids(workflow_id: &str, workflow_type: &str, namespace: &str, limit: usize) -> Result<(), String> {

@@ -65,7 +65,7 @@ impl Draft<'_> {
             let id = run.head.next_event_id;
             run.head.next_event_id += 1;
             event.event_id = id;
-            event.task_id = id;
+            event.task_id = run.task_id(id);
             match event::link(&mut event) {
                 Link::Started(scheduled_id) => {
                     writing.started_ids.insert(scheduled_id, id);

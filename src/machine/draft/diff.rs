@@ -50,6 +50,9 @@ impl Draft<'_> {
         }
         let Some(run) = self.chain.runs.get(&record.current_run_id) else { return };
         record.current_status = run.head.status;
+        if !run.is_running() {
+            record.last_task_id = run.last_task_id();
+        }
         record.current_start_time = Some(crate::stamp::timestamp(run.start_time));
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);

@@ -68,7 +68,8 @@ impl Draft<'_> {
             return;
         }
         if let Some(task) = self.soft_mut(run_id).speculative.take() {
-            self.add_event(run_id, answer::scheduled_event(&task));
+            let event = answer::scheduled_event(self.run(run_id), &task);
+            self.add_event(run_id, event);
         }
     }
 

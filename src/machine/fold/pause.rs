@@ -1,5 +1,7 @@
 //! A run that is paused: no task of it is handed out until it goes on.
 
+use alloc::vec::Vec;
+
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionPausedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionPauseInfo;
@@ -28,5 +30,11 @@ pub fn unpaused(run: &mut Run) {
     run.head.pause = None;
     run.head.pause_request_id.clear();
     restamp(run, |_| true);
+    let exempt = run.activities.iter().filter(|(_, activity)| activity.exempt_from_workflow_pause);
+    for id in exempt.map(|(id, _)| *id).collect::<Vec<i64>>() {
+        if let Some(activity) = run.activities.get_mut(&id) {
+            activity.exempt_from_workflow_pause = false;
+        }
+    }
     note_pauses(run);
 }

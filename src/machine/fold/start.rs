@@ -35,7 +35,11 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         worker_version: started.source_version_stamp.clone(),
         ..record::Head::default()
     };
-    let fields = record::Fields { memo: started.memo.clone(), search_attributes: started.search_attributes.clone() };
+    let fields = record::Fields {
+        memo: started.memo.clone(),
+        search_attributes: started.search_attributes.clone(),
+        ..record::Fields::default()
+    };
     let mut run = assemble(id, event, head.into(), Arc::new(fields))?;
     if started.versioning_override.is_some() {
         builds::note_override(&mut run, limits);
@@ -82,7 +86,7 @@ pub fn first_event(run: &Run) -> HistoryEvent {
     let attributes = Attributes::WorkflowExecutionStartedEventAttributes((*run.started).clone());
     HistoryEvent {
         event_id: 1,
-        task_id: 1,
+        task_id: run.task_id(1),
         links: run.links.to_vec(),
         user_metadata: run.user_metadata.as_deref().cloned(),
         ..event::new(run.first_event_time, attributes)

@@ -74,6 +74,11 @@ pub(super) fn reapply(
     }
 }
 
+/// Whether the request reapplies no event at all, not even those of children.
+pub(super) fn excludes_everything(request: &ResetWorkflowExecutionRequest) -> bool {
+    excluded(request).everything
+}
+
 fn excluded(request: &ResetWorkflowExecutionRequest) -> Excluded {
     let has = |kind: Exclude| request.reset_reapply_exclude_types.contains(&kind.into());
     let by_type = request.reset_reapply_type();

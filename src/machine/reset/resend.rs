@@ -38,7 +38,8 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<HistoryE
                     child_workflow_only: a.child_workflow_only,
                     request_id: ids::derived(run_id, id),
                 };
-                send(draft, run_id, target.workflow_id, input::Kind::SignalExternal(message));
+                let chain = chain_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, chain, input::Kind::SignalExternal(message));
             }
             Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a))
                 if run.external_cancels.contains(&id) =>
@@ -52,14 +53,20 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<HistoryE
                     reason: a.reason.clone(),
                     request_id: ids::derived(run_id, id),
                 };
-                send(draft, run_id, target.workflow_id, input::Kind::CancelExternal(message));
+                let chain = chain_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, chain, input::Kind::CancelExternal(message));
             }
             _ => {}
         }
     }
 }
 
-fn send(draft: &mut Draft<'_>, run_id: &str, workflow_id: String, kind: input::Kind) {
-    let target = ChainId { workflow_id, ..draft.id().clone() };
+/// The target that an initiated event names. The event leaves the name of the run's own namespace empty.
+fn chain_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> ChainId {
+    let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
+    ChainId { namespace_id: namespace_id.into(), workflow_id, namespace: namespace.into() }
+}
+
+fn send(draft: &mut Draft<'_>, run_id: &str, target: ChainId, kind: input::Kind) {
     draft.send(run_id, target, Input { kind: Some(kind), ..Input::default() });
 }

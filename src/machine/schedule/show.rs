@@ -20,6 +20,7 @@ use super::{
 use crate::chain::Schedule;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos, timestamp};
+use crate::validate::search_attributes::with_registered_types;
 use crate::{Step, reply};
 
 /// The memo field under which a listing carries a `ScheduleListInfo`.
@@ -130,7 +131,8 @@ fn record_with(chain: &ChainId, schedule: &Schedule, times: Vec<UnixNanos>) -> r
     let (definition, head) = (&schedule.definition, &schedule.head);
     let mut memo = definition.memo.clone().unwrap_or_default();
     memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
-    let mut attributes = definition.search_attributes.clone().unwrap_or_default();
+    let attributes = with_registered_types(definition.search_attributes.as_ref(), &definition.registered_types);
+    let mut attributes = attributes.unwrap_or_default();
     let paused = head.state.as_ref().is_some_and(|state| state.paused);
     for (name, kind, value) in [
         ("TemporalNamespaceDivision", "Keyword", alloc::format!("{NAMESPACE_DIVISION:?}")),

@@ -437,6 +437,23 @@ mod tests {
         );
     }
 
+    /// Temporal 1.31 matches only the second occurrence in these zones; docs/compatibility.md lists the difference.
+    #[test]
+    fn a_repeated_time_also_matches_twice_east_of_greenwich() {
+        for (spec, after, expected) in [
+            ("TZ=Europe/Berlin 0 2 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
+            ("TZ=Europe/London 0 1 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
+            ("TZ=Europe/Helsinki 0 3 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
+            ("TZ=Australia/Sydney 0 2 * * *", "2027-04-03T00:00:00Z", ["2027-04-03T15:00:00Z", "2027-04-03T16:00:00Z"]),
+        ] {
+            assert_eq!(times(&cron(spec), after, 2), expected, "{spec}");
+        }
+        assert_eq!(
+            times(&cron("TZ=Europe/Berlin 0 * * * *"), "2027-10-30T22:30:00Z", 4),
+            ["2027-10-30T23:00:00Z", "2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z", "2027-10-31T02:00:00Z"]
+        );
+    }
+
     #[test]
     fn intervals_count_from_the_epoch_and_unite_with_calendars() {
         let spec = ScheduleSpec { interval: [every(3_600, 600)].into(), ..cron("5 * * * *") };

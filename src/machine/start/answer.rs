@@ -120,7 +120,7 @@ fn first_events(run: &Run) -> Option<Vec<HistoryEvent>> {
         return None;
     }
     let started = task.started_event.clone()?;
-    Some(vec![fold::start::first_event(run), task_answer::scheduled_event(task), started])
+    Some(vec![fold::start::first_event(run), task_answer::scheduled_event(run, task), started])
 }
 
 fn eager_task(draft: &Draft<'_>, run: &Run, events: Vec<HistoryEvent>) -> Option<PollWorkflowTaskQueueResponse> {

@@ -1,10 +1,12 @@
 //! Search attributes: known names, values of the registered type, sizes.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+use bytes::Bytes;
 use prost::Message;
 
 use super::json::{self, Value};
@@ -77,7 +79,7 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Re
         if !fits(payload, value_type) {
             // It may have been defined again with another type.
             at.namespaces.note_missing();
-            let type_name = crate::command::camel(value_type.as_str_name().trim_start_matches("INDEXED_VALUE_TYPE_"));
+            let type_name = type_name(value_type);
             let text = String::from_utf8_lossy(&payload.data);
             let value = json::parse(&text).map_or_else(|| text.to_string(), |value| value.to_string());
             return Err(format!("invalid value for search attribute {name} of type {type_name}: {value}"));
@@ -100,6 +102,53 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
         return Err(format!("total size of search attributes {bytes} exceeds size limit {limit}"));
     }
     Ok(())
+}
+
+/// The registered types of the attributes whose payloads name another type or none. An attribute that is no longer
+/// registered keeps its entry from `previous`.
+pub(crate) fn registered_types(
+    attributes: Option<&SearchAttributes>,
+    previous: &BTreeMap<String, i32>,
+    at: &Stamp<'_>,
+) -> BTreeMap<String, i32> {
+    let entry = |(name, payload): (&String, &Payload)| {
+        let registered = match type_of(name, at) {
+            Some(kind) if payload.metadata.get("type").is_some_and(|sent| sent == type_name(kind)) => return None,
+            Some(kind) => i32::from(kind),
+            None => *previous.get(name)?,
+        };
+        Some((name.clone(), registered))
+    };
+    attributes.iter().flat_map(|attributes| &attributes.indexed_fields).filter_map(entry).collect()
+}
+
+/// The attributes as visibility stores them: each payload names its registered type.
+pub(crate) fn with_registered_types(
+    attributes: Option<&SearchAttributes>,
+    types: &BTreeMap<String, i32>,
+) -> Option<SearchAttributes> {
+    let mut attributes = attributes?.clone();
+    for (name, kind) in types {
+        if let (Some(payload), Ok(kind)) = (attributes.indexed_fields.get_mut(name), IndexedValueType::try_from(*kind))
+        {
+            payload.metadata.insert("type".into(), Bytes::from_static(type_name(kind).as_bytes()));
+        }
+    }
+    Some(attributes)
+}
+
+/// The type as payload metadata and error messages spell it.
+fn type_name(kind: IndexedValueType) -> &'static str {
+    match kind {
+        IndexedValueType::Unspecified => "Unspecified",
+        IndexedValueType::Text => "Text",
+        IndexedValueType::Keyword => "Keyword",
+        IndexedValueType::Int => "Int",
+        IndexedValueType::Double => "Double",
+        IndexedValueType::Bool => "Bool",
+        IndexedValueType::Datetime => "Datetime",
+        IndexedValueType::KeywordList => "KeywordList",
+    }
 }
 
 fn is_ours(name: &str) -> bool {
@@ -211,7 +260,6 @@ pub(crate) fn json_payload(text: &str) -> Payload {
 mod tests {
     use super::*;
     use crate::stamp::Namespace;
-    use alloc::collections::BTreeMap;
 
     #[derive(Debug)]
     struct NoNamespaces;

@@ -72,7 +72,7 @@ fn virtual_events(
     is_soft: bool,
 ) -> Vec<HistoryEvent> {
     if task.attempt > 1 || run.speculative.is_some() {
-        vec![scheduled_event(task), started_event.clone()]
+        vec![scheduled_event(run, task), started_event.clone()]
     } else if is_soft {
         vec![started_event.clone()]
     } else {
@@ -81,7 +81,7 @@ fn virtual_events(
 }
 
 /// The scheduled event of a task, as it is or will be written.
-pub(crate) fn scheduled_event(task: &record::WorkflowTask) -> HistoryEvent {
+pub(crate) fn scheduled_event(run: &Run, task: &record::WorkflowTask) -> HistoryEvent {
     let attributes = WorkflowTaskScheduledEventAttributes {
         task_queue: task.queue.clone(),
         start_to_close_timeout: task.start_to_close_timeout,
@@ -90,7 +90,7 @@ pub(crate) fn scheduled_event(task: &record::WorkflowTask) -> HistoryEvent {
     let time = task.scheduled_time.as_ref().map_or(0, nanos);
     HistoryEvent {
         event_id: task.scheduled_event_id,
-        task_id: task.scheduled_event_id,
+        task_id: run.task_id(task.scheduled_event_id),
         ..event::new(time, Attributes::WorkflowTaskScheduledEventAttributes(attributes))
     }
 }

@@ -238,7 +238,8 @@ fn write_owed(draft: &mut Draft<'_>, run_id: &str, task: &record::WorkflowTask) 
     let Some(started_event) = task.started_event.as_ref().filter(|_| task.attempt > 1) else {
         return (task.scheduled_event_id, task.started_event_id);
     };
-    let scheduled = draft.add_event(run_id, answer::scheduled_event(task));
+    let scheduled_event = answer::scheduled_event(draft.run(run_id), task);
+    let scheduled = draft.add_event(run_id, scheduled_event);
     let started = draft.add_event(run_id, started_event.clone());
     draft.end_batch(run_id);
     (scheduled, started)

@@ -206,7 +206,7 @@ fn started_event(
     };
     HistoryEvent {
         event_id,
-        task_id: event_id,
+        task_id: run.task_id(event_id),
         ..event::new(at.now, Attributes::WorkflowTaskStartedEventAttributes(attributes))
     }
 }

@@ -5,6 +5,7 @@
 //! | `advance 5s` | lets time go by |
 //! | `wake`, `failover`, `limit name=value` | wakes the chain; forgets what is in memory only; changes a limit |
 //! | `start`, `signal-with-start`, `signal`, `cancel`, `terminate`, `delete`, `purge` | clients |
+//! | `task-ids r1` | prints the task ids of the events of a run |
 //! | `raze` | the chain's namespace is gone |
 //! | `update u1 [wait=accepted]`, `poll-update u1`, `update-with-start u1` | clients; the script sees the first answer, and later what the step tells of updates |
 //! | `reset event=4 [exclude=signal,update]` | a client |
@@ -89,6 +90,11 @@ impl Commands {
                 let nanos = span(line.what()).unwrap_or_else(|| panic!("{script}: no time: {line:?}"));
                 self.shell.caller_timeout_ms = (nanos / 1_000_000) as u64;
                 "set\n".into()
+            }
+            "task-ids" => {
+                let store = self.shell.store(&chain_of(line)).expect("a workflow of that id");
+                let events = store.batches(&self.names.id(line.what())).into_iter().flatten();
+                format!("{:?}\n", events.map(|event| event.task_id).collect::<Vec<_>>())
             }
             "deliver" => self.deliver(),
             "deliver-only" => self.deliver_only(line),
@@ -314,6 +320,7 @@ impl Commands {
                 limits.queue_priority_levels.insert("urgent".into(), levels);
             }
             "eager_activities" => limits.eager_activities = number != 0,
+            "cross_namespace_commands" => limits.cross_namespace_commands = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,
             "search_attribute_bytes_max" => limits.search_attribute_bytes_max = number as usize,
             "activity_failure_bytes_max" => limits.activity_failure_bytes_max = number as usize,

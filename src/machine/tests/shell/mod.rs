@@ -20,7 +20,7 @@ use bristlecone_machine::row::TaskKey;
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::stamp::NamespaceLookup;
 use bristlecone_machine::{Chain, Deadlines, Limits, Namespace, Row, Stamp, UpdateNews, check, deadline, step};
-use bristlecone_proto::chain::{Answer, ChainId, Forget, Input, Origin, Reply, RunHistory, Wake, input};
+use bristlecone_proto::chain::{Answer, ChainId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -31,6 +31,8 @@ use store::Store;
 pub const SECOND: i64 = 1_000_000_000;
 /// 2026-01-01T00:00:00Z.
 pub const START: i64 = 1_767_225_600 * SECOND;
+
+const OTHER: &str = "other/";
 
 #[derive(Debug)]
 struct TwoNamespaces;
@@ -46,7 +48,7 @@ impl NamespaceLookup for TwoNamespaces {
     }
 }
 
-/// All chains of a namespace, by workflow id.
+/// All chains by workflow id; those of the namespace `other` have the prefix `other/`.
 #[derive(Debug)]
 pub struct Shell {
     pub now: i64,
@@ -109,11 +111,12 @@ impl Shell {
         });
         let needed = runs_needed(&input, held.chain.record.as_ref());
         held.load(&needed);
+        let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
         let at = Stamp {
             now: self.now,
             seed: self.inputs,
             limits: &self.limits,
-            namespace: &self.namespace,
+            namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },
             namespaces: &TwoNamespaces,
             caller_timeout_ms: self.caller_timeout_ms,
         };
@@ -167,7 +170,7 @@ impl Shell {
             let sends = held.chain.sends.iter();
             sends
                 .map(|(sequence, send)| {
-                    let target = send.target.as_ref().map(|target| target.workflow_id.clone()).unwrap_or_default();
+                    let target = send.target.as_ref().map(name_of).unwrap_or_default();
                     (workflow_id.clone(), *sequence, target)
                 })
                 .collect()
@@ -178,14 +181,19 @@ impl Shell {
     /// Delivers one outbox row; returns what it did at the target.
     pub fn deliver(&mut self, sender: &str, sequence: u64) -> (String, Outcome) {
         let send = self.chains[sender].chain.sends.get(&sequence).expect("the row waits").clone();
-        let target = send.target.expect("a message has a target").workflow_id;
+        let target = name_of(&send.target.expect("a message has a target"));
         let origin = Origin { sender: Some(chain_id(sender)), sequence, ..Origin::default() };
         let mut input = Input { origin: Some(origin), ..send.input.expect("a message has an input") };
         if let Some(input::Kind::Reset(reset)) = &mut input.kind {
             let execution = reset.request.as_ref().and_then(|request| request.workflow_execution.clone());
             reset.runs = self.histories(&target, &execution.unwrap_or_default().run_id);
         }
-        let outcome = self.send(&target, input);
+        let mut outcome = self.send(&target, input);
+        if let Some(reply::Kind::ChildOutcome(child)) = &mut outcome.reply.kind {
+            let mut events = self.chains[&target].store.batches(&child.run_id).into_iter().flatten();
+            let close_event = events.find(|event| event.event_id == child.close_event_id);
+            child.close_event = close_event.unwrap_or_default().encode_to_vec().into();
+        }
         (target, outcome)
     }
 
@@ -292,7 +300,17 @@ impl Held {
     }
 }
 
+/// The inverse of [`chain_id`].
+fn name_of(chain: &ChainId) -> String {
+    let prefix = if chain.namespace_id == "other-namespace-id" { OTHER } else { "" };
+    format!("{prefix}{}", chain.workflow_id)
+}
+
 pub fn chain_id(workflow_id: &str) -> ChainId {
+    if let Some(workflow_id) = workflow_id.strip_prefix(OTHER) {
+        let (namespace_id, namespace) = ("other-namespace-id".into(), "other".into());
+        return ChainId { namespace_id, workflow_id: workflow_id.into(), namespace };
+    }
     ChainId { namespace_id: "namespace-id".into(), workflow_id: workflow_id.into(), namespace: "default".into() }
 }
 

@@ -102,6 +102,10 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
 
 fn reply_text(reply: &Reply) -> String {
     match &reply.kind {
+        // The encoded event shows up in the parent's history.
+        Some(reply::Kind::ChildOutcome(child)) if child.next_run_id.is_empty() => {
+            format!("ChildOutcome in event {} of {}", child.close_event_id, child.run_id)
+        }
         Some(reply::Kind::Rejected(rejection)) => {
             let detail = rejection.detail.as_ref().map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
             let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();

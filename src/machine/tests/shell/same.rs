@@ -50,6 +50,7 @@ fn assert_rows<K: Ord + Clone + Debug, V: Clone + Debug + PartialEq>(what: &str,
 pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits) {
     let ids: Vec<i64> = batches.iter().flatten().map(|event| event.event_id).collect();
     assert_eq!(ids, (1..run.head.next_event_id).collect::<Vec<_>>(), "event ids");
+    assert!(batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id), "task ids of {}", run.id);
     let buffered: Vec<HistoryEvent> = run.buffered.iter().map(|(_, event)| event.clone()).collect();
     let replayed = rebuild(&run.id, batches, &buffered, limits).expect("history begins with a first event");
     assert_eq!(told_head(run), told_head(&replayed), "head of {}", run.id);
@@ -85,6 +86,7 @@ fn told_head(run: &Run) -> record::Head {
     let mut head = record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
+        task_id_base: 0,
         transitions: 0,
         sticky: None,
         buffered_count: 0,
@@ -117,6 +119,7 @@ fn told_head(run: &Run) -> record::Head {
 
 fn told_fields(run: &Run) -> record::Fields {
     let mut fields = (*run.fields).clone();
+    fields.registered_types.clear();
     if let Some(attributes) = &mut fields.search_attributes {
         attributes.indexed_fields.remove("TemporalReportedProblems");
         attributes.indexed_fields.remove("TemporalPauseInfo");

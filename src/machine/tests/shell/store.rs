@@ -118,7 +118,7 @@ impl Store {
                 task.map(|task| task.scheduled_event_id).into_iter().collect::<Vec<_>>()
             );
             let activities: BTreeSet<i64> =
-                run.activities.iter().filter(|(_, it)| it.offered && !run.is_paused()).map(|(id, _)| *id).collect();
+                run.activities.iter().filter(|(_, it)| it.offered && !run.holds_back(it)).map(|(id, _)| *id).collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
         }
     }
