@@ -23,6 +23,12 @@ const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,op
                      openraft::engine::handler::replication_handler=error,openraft::replication=error,\
                      openraft::replication::snapshot_transmitter=warn";
 
+/// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node stops
+/// or a replica moves. These modules log nothing else that matters: the caller gets the same error as a result, and a
+/// group that fails is reported through `Observer::fatal`.
+const STOPPED_GROUP: &str =
+    "openraft::raft::raft_inner=off,openraft::raft::stream_append=off,openraft::core::heartbeat::worker=off";
+
 /// Starts logging to standard error.
 ///
 /// `level` is `trace` … `error`, `off` (or `never`), or filter directives such as `info,bristlecone::shard=debug`.
@@ -44,9 +50,9 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
 
 pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let directives = match level {
-        "never" => "off".to_string(),
-        "off" | "error" => level.to_string(),
-        "trace" | "debug" | "info" | "warn" => format!("{level},{QUIET}"),
+        "never" | "off" => "off".to_string(),
+        "error" => format!("error,{STOPPED_GROUP}"),
+        "trace" | "debug" | "info" | "warn" => format!("{level},{QUIET},{STOPPED_GROUP}"),
         directives => directives.to_string(),
     };
     EnvFilter::try_new(&directives).map_err(|error| anyhow::anyhow!("log level {level:?}: {error}"))
