@@ -206,7 +206,8 @@ impl Cluster {
     fn assemble(&self, chain: &ChainId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let page = delivery.events.unwrap_or_default();
+        let events_max = self.settings_of(&chain.namespace).edge.workflow_task_page_max;
+        let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let (history, next_page_token) = self
             .first_page(chain, &token.run_id, events, page, started.virtual_events)
@@ -248,7 +249,7 @@ impl Cluster {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page = delivery.events.unwrap_or_default();
+        let page = (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).edge.query_task_page_max);
         let (history, next_page_token) =
             self.first_page(&chain, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {
@@ -266,18 +267,23 @@ impl Cluster {
     }
 
     /// The events of a page from `first` on, with the virtual ones at its end when nothing is left; else
-    /// the token with which the worker gets the rest.
+    /// the token with which the worker gets the rest. The page ends with the batch that reaches `events_max`.
     fn first_page(
         &self,
         chain: &ChainId,
         run_id: &str,
         (first, end): (i64, i64),
-        page: EventPage,
+        (mut page, events_max): (EventPage, u32),
         virtual_events: Vec<HistoryEvent>,
     ) -> Result<(History, Bytes)> {
         let mut events = Vec::new();
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|error| damaged(&error))?;
+            let is_full = events.len() >= events_max.max(1) as usize;
+            if let Some(next) = batch.events.first().filter(|next| is_full && next.event_id < end) {
+                page.next_event_id = next.event_id;
+                break;
+            }
             events.extend(batch.events.into_iter().filter(|event| first <= event.event_id && event.event_id < end));
         }
         if page.next_event_id == 0 {

@@ -85,8 +85,14 @@ pub struct EdgeSettings {
     /// its caller's deadline it ends (`activity.longPollBuffer`).
     pub activity_wait_ms: i64,
     pub activity_wait_tail_ms: i64,
-    /// Events of one page of a history (`limit.historyMaxPageSize`).
-    pub history_page_max: u32,
+    /// Events in a page of history when the request names no size (`frontend.historyMaxPageSize`).
+    pub history_page_default: u32,
+    /// Events that come with a workflow task (`limit.historyMaxPageSize`) and with a query task
+    /// (`matching.historyMaxPageSize`); the worker fetches the rest. Values above 256 act as 256.
+    pub workflow_task_page_max: u32,
+    pub query_task_page_max: u32,
+    /// Whether histories are returned as encoded batches in `raw_history` (`frontend.sendRawWorkflowHistory`).
+    pub raw_history: bool,
     /// Rows of one page of a listing (`frontend.visibilityMaxPageSize`).
     pub listing_page_max: u32,
     /// Least retention of a namespace, milliseconds (`system.namespaceMinRetentionLocal`).
@@ -181,7 +187,10 @@ impl Default for EdgeSettings {
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
             activity_wait_tail_ms: 1_000,
-            history_page_max: 256,
+            history_page_default: 256,
+            workflow_task_page_max: 256,
+            query_task_page_max: 256,
+            raw_history: false,
             listing_page_max: 1_000,
             retention_ms_min: 3_600_000,
             bad_binaries_max: 10,

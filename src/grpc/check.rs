@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::{Result, search_attributes};
 use crate::dynamic::Settings;
+use crate::meta::MetaView;
 
 /// The execution that a request is about; an empty run id is the current run.
 pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) -> Result<&'a WorkflowExecution> {
@@ -123,25 +124,31 @@ fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::r
     Ok(())
 }
 
-/// Notes with each value what its type is: readers of histories and listings decode by it.
+/// Adds the registered type to each value that names none, because readers of histories decode by it. A type that the
+/// caller sent is kept: it is part of a typed key in some SDKs.
 pub fn note_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
     let Some(attributes) = attributes else { return };
     for (name, payload) in &mut attributes.indexed_fields {
         if let Some(kind) = search_attributes::type_of(name, namespace) {
-            payload.metadata.insert("type".to_owned(), Bytes::from(format!("{kind:?}")));
+            payload.metadata.entry("type".to_owned()).or_insert_with(|| Bytes::from(format!("{kind:?}")));
         }
     }
 }
 
-/// The same for whatever search attributes a worker's commands set.
-pub fn note_types_in_commands(commands: &mut [Command], namespace: &record::Namespace) {
+/// The same for whatever search attributes a worker's commands set. A child goes by its own namespace.
+pub fn note_types_in_commands(commands: &mut [Command], namespace: &record::Namespace, meta: &MetaView) {
     for command in commands {
         let attributes = match &mut command.attributes {
             Some(Attributes::UpsertWorkflowSearchAttributesCommandAttributes(upsert)) => {
                 upsert.search_attributes.as_mut()
             }
             Some(Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(next)) => next.search_attributes.as_mut(),
-            Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) => child.search_attributes.as_mut(),
+            Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) => {
+                #[expect(deprecated, reason = "it is the only way to name another namespace")]
+                let of_child = meta.namespace(&child.namespace).map_or(namespace, |entry| &entry.record);
+                note_types(child.search_attributes.as_mut(), of_child);
+                continue;
+            }
             _ => None,
         };
         note_types(attributes, namespace);

@@ -28,10 +28,10 @@ use std::time::Duration;
 use bristlecone_machine::reply;
 use bristlecone_proto::chain::{ChainId, HistoryEnd, HistoryHead, HistoryPageToken};
 use bristlecone_proto::node::EventPage;
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::HistoryEventFilterType;
+use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
+use bristlecone_proto::temporal::api::enums::v1::{EncodingType, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -49,6 +49,9 @@ pub struct HistoryResponse {
     /// An encoded `temporal.api.history.v1.History`: there even when it is empty.
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub history: Option<Bytes>,
+    /// The batches instead of `history`, with `frontend.sendRawWorkflowHistory`. Never set when reading backward.
+    #[prost(message, repeated, tag = "2")]
+    pub raw_history: Vec<DataBlob>,
     #[prost(bytes = "bytes", tag = "3")]
     pub next_page_token: Bytes,
 }
@@ -87,11 +90,13 @@ pub(super) struct Reading {
     pub wait: bool,
     /// How long it may wait at most.
     pub wait_max: Duration,
+    /// Whether reading forward returns encoded batches.
+    pub raw: bool,
 }
 
 /// The events of a page, encoded, and where the next one begins.
 struct Page {
-    history: Bytes,
+    batches: Vec<Bytes>,
     next: Option<HistoryPageToken>,
 }
 
@@ -105,28 +110,29 @@ impl Reading {
         (tokens, settings): (&Tokens, &Settings),
     ) -> Result<Self> {
         let token = if token.is_empty() { None } else { Some(open(&chain, &execution.run_id, token, tokens)?) };
-        let page_events_max = settings.edge.history_page_max.clamp(1, PAGE_EVENTS_MAX);
-        let page_events = u32::try_from(page_size).ok().filter(|size| *size > 0).unwrap_or(page_events_max);
+        let page_events = u32::try_from(page_size).ok().filter(|size| *size > 0);
         Ok(Self {
             chain,
             execution,
-            page_events: page_events.min(page_events_max),
+            page_events: page_events.unwrap_or(settings.edge.history_page_default).clamp(1, PAGE_EVENTS_MAX),
             token,
             filter: HistoryEventFilterType::AllEvent,
             wait: false,
             wait_max: Duration::from_millis(settings.edge.history_wait_ms.unsigned_abs()),
+            raw: settings.edge.raw_history,
         })
     }
 
     /// Oldest first.
     pub async fn forward(self, source: &impl Histories, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
+        let raw = self.raw;
         let page = match self.filter {
             HistoryEventFilterType::CloseEvent => self.close_event(source, call).await?,
             HistoryEventFilterType::Unspecified | HistoryEventFilterType::AllEvent => {
                 self.all_events(source, call).await?
             }
         };
-        Ok(seal(page, tokens))
+        Ok(seal(page, raw, tokens))
     }
 
     /// Newest first; events within a batch too.
@@ -147,7 +153,7 @@ impl Reading {
         }
         token.end_event_id = page.next_event_id;
         let next = (page.next_event_id > token.next_event_id).then_some(token);
-        Ok(seal(Page { history: encode(events), next }, tokens))
+        Ok(seal(Page { batches: vec![encode(events)], next }, false, tokens))
     }
 
     async fn all_events(self, source: &impl Histories, call: &Call) -> Result<Page> {
@@ -171,16 +177,16 @@ impl Reading {
         }
         if token.next_event_id >= token.end_event_id {
             let next = token.running.then_some(token);
-            return Ok(Page { history: Bytes::new(), next });
+            return Ok(Page { batches: Vec::new(), next });
         }
         let page = source.events(&self.chain, &token, self.page_events, false, call.answer_by()).await?;
-        let mut history = join(page.batches);
+        let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
-            return Ok(Page { history: history.freeze(), next: Some(token) });
+            return Ok(Page { batches, next: Some(token) });
         }
         token.next_event_id = token.end_event_id;
-        append(&mut history, std::mem::take(&mut token.virtual_events));
+        append(&mut batches, std::mem::take(&mut token.virtual_events));
         if with_virtual && token.running {
             let events = match virtual_events {
                 Some(events) => events,
@@ -191,15 +197,15 @@ impl Reading {
                         // More was written while the reader took its pages: this was not the last one.
                         token.end_event_id = end.next_event_id;
                         token.running = end.running;
-                        return Ok(Page { history: history.freeze(), next: Some(token) });
+                        return Ok(Page { batches, next: Some(token) });
                     }
                     end.virtual_events
                 }
             };
-            append(&mut history, events);
+            append(&mut batches, events);
         }
         let next = (self.wait && token.running).then_some(token);
-        Ok(Page { history: history.freeze(), next })
+        Ok(Page { batches, next })
     }
 
     async fn close_event(self, source: &impl Histories, call: &Call) -> Result<Page> {
@@ -216,13 +222,17 @@ impl Reading {
         };
         let token = token_at(&self.chain, &end, end.last_batch_id);
         if end.running {
-            return Ok(Page { history: Bytes::new(), next: self.wait.then_some(token) });
+            return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
         let page = source.events(&self.chain, &token, PAGE_EVENTS_MAX, false, call.answer_by()).await?;
         let last = page.batches.into_iter().next_back().ok_or_else(damaged)?;
+        if self.raw {
+            // As in Temporal 1.31: the whole batch, of which clients take the last event.
+            return Ok(Page { batches: vec![last], next: None });
+        }
         let close = History::decode(last).map_err(|_| damaged())?.events.pop();
         let told = |event| if call.follows_runs { event } else { followed::retold(event) };
-        Ok(Page { history: encode(close.into_iter().map(told).collect()), next: None })
+        Ok(Page { batches: vec![encode(close.into_iter().map(told).collect())], next: None })
     }
 }
 
@@ -265,9 +275,18 @@ fn open(chain: &ChainId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<
     Ok(token)
 }
 
-fn seal(page: Page, tokens: &Tokens) -> HistoryResponse {
+fn seal(page: Page, raw: bool, tokens: &Tokens) -> HistoryResponse {
     let next_page_token = page.next.map(|token| tokens.seal(&token)).unwrap_or_default();
-    HistoryResponse { history: Some(page.history), next_page_token }
+    if !raw {
+        return HistoryResponse {
+            history: Some(page.batches.concat().into()),
+            raw_history: Vec::new(),
+            next_page_token,
+        };
+    }
+    let blob = |data| DataBlob { encoding_type: EncodingType::Proto3.into(), data };
+    let raw_history = page.batches.into_iter().map(blob).collect();
+    HistoryResponse { history: Some(Bytes::new()), raw_history, next_page_token }
 }
 
 fn head(execution: &WorkflowExecution) -> HistoryHead {
@@ -291,16 +310,10 @@ fn token_at(chain: &ChainId, end: &HistoryEnd, next_event_id: i64) -> HistoryPag
     }
 }
 
-fn join(batches: Vec<Bytes>) -> BytesMut {
-    let mut joined = BytesMut::with_capacity(batches.iter().map(Bytes::len).sum());
-    for batch in batches {
-        joined.put(batch);
+fn append(batches: &mut Vec<Bytes>, events: Vec<HistoryEvent>) {
+    if !events.is_empty() {
+        batches.push(encode(events));
     }
-    joined
-}
-
-fn append(history: &mut BytesMut, events: Vec<HistoryEvent>) {
-    History { events }.encode(history).expect("a BytesMut grows as needed");
 }
 
 fn encode(events: Vec<HistoryEvent>) -> Bytes {

@@ -9,7 +9,7 @@ use bristlecone_machine::stamp;
 use bristlecone_proto::chain::Rejection;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowExecution, WorkflowType};
-use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::filter::v1::StartTimeFilter;
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsResponse;
@@ -96,7 +96,10 @@ impl Edge {
         if !filter.group_by_status {
             return Ok(CountWorkflowExecutionsResponse { count: counted.count, groups: Vec::new() });
         }
-        let groups: Vec<AggregationGroup> = counted.groups.into_iter().map(|(status, n)| group(&status, n)).collect();
+        // In the order of the status numbers, as Temporal returns them; shards report them by name.
+        let names = (0..).map_while(|number: i32| Status::try_from(number).ok()).map(filter::status_name);
+        let groups: Vec<AggregationGroup> =
+            names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect();
         Ok(CountWorkflowExecutionsResponse { count: groups.iter().map(|group| group.count).sum(), groups })
     }
 

@@ -1,7 +1,7 @@
 //! From what a worker sends back (a token, or the ids of an activity) to the chain that waits for it.
 
 use bristlecone_machine::{reply, standalone};
-use bristlecone_proto::chain::{ActivityRef, ActivityTaskToken, ChainId};
+use bristlecone_proto::chain::{ActivityRef, ActivityTaskToken, ChainId, QueryTaskToken, Rejection, WorkflowTaskToken};
 
 use super::namespaces::chain_id;
 use super::{Edge, Result, activities, check, errors};
@@ -16,7 +16,22 @@ impl Edge {
         if token.is_empty() {
             return Err(reply::invalid_argument("Task token not set on request."));
         }
-        self.cluster().tokens().open(token).map_err(|BadToken| errors::bad_task_token())
+        self.cluster().tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
+    }
+
+    /// The error for a token that does not open as a `T`. A valid token of another kind of task is NOT_FOUND, as in
+    /// Temporal: the Go SDK reports a failed query replay through RespondWorkflowTaskFailed.
+    fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
+        let tokens = self.cluster().tokens();
+        let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()
+            || tokens.open::<ActivityTaskToken>(token).is_ok()
+            || tokens.open::<QueryTaskToken>(token).is_ok();
+        match T::KIND {
+            _ if !is_task_token => errors::bad_task_token(),
+            WorkflowTaskToken::KIND => reply::workflow_task_not_found(),
+            ActivityTaskToken::KIND => reply::activity_not_found(),
+            _ => reply::not_found("query task not found, or already expired"),
+        }
     }
 
     /// The activity that a token was given out for. `namespace` is the request's and may be empty.

@@ -2,6 +2,7 @@
 
 mod batch;
 mod bench;
+mod compatibility;
 mod configuration;
 mod connections;
 mod damage;

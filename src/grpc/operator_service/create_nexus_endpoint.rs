@@ -81,11 +81,31 @@ fn url_issue(url: &str, bytes_max: usize) -> Option<String> {
             && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
     let scheme = url.split_once(':').map(|(scheme, _)| scheme).filter(is_scheme).unwrap_or_default();
+    if let Some(error) = syntax_error(url, scheme) {
+        return Some(format!("invalid target URL: parse {url:?}: {error}"));
+    }
     let scheme = scheme.to_ascii_lowercase();
     if scheme != "http" && scheme != "https" {
         return Some(format!("invalid target URL scheme: {scheme:?}, expected http or https"));
     }
     url.parse::<http::Uri>().err().map(|error| format!("invalid target URL: {error}"))
+}
+
+/// Syntax errors that Temporal reports before it looks at the scheme, in the words of Go's URL parser.
+fn syntax_error(url: &str, scheme: &str) -> Option<String> {
+    if url.chars().any(|c| c.is_ascii_control()) {
+        return Some("net/url: invalid control character in URL".to_owned());
+    }
+    if url.starts_with(':') {
+        return Some("missing protocol scheme".to_owned());
+    }
+    let first_segment = url.split(['/', '?', '#']).next().unwrap_or_default();
+    if scheme.is_empty() {
+        return first_segment.contains(':').then(|| "first path segment in URL cannot contain colon".to_owned());
+    }
+    let host = url.strip_prefix(scheme)?.strip_prefix("://")?.split(['/', '?', '#']).next()?;
+    let invalid = host.chars().find(|c| " \\^`{|}".contains(*c))?;
+    Some(format!("invalid character {:?} in host name", invalid.to_string()))
 }
 
 #[cfg(test)]
@@ -143,9 +163,18 @@ mod tests {
         }
         assert_eq!(of(external("")), "empty target URL");
         assert_eq!(of(external(&"h".repeat(4097))), "target URL length exceeds limit of 4096");
-        for (bad, scheme) in [("ftp://a", "ftp"), ("localhost:80", "localhost"), ("example.com", ""), ("1:2", "")] {
+        for (bad, scheme) in [("ftp://a", "ftp"), ("localhost:80", "localhost"), ("example.com", ""), ("a/b:c", "")] {
             let expected = format!("invalid target URL scheme: {scheme:?}, expected http or https");
             assert_eq!(of(external(bad)), expected, "{bad}");
+        }
+        for (bad, error) in [
+            ("-http://a", "first path segment in URL cannot contain colon"),
+            ("1:2", "first path segment in URL cannot contain colon"),
+            ("://a", "missing protocol scheme"),
+            ("ftp://a\n", "net/url: invalid control character in URL"),
+            ("ftp://a b", "invalid character \" \" in host name"),
+        ] {
+            assert_eq!(of(external(bad)), format!("invalid target URL: parse {bad:?}: {error}"));
         }
         assert!(of(external("http://a b")).starts_with("invalid target URL: "));
     }

@@ -23,7 +23,14 @@ pub async fn handle(
     if request.run_id.is_empty() {
         return Err(reply::invalid_argument("run id is required when long poll token is provided"));
     }
-    let known = edge.open_change(&chain, &request.run_id, &request.long_poll_token)?;
+    let known = match edge.open_change(&chain, &request.run_id, &request.long_poll_token) {
+        Ok(known) => known,
+        Err(bad_token) => {
+            // NOT_FOUND for the activity takes precedence, as in Temporal 1.31.
+            edge.describe_standalone(&chain, request, call.answer_by()).await?;
+            return Err(bad_token);
+        }
+    };
     let _place = edge.wait_in(&request.namespace)?;
     let end = edge.await_change(&chain, &request.run_id, known, &call).await?;
     if end.next_event_id > known {

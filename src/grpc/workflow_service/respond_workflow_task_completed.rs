@@ -33,7 +33,7 @@ pub async fn handle(
     if !call.takes_eager_activities {
         request.commands.iter_mut().for_each(without_eager_start);
     }
-    check::note_types_in_commands(&mut request.commands, &namespace.record);
+    check::note_types_in_commands(&mut request.commands, &namespace.record, &edge.cluster().meta());
     if planted::has(Bug::StartedRewritten)
         && let Some(started) = &mut token.started_event
     {

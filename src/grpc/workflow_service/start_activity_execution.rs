@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::grpc::call::Call;
-use crate::grpc::{Edge, Result, activities, check, errors};
+use crate::grpc::{Edge, Result, activities, errors};
 
 pub async fn handle(
     edge: Edge,
@@ -23,7 +23,6 @@ pub async fn handle(
     if request.request_id.is_empty() {
         request.request_id = edge.cluster().new_id();
     }
-    check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let chain = activities::chain(&namespace.record, &request.activity_id);
     match edge.cluster().call(&chain, input::Kind::StartStandalone(request.into()), call.answer_by()).await? {
         Kind::StartStandalone(response) => Ok(response),
