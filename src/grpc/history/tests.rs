@@ -258,7 +258,8 @@ fn tokens_are_good_for_their_own_run_only() {
 
 #[test]
 fn an_empty_history_is_there() {
-    let wire = HistoryResponse { history: Some(Bytes::new()), next_page_token: Bytes::new() }.encode_to_vec();
+    let wire = HistoryResponse { raw_history: Vec::new(), history: Some(Bytes::new()), next_page_token: Bytes::new() }
+        .encode_to_vec();
     let decoded = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("the API's own message");
     assert_eq!(decoded.history, Some(History::default()));
 }

@@ -248,10 +248,10 @@ fn matches(text: &str, pattern: &str) -> bool {
 /// An attribute as SDKs send it.
 #[cfg(test)]
 pub(crate) fn json_payload(text: &str) -> Payload {
-    let encoding = (String::from("encoding"), bytes::Bytes::from_static(b"json/plain"));
+    let encoding = (String::from("encoding"), Bytes::from_static(b"json/plain"));
     Payload {
         metadata: [encoding].into_iter().collect(),
-        data: bytes::Bytes::copy_from_slice(text.as_bytes()),
+        data: Bytes::copy_from_slice(text.as_bytes()),
         ..Payload::default()
     }
 }
