@@ -45,7 +45,11 @@ pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> 
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
         let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
-        cluster.meta_call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await?;
+        match cluster.meta_call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
+            // An empty namespace can be removed completely before it is renamed.
+            Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
+            Ok(_) | Err(_) => {}
+        }
     }
     Ok(DeleteNamespaceResponse { deleted_namespace: new_name })
 }
