@@ -2,8 +2,10 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -16,6 +18,11 @@ use crate::memory::{self, Priority};
 /// The names under which health is asked for: the node as a whole, and its two services.
 const HEALTH_NAMES: [&str; 3] =
     ["", "temporal.api.workflowservice.v1.WorkflowService", "temporal.api.operatorservice.v1.OperatorService"];
+
+/// Starts of one namespace that a node works on at once however busy its CPU is: enough to fill the shards' batches.
+const STARTS_ASSURED: u64 = 48;
+/// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
+const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The edge of one node. Cheap to clone.
 #[derive(Clone)]
@@ -69,6 +76,28 @@ impl Edge {
         let Some((rpc, _)) = self.rpc else { return Ok(None) };
         let limit = self.cluster().settings_of(namespace).edge.waits.of_node(|| self.nodes());
         self.inner.waits.take(rpc, namespace, limit).map(Some)
+    }
+
+    /// A place for a start, to be kept until it is answered. When the CPU is the bottleneck, work queues up in the
+    /// runtime and not in a mailbox, so it has to be shed here.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED`: the namespace has many starts in flight, and the runtime is behind.
+    pub(super) async fn admit_start(&self, namespace: &str) -> Result<Option<Place>> {
+        let Some((rpc, _)) = self.rpc else { return Ok(None) };
+        let place = self.inner.waits.take(rpc, namespace, None)?;
+        if place.count() <= STARTS_ASSURED {
+            return Ok(Some(place));
+        }
+        // A start that is about to be rejected must not keep the next one out.
+        drop(place);
+        let yielded = Instant::now();
+        tokio::task::yield_now().await;
+        let limit = (yielded.elapsed() > SCHEDULING_DELAY_MAX).then_some(STARTS_ASSURED as f64);
+        self.inner.waits.take(rpc, namespace, limit).map(Some).map_err(|_| {
+            metrics::counter!("service_starts_shed").increment(1);
+            super::errors::overloaded("the node's CPU is saturated")
+        })
     }
 
     /// Nodes among which what the cluster takes is shared.

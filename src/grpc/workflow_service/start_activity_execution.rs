@@ -17,6 +17,7 @@ pub async fn handle(
     edge.check_standalone_activities(&request.namespace)?;
     let namespace = edge.namespace(&request.namespace)?;
     edge.check_load()?;
+    let _place = edge.admit_start(&request.namespace).await?;
     if !request.completion_callbacks.is_empty() {
         return Err(reply::invalid_argument("completion callbacks of standalone activities are not supported"));
     }

@@ -14,6 +14,7 @@ pub async fn handle(
     mut request: StartWorkflowExecutionRequest,
 ) -> Result<StartWorkflowExecutionResponse> {
     let namespace = edge.open_namespace(&request.namespace)?;
+    let _place = edge.admit_start(&request.namespace).await?;
     check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
     if !edge.cluster().settings_of(&request.namespace).edge.eager_start {
