@@ -236,13 +236,18 @@ fn nothing_tells_of_a_machine() {
     none(found);
 }
 
-/// Every path that the two guides name exists.
+/// Every path that the documentation names or links to exists.
 #[test]
 fn the_guides_name_what_is_there() {
-    let tops = ["src/", "storage/", "raft/", "proto/", "cluster-tests/", "scripts/"];
+    let tops = ["src/", "storage/", "raft/", "proto/", "cluster-tests/", "scripts/", "docs/"];
     let mut found = Vec::new();
-    for guide in ["README.md", "ARCHITECTURE.md"] {
-        let text = fs::read_to_string(root().join(guide)).expect("it is there");
+    for (guide, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
+        let dir = root().join(&guide).with_file_name("");
+        for link in text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()) {
+            if !link.contains("://") && !dir.join(link).exists() {
+                found.push(format!("{guide} links to {link}"));
+            }
+        }
         for word in text.split('`').skip(1).step_by(2) {
             let path = word.split([' ', '*']).next().unwrap_or_default();
             if tops.iter().any(|top| path.starts_with(top)) && !root().join(path).exists() {

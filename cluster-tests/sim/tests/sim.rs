@@ -2,6 +2,9 @@
 //!
 //! `BRISTLECONE_SIM_SEEDS` is how many seeds are run (from 1 on). `BRISTLECONE_SIM_BUG_SEEDS`, if set, has each bug
 //! searched in so many seeds from 1 on; otherwise the seed that found it last is tried first.
+//!
+//! There is no list of seeds that once failed: any change to the server changes what a seed does. A bug that a seed
+//! finds is kept as a deterministic test or as a planted bug.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,22 +13,6 @@ use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::b5_linear::{Runs, find_order};
 use bristlecone_sim::linear::{Answer, Ask, Op};
 use bristlecone_storage::planted::Bug;
-
-/// Seeds that once showed a bug of the product.
-const REGRESSIONS: [(u64, &str); 12] = [
-    (1, "the wall clock of a leader stepped, its shards followed, and timers fired early"),
-    (9, "a signal between workflows came again when its receipt was forgotten: a copy had been on its way for long"),
-    (15, "a node died while it joined, between its identity and its log, and could never start again"),
-    (29, "a node that led no more, and was behind, gave a short page: the history had a hole"),
-    (45, "a node began anew with a wrong clock, heard one other, and led: two that differ cannot tell who is wrong"),
-    (77, "a replica was removed and came back: the purger measured it by the one before, and died of it"),
-    (300, "a leader died in the midst of a change of voters, and nobody finished it: the next death was one too many"),
-    (342, "a time came due while nobody led its schedule, and a pause that came before the wake dropped it"),
-    (389, "a disk failed under a replica that waited for snapshots, and nobody said so; nor did its machine end"),
-    (837, "a node died while it joined, before the first entry of its log, and could never start again"),
-    (941, "a node whose disk was full ended with \"channel closed\" for a reason"),
-    (1378, "a trigger that may overlap waited for word of a run that nobody led, and went with its schedule"),
-];
 
 fn campaign(first: u64, seeds: u64) -> Campaign {
     let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
@@ -42,14 +29,6 @@ fn no_seed_breaks_a_promise() {
     let summary = campaign(1, seeds("BRISTLECONE_SIM_SEEDS", 20)).run().expect("runs");
     println!("{}", summary.table());
     assert!(summary.is_good(), "{}", summary.table());
-}
-
-#[test]
-fn seeds_that_once_failed_do_not_any_more() {
-    for (seed, what) in REGRESSIONS {
-        let outcome = campaign::one(&campaign(seed, 1), seed).expect("a run");
-        assert!(outcome.violations.is_empty(), "{what}: seed {seed}: {:?}", outcome.violations);
-    }
 }
 
 #[test]
