@@ -19,6 +19,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
@@ -139,8 +140,15 @@ impl Tasks {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let (inner, origin) = (Arc::clone(&self.inner), Location::caller());
-        // Combinators, because an async block would store the task twice.
+        self.supervise(task.boxed(), Location::caller())
+    }
+
+    fn supervise<T: Send + 'static>(
+        &self,
+        task: BoxFuture<'static, T>,
+        origin: &'static Location<'_>,
+    ) -> JoinHandle<T> {
+        let inner = Arc::clone(&self.inner);
         self.start(AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
             outcome.unwrap_or_else(|panic| {
                 inner.fail(format!("the task spawned at {origin} panicked: {}", panic_message(&*panic)));
@@ -159,7 +167,7 @@ impl Tasks {
             Ok(()) => inner.fail(format!("the {name} task ended unexpectedly")),
             Err(panic) => inner.fail(format!("the {name} task panicked: {}", panic_message(&*panic))),
         });
-        self.start(watched).abort_handle()
+        self.start(watched.boxed()).abort_handle()
     }
 
     /// Runs a task that serves one request. A panic fails only that request: if it ended the node, retries of the
@@ -168,7 +176,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.start(task).abort_handle()
+        self.start(task.boxed()).abort_handle()
     }
 
     /// Resolves with the reason once a supervised task has panicked or a service has ended.
@@ -178,6 +186,7 @@ impl Tasks {
         failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
+    /// Callers box their task: tokio compiles some two hundred functions for each type of future that it runs.
     fn start<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -208,8 +217,10 @@ impl Tasks {
         if !self.inner.threads {
             return work();
         }
+        // Boxed for the same reason as in `start`.
+        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
         match tokio::task::spawn_blocking(work).await {
-            Ok(result) => result,
+            Ok(result) => *result.downcast().expect("the work returns an R"),
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 // Blocking work is cancelled only when the runtime itself goes down.
