@@ -155,12 +155,14 @@ build_bristlecone() {
 # Name and path of each test program, one a line; written by build_tests.
 test_programs=$target/test-programs
 
-# Builds all programs and tests in the dev profile. Always for the whole workspace: with fewer packages, dependencies
+# Builds all tests, then the optimized programs that they run. Always for the whole workspace: with fewer packages, dependencies
 # would have other features and be built again.
 build_tests() {
-  (cd "$root" && cargo build --workspace --bins --tests --message-format json-render-diagnostics) |
+  (cd "$root" && cargo test --workspace --tests --no-run --message-format json-render-diagnostics) |
     sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
   mv "$test_programs.new" "$test_programs"
+  # Second, because building the tests leaves unoptimized programs at the same paths.
+  (cd "$root" && cargo build --workspace --bins)
 }
 
 test_program() {
