@@ -8,6 +8,7 @@ use std::future::Future;
 use std::task::{Context, Poll};
 
 use bristlecone_machine::reply::invalid_argument;
+use bristlecone_storage::runtime::compute;
 use bytes::{Buf, BufMut, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -25,6 +26,9 @@ use crate::memory;
 const CALL_BYTES: usize = 8 << 10;
 /// The transport's buffer for a response is at least this large.
 const RESPONSE_BUFFER_BYTES: usize = 8 << 10;
+
+/// Encoded size up to which the frontend's work on a request takes no more than a few milliseconds.
+const SHORT_REQUEST_BYTES: usize = 64 << 10;
 
 /// A handler from an encoded request to an encoded response.
 type Handle = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<Vec<u8>>> + Send>;
@@ -81,13 +85,19 @@ impl tower::Service<tonic::Request<Bytes>> for Handler {
     }
 
     fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
-        match self.0.take() {
-            Some(handle) => handle(request.into_inner())
-                .map(|response| response.map(tonic::Response::new).map_err(status::of))
-                .boxed(),
-            None => std::future::ready(Err(Status::internal("a call has one request"))).boxed(),
-        }
+        let Some(handle) = self.0.take() else {
+            return std::future::ready(Err(Status::internal("a call has one request"))).boxed();
+        };
+        let bytes = request.into_inner();
+        let work = if bytes.len() > SHORT_REQUEST_BYTES { handle_large(handle, bytes) } else { handle(bytes) };
+        work.map(|response| response.map(tonic::Response::new).map_err(status::of)).boxed()
     }
+}
+
+/// Decoding, validating and copying a large request takes up to tenths of a second. Raft must not wait for that.
+fn handle_large(handle: Handle, bytes: Bytes) -> BoxFuture<'static, Result<Vec<u8>>> {
+    let mut work = async move { handle(bytes).await }.boxed();
+    std::future::poll_fn(move |context| compute(|| work.poll_unpin(context))).boxed()
 }
 
 /// Passes encoded messages through.

@@ -264,7 +264,8 @@ async fn run_request(
     payload: Bytes,
 ) -> Option<Result<Response, String>> {
     // Decoded from a slice, payloads are copied: one that is kept must not keep the whole read buffer alive.
-    let decoded = Request::decode(&payload[..]);
+    let decode = || Request::decode(&payload[..]);
+    let decoded = if payload.len() > LARGE_BYTES { bristlecone_storage::runtime::compute(decode) } else { decode() };
     drop(payload);
     let request = match decoded {
         Ok(Request { kind: None, .. }) => return Some(Err("a request that this version does not know".into())),

@@ -10,7 +10,7 @@ use bristlecone_proto::chain::{ChainId, Purge, Wake, input};
 use bristlecone_proto::node::QueueKey;
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Probe, StateStore};
 use futures::FutureExt;
@@ -237,7 +237,7 @@ impl Actor {
         let full = self.batch_limits().full;
         while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
             if !self.is_short(&mail) {
-                return self.around.tasks.clone().compute(|| {
+                return compute(|| {
                     self.decide(mail);
                     while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
                         self.decide(mail);

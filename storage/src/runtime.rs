@@ -229,15 +229,6 @@ impl Tasks {
         }
     }
 
-    /// Runs CPU-bound work on the current thread without holding up any other task: the thread first hands its task
-    /// queue, timers and sockets to another one. That costs tens of microseconds, so use it for work that may take
-    /// milliseconds. In a simulation, and on a single-threaded runtime, the work simply runs.
-    pub fn compute<R>(&self, work: impl FnOnce() -> R) -> R {
-        let has_workers =
-            || Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if self.inner.threads && has_workers() { tokio::task::block_in_place(work) } else { work() }
-    }
-
     /// Holds all tasks back, as when the process or its machine is stopped for a while; for simulations only.
     pub fn pause(&self) {
         self.inner.paused.lock().get_or_insert_default();
@@ -259,6 +250,14 @@ impl Tasks {
             task.abort();
         }
     }
+}
+
+/// Runs CPU-bound work on the current thread without holding up any other task: the thread first hands its task queue,
+/// timers and sockets to another one. That costs tens of microseconds, so use it for work that may take milliseconds.
+/// On a single-threaded runtime, such as the simulation's, the work simply runs.
+pub fn compute<R>(work: impl FnOnce() -> R) -> R {
+    let has_workers = Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if has_workers { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// The text of a caught panic.
@@ -330,9 +329,9 @@ mod tests {
         let tasks = Tasks::threaded();
         let (running, mut releases) = tokio::sync::mpsc::unbounded_channel();
         let computations = [(); 3].map(|()| {
-            let (computing, running) = (tasks.clone(), running.clone());
+            let running = running.clone();
             tasks.spawn_joined(async move {
-                computing.compute(|| {
+                compute(|| {
                     let (release, released) = std::sync::mpsc::channel();
                     running.send(release).is_ok() && released.recv_timeout(Duration::from_secs(30)).is_ok()
                 })

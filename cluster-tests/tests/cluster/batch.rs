@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::batch::v1::{BatchOperationReset, BatchOperationSignal};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
@@ -24,7 +25,7 @@ const TIME: Duration = Duration::from_secs(180);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_touches_each_workflow_once() {
     // Several pages of a job.
-    let workflows = if std::env::var_os("BRISTLECONE_FULL").is_some() { 2_500 } else { 130 };
+    let workflows = if is_full() { 2_500 } else { 130 };
     let mut cluster = Cluster::unstarted("batch", 1);
     cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
     cluster.start_all();

@@ -7,10 +7,11 @@ use bristlecone_cluster_tests::api::{Api, execution, payloads};
 use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::command::v1::{self as command, Command, command::Attributes as Do};
-use bristlecone_proto::temporal::api::common::v1::{ActivityType, SearchAttributes, WorkflowType};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{
     CommandType, EncodingType, EventType, HistoryEventFilterType, IndexedValueType, ParentClosePolicy,
 };
+use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent, history_event::Attributes};
 use bristlecone_proto::temporal::api::operatorservice::v1::AddSearchAttributesRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
@@ -74,6 +75,7 @@ async fn workflows_behave_as_on_temporal() {
         &typed,
     )
     .await;
+    deep_failures_stay_readable(&cluster, Client::register(&cluster, "deep").await).await;
     done(&cluster.command(1, "visibility", &["verify"]));
     an_orderly_stop_logs_no_errors(&mut cluster).await;
 }
@@ -301,6 +303,50 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
     })
     .await;
     assert_eq!((completed.namespace.as_str(), completed.result), (children.namespace, Some(payloads(&42))));
+}
+
+/// Chains of causes around the decoder's limit of 100 levels, sent to each node: one of them leads the shard.
+async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
+    for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
+    {
+        let client = Client { api: Api::once(&cluster.address(node)).with_times(PATIENCE, PATIENCE), ..client };
+        let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
+        let wrap = |cause: Failure, _| Failure { cause: Some(Box::new(cause)), ..Default::default() };
+        let failure = Some((1..levels).fold(Failure::default(), wrap));
+        client.start(&parent, None).await;
+        client.work(&parent, vec![start_child("", &child, None)]).await;
+        client.work(&parent, Vec::new()).await;
+
+        let activity = command::ScheduleActivityTaskCommandAttributes {
+            activity_id: "a".into(),
+            activity_type: Some(ActivityType { name: "A".into() }),
+            task_queue: queue(&child),
+            start_to_close_timeout: PATIENCE.try_into().ok(),
+            retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..Default::default() }),
+            ..Default::default()
+        };
+        let activity =
+            to_command(CommandType::ScheduleActivityTask, Do::ScheduleActivityTaskCommandAttributes(activity));
+        client.work(&child, vec![activity]).await;
+        let task = call!(client, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: queue(&child) });
+        call!(
+            client,
+            respond_activity_task_failed,
+            RespondActivityTaskFailedRequest { task_token: task.expect("polled").task_token, failure: failure.clone() }
+        )
+        .expect("the failure is accepted");
+        let fail = command::FailWorkflowExecutionCommandAttributes { failure };
+        let fail = to_command(CommandType::FailWorkflowExecution, Do::FailWorkflowExecutionCommandAttributes(fail));
+        client.work(&child, vec![fail]).await;
+
+        let events = client.poll(&parent).await.history.unwrap_or_default().events;
+        let reported = events.into_iter().find_map(|event| match event.attributes {
+            Some(Attributes::ChildWorkflowExecutionFailedEventAttributes(failed)) => failed.failure,
+            _ => None,
+        });
+        let chain = std::iter::successors(reported, |failure| failure.cause.as_deref().cloned());
+        assert_eq!(chain.count(), 65, "the failure, 63 causes and a note");
+    }
 }
 
 /// Stops all nodes at once while clients write, so that calls race with the shutdown of the Raft groups.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -148,7 +149,7 @@ async fn huge_spec(api: &Api) {
 }
 
 async fn timers_due_together(api: &Api) {
-    let count = if std::env::var("BRISTLECONE_FULL").is_ok_and(|full| full == "1") { 24_000 } else { 3_500 };
+    let count = if is_full() { 24_000 } else { 3_500 };
     let timer = |number: usize| Command {
         command_type: CommandType::StartTimer.into(),
         attributes: Some(command::Attributes::StartTimerCommandAttributes(StartTimerCommandAttributes {

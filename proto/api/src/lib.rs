@@ -12,7 +12,7 @@ mod api {
     include!(concat!(env!("OUT_DIR"), "/api.rs"));
 }
 
-pub use api::{google, temporal};
+pub use api::{google, nexusannotations, temporal};
 
 /// Encoded `FileDescriptorSet` of the API that is served, with its `google.api.http` routes.
 pub const API_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/api_descriptors.bin"));
