@@ -118,7 +118,7 @@ impl Reader {
                 .and_then(|last| fields.get(*last))
             {
                 Some(last) => {
-                    self.warn(field.line, format_args!("ignored: the key is set again on line {}", last.line))
+                    self.warn(field.line, format_args!("ignored: the key is set again on line {}", last.line));
                 }
                 None => self.key(field, meaning),
             }
@@ -203,7 +203,7 @@ impl Reader {
             _ if !OTHER_CONSTRAINTS.contains(&lower) => self
                 .reject(line, format_args!("unknown constraint {name}: expected namespace, taskQueueName or taskType")),
             _ if self.acts => {
-                self.warn(line, format_args!("entry ignored: constraint {name} does not apply to this key"))
+                self.warn(line, format_args!("entry ignored: constraint {name} does not apply to this key"));
             }
             _ => {}
         }

@@ -75,7 +75,9 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
 pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
     let (errors, others): (Vec<_>, Vec<_>) =
         set_all(settings, given).into_iter().partition(|problem| problem.severity == Severity::Error);
-    others.iter().for_each(|problem| problem.log("command line"));
+    for problem in others {
+        problem.log("command line");
+    }
     anyhow::ensure!(errors.is_empty(), "{}", problem::joined(&errors));
     Ok(())
 }

@@ -344,7 +344,9 @@ fn read(path: &Path) -> anyhow::Result<File> {
     let source = path.display().to_string();
     let (errors, others): (Vec<_>, Vec<_>) =
         file.problems.iter().cloned().partition(|problem| problem.severity == Severity::Error);
-    others.iter().for_each(|problem| problem.log(&source));
+    for problem in others {
+        problem.log(&source);
+    }
     if !errors.is_empty() {
         bail!("{source} is not a valid dynamic configuration: {}", problem::joined(&errors));
     }
@@ -386,7 +388,9 @@ fn loaded(base: &Settings, file: &File) -> Loaded {
     }
     let of_namespace = |(name, entries): (&str, Vec<&Entry>)| {
         let mut settings = all.clone();
-        entries.iter().for_each(|entry| entry.set(&mut settings));
+        for entry in entries {
+            entry.set(&mut settings);
+        }
         set_queue_levels(&mut settings, Some(name), &queues);
         (name.to_owned(), Arc::new(settings))
     };

@@ -409,7 +409,7 @@ impl<'a> Draft<'a> {
     /// The greatest task id that this workflow id has used. Call it after the current run has closed.
     pub fn last_task_id(&self) -> i64 {
         let recorded = self.record().map_or(0, |record| record.last_task_id);
-        self.chain.current().map_or(0, |run| run.last_task_id()).max(recorded)
+        self.chain.current().map_or(0, Run::last_task_id).max(recorded)
     }
 
     /// Adds a run that has a history already, which is written as it is.

@@ -145,7 +145,8 @@ impl<'a> Types<'a> {
             _ => Content::Number,
         };
         let message = self.messages.get(&key).copied();
-        let is_map = message.and_then(|message| message.options.as_ref()).is_some_and(|options| options.map_entry());
+        let is_map =
+            message.and_then(|message| message.options.as_ref()).is_some_and(prost_types::MessageOptions::map_entry);
         let is_boxed = message.is_some_and(|message| std::ptr::eq(message, owner));
         let (repeated, size) = (field.label() == Label::Repeated, self.element_size(field));
         let (first_bytes, next_bytes) = match (repeated, is_map) {

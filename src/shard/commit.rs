@@ -273,7 +273,7 @@ impl Actor {
                     };
                     match delivery.add_events(page) {
                         Ok(()) => {
-                            queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into())
+                            queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into());
                         }
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {

@@ -11,6 +11,8 @@
 //! `BRISTLECONE_FUZZ_INPUTS` is the number of requests for each RPC, `BRISTLECONE_FUZZ_SEED` the seed, and
 //! `BRISTLECONE_FUZZ_RPC` selects the RPCs whose name contains it.
 
+#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+
 mod client;
 mod fixture;
 mod generate;

@@ -1,5 +1,7 @@
 //! Clusters of real processes: their life by the command line, and what they refuse.
 
+#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+
 mod batch;
 mod bench;
 mod compatibility;

@@ -46,7 +46,7 @@ pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
     let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
     let is_awaited = |run: &&Run| is_child_of(run, parent) && draft.belongs_to_chain(&run.id, &input.first_run_id);
     let current = draft.chain().current().filter(is_awaited);
-    if current.is_some_and(|run| run.is_running()) {
+    if current.is_some_and(Run::is_running) {
         return draft.unchanged(reply::done());
     }
     let is_in_flight = draft.chain().sends.iter().any(|(_, send)| {

@@ -2,6 +2,7 @@
 //! namespace whose registration was acknowledged.
 
 use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest,
     SignalWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
@@ -73,7 +74,7 @@ pub async fn foreign_run(client: &mut Client, owner: &Tenant, intruder: &Tenant)
 
     let read = call!(client, "B-3", get_workflow_execution_history, history(owner));
     let events = client.succeeded("B-9", "the owner's read", read)?.history.unwrap_or_default().events;
-    let types: Vec<EventType> = events.iter().map(|event| event.event_type()).collect();
+    let types: Vec<EventType> = events.iter().map(HistoryEvent::event_type).collect();
     if types != [EventType::WorkflowExecutionStarted, EventType::WorkflowTaskScheduled] {
         client.world.violated(format!("B-9: another namespace changed {workflow_id}: {types:?}"));
     }
