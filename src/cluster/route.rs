@@ -269,6 +269,10 @@ impl Cluster {
             Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true } | PeerError::TooLarge { .. })) => {
                 Attempt::Failed(peer_failure(&error))
             }
+            // The leader is there; this node was too busy to send the call in time.
+            Err(error @ PeerError::TimedOut { sent: false }) if !self.inner.peers.is_silent(node) => {
+                Attempt::Failed(overloaded(&error.to_string()))
+            }
             Err(error) if error.outcome_unknown() => {
                 tracing::debug!(node, %error, "forwarded call failed; its outcome is unknown");
                 Attempt::Unknown(failure(&CallError::Unknown))

@@ -36,7 +36,8 @@ struct Outcomes {
     number: AtomicU64,
     done: AtomicU64,
     shed: AtomicU64,
-    unavailable: AtomicU64,
+    /// The messages of UNAVAILABLE.
+    unavailable: Mutex<Vec<String>>,
     unanswered: AtomicU64,
     /// Refusals that no overload explains.
     wrong: Mutex<Vec<Status>>,
@@ -60,7 +61,9 @@ impl Outcomes {
                 self.shed.fetch_add(1, Ordering::Relaxed);
                 self.shed_after.lock().push(begun.elapsed());
             }
-            Err(Code::Unavailable) => drop(self.unavailable.fetch_add(1, Ordering::Relaxed)),
+            Err(Code::Unavailable) => {
+                self.unavailable.lock().extend(answer.err().map(|status| status.message().into()))
+            }
             Err(Code::DeadlineExceeded | Code::Cancelled) => drop(self.unanswered.fetch_add(1, Ordering::Relaxed)),
             Err(_) => self.wrong.lock().extend(answer.err()),
         }
@@ -155,6 +158,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     stage.recover().await;
     let mut shed_after = storm.shed_after.lock().clone();
     shed_after.sort();
+    let unavailable = std::mem::take(&mut *storm.unavailable.lock());
     let count = |value: &AtomicU64| value.load(Ordering::Relaxed);
     stage.remarks.push(format!(
         "most {most:.0} starts/s; of ten times as many were done {done:.0}/s ({:.0} %), refused {} with \
@@ -163,7 +167,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
         done / most * 100.0,
         count(&storm.shed),
         percentile(&shed_after, 99),
-        count(&storm.unavailable),
+        unavailable.len(),
         count(&storm.unanswered),
     ));
     stage.remarks.push(format!(
@@ -184,7 +188,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     stage.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
     stage.clear("F-19 ten times too much", rounds).await;
     // Last, so that a failure comes with the figures.
-    assert_eq!(count(&storm.unavailable), 0, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
+    assert_eq!(unavailable.first(), None, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
     assert_eq!(elections, 0, "overload causes no election");
     assert!(done >= most / 10.0, "goodput has collapsed from {most:.0}/s to {done:.0}/s");
 }
