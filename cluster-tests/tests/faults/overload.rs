@@ -62,7 +62,7 @@ impl Outcomes {
                 self.shed_after.lock().push(begun.elapsed());
             }
             Err(Code::Unavailable) => {
-                self.unavailable.lock().extend(answer.err().map(|status| status.message().into()))
+                self.unavailable.lock().extend(answer.err().map(|status| status.message().into()));
             }
             Err(Code::DeadlineExceeded | Code::Cancelled) => drop(self.unanswered.fetch_add(1, Ordering::Relaxed)),
             Err(_) => self.wrong.lock().extend(answer.err()),

@@ -136,7 +136,7 @@ pub async fn activity_heartbeats(hostile: &Hostile) {
         let details = blobs();
         let heartbeat =
             RecordActivityTaskHeartbeatRequest { namespace: namespace(), task_token, details, ..Default::default() };
-        hostile.insist(n, &heartbeat).await;
+        hostile.insist::<_, ()>(n, &heartbeat).await;
     })
     .await;
 
@@ -191,7 +191,9 @@ pub async fn listings_of_memos(hostile: &Hostile) {
         let memo =
             Payload { data: blob().data.slice(..if n < large { BLOB_BYTES } else { 100_000 }), ..Default::default() };
         let memo = Some(Memo { fields: [("m".to_owned(), memo)].into() });
-        hostile.insist(n, &StartWorkflowExecutionRequest { memo, ..start_request(&format!("memo-{n}"), "memo") }).await;
+        hostile
+            .insist::<_, ()>(n, &StartWorkflowExecutionRequest { memo, ..start_request(&format!("memo-{n}"), "memo") })
+            .await;
     })
     .await;
     let query = "WorkflowType = 'memo'".to_owned();
