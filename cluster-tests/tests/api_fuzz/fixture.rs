@@ -31,8 +31,9 @@ pub struct Tenant {
 
 impl Tenant {
     pub async fn register(client: &Client, method: &MethodDescriptor) -> anyhow::Result<Self> {
-        // A generated deletion may have a delay, so its namespace is not expected to disappear.
-        let prefix = if method.name() == "DeleteNamespace" { "delayed-" } else { TENANT_PREFIX };
+        // A generated deletion may have a delay, and the target of a Nexus endpoint cannot be deleted.
+        let is_kept = method.name() == "DeleteNamespace" || method.name().contains("NexusEndpoint");
+        let prefix = if is_kept { "kept-" } else { TENANT_PREFIX };
         let name = format!("{prefix}{}", unique());
         let namespace = || name.clone();
         let register = RegisterNamespaceRequest {
@@ -65,8 +66,10 @@ impl Tenant {
                 read_workflow(client, node, &self.name, execution).await?;
             }
         }
-        let delete = DeleteNamespaceRequest { namespace: namespace(), ..Default::default() };
-        readable::<()>(client.call(0, &delete).await)?;
+        if self.name.starts_with(TENANT_PREFIX) {
+            let delete = DeleteNamespaceRequest { namespace: namespace(), ..Default::default() };
+            readable::<()>(client.call(0, &delete).await)?;
+        }
         Ok(())
     }
 }

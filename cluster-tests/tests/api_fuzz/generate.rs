@@ -10,13 +10,14 @@ use super::value::{Fields, Value};
 /// Fields that requests usually need. The others are set by mutation.
 const USUAL: &str = "action activity_id activity_options activity_type arguments commands data deployment_options \
     description encoding end_time endpoint execution failure identity input interval job_id key message meta metadata \
-    name namespace operations options patch payloads query query_type reason request request_id result rule_id run_id \
+    name namespace options patch payloads query query_type reason request request_id result rule_id run_id \
     schedule schedule_id search_attributes seconds signal_name spec start_time start_to_close_timeout \
     start_to_fire_timeout start_workflow target task_queue task_queue_type task_token timer_id update_id update_mask \
     update_ref value visibility_query wait_policy worker_instance_key workflow_execution workflow_execution_retention_period \
-    workflow_id workflow_task_finish_event_id workflow_type marker_name paths indexed_fields upserted_memo fields";
+    workflow_id workflow_task_finish_event_id workflow_type marker_name paths indexed_fields upserted_memo fields \
+    id actions predicate workflow_execution_options url";
 /// Levels of messages that a plausible value has at most.
-const PLAUSIBLE_DEPTH: usize = 7;
+const PLAUSIBLE_DEPTH: usize = 10;
 
 /// Around the limits for ids, keys, payloads and requests.
 const LENGTHS: [usize; 9] = [0, 255, 1_000, 1_001, 17_000, 70_000, 600_000, (2 << 20) - 100, 3_900_000];
@@ -74,11 +75,11 @@ impl<'a> Generator<'a> {
         Self { rng }
     }
 
-    /// A mutation of `parent`, or a new plausible request.
-    pub fn request(&mut self, message: &MessageDescriptor, parent: Option<Fields>) -> Fields {
+    /// A mutation of `parent`, or a new plausible request. `extreme` is the probability that a change is extreme.
+    pub fn request(&mut self, message: &MessageDescriptor, parent: Option<Fields>, extreme: f64) -> Fields {
         let Some(mut fields) = parent else { return self.plausible_message(message, 0) };
         for _ in 0..self.rng.random_range(1..=2) {
-            let extreme = self.rng.random_bool(0.7);
+            let extreme = self.rng.random_bool(extreme);
             self.mutate(message, &mut fields, extreme);
         }
         fields
@@ -141,15 +142,26 @@ impl<'a> Generator<'a> {
         }
         for field in message.fields() {
             let is_usual = USUAL.split_whitespace().any(|name| name == field.name());
-            if self.rng.random_bool(if is_usual { 0.97 } else { 0.02 }) {
+            if self.rng.random_bool(if is_usual { 0.99 } else { 0.02 }) {
                 let value = self.plausible(&field, depth + 1);
                 set(&mut fields, field, value);
             }
         }
         for oneof in message.oneofs().filter(|oneof| !oneof.is_synthetic()) {
-            let field = oneof.fields().choose(self.rng).expect("a oneof has fields");
+            // The first variant is the usual one.
+            let variants = if self.rng.random_bool(0.4) { 1 } else { usize::MAX };
+            let field = oneof.fields().take(variants).choose(self.rng).expect("a oneof has fields");
             let value = self.plausible(&field, depth + 1);
             set(&mut fields, field, value);
+        }
+        // A multi-operation needs one operation of each kind, in order.
+        if let Some(operations) = message.get_field_by_name("operations")
+            && let Kind::Message(operation) = operations.kind()
+        {
+            for kind in operation.fields() {
+                let value = self.plausible(&kind, depth + 2);
+                fields.0.push((operations.clone(), Value::Message(Fields(vec![(kind, value)]))));
+            }
         }
         fields
     }
@@ -178,15 +190,15 @@ impl<'a> Generator<'a> {
                 (_, "namespace") => Value::Named("namespace"),
                 (_, "task_token") => Value::Named("task token"),
                 ("TaskQueue", "name") | (_, "task_queue") => Value::Named("task queue"),
-                ("StartWorkflowExecutionRequest", "workflow_id") | (_, "request_id" | "job_id") => {
-                    Value::Named("new id")
-                }
+                ("StartWorkflowExecutionRequest", "workflow_id") => Value::Named(self.pick(&["new id", "id"])),
+                (_, "request_id" | "job_id") => Value::Named("new id"),
                 ("StartActivityExecutionRequest", "activity_id") => Value::Named("new id"),
                 ("CreateScheduleRequest", "schedule_id") => Value::Named("new id"),
                 (_, "workflow_id" | "schedule_id" | "activity_id") => Value::Named("id"),
                 (_, "run_id" | "next_page_token") => text(""),
                 (_, "query" | "visibility_query" | "predicate") => text(self.pick(&QUERIES)),
                 (_, "cron_schedule" | "cron_string") => text("* * * * *"),
+                (_, "paths") => text(self.pick(&["priority", "retry_policy", "start_to_close_timeout"])),
                 (_, "url") => text("http://localhost/"),
                 ("Payload", "data") => text("\"a b\""),
                 ("MetadataEntry", "key") => text("encoding"),

@@ -83,15 +83,18 @@ async fn no_request_harms_the_cluster() {
         findings.extend(alarming.take(5).map(|line| format!("{} logged: {line:.400}", node.name)));
     }
     let served: Vec<&Report> = reports.iter().filter(|report| report.is_served).collect();
-    let rejecting: Vec<&str> = served.iter().filter(|report| report.accepted == 0).map(|report| &*report.rpc).collect();
+    let rejecting: Vec<&Report> = served.iter().copied().filter(|report| report.accepted == 0).collect();
     println!(
         "seed {seed}: {} RPCs, {} requests, {} accepted, {} kinds of responses; peak memory {peak} MiB; \
-         slowest bystander call {slowest:.0?}\nserved RPCs that accepted nothing: {rejecting:?}",
+         slowest bystander call {slowest:.0?}",
         reports.len(),
         reports.iter().map(|report| report.sent).sum::<usize>(),
         reports.iter().map(|report| report.accepted).sum::<usize>(),
         reports.iter().map(|report| report.kinds.len()).sum::<usize>(),
     );
+    for report in &rejecting {
+        println!("{} accepted nothing; last: {}", report.rpc, report.last_rejection.escape_debug());
+    }
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
     cluster.fail_on_ended_node();
     assert!(peak < MEMORY_LIMIT_MIB, "a node took {peak} MiB");
@@ -145,6 +148,7 @@ struct Report {
     accepted: usize,
     /// Codes and messages, without the parts that vary.
     kinds: BTreeSet<String>,
+    last_rejection: String,
     findings: Vec<String>,
 }
 
@@ -176,8 +180,10 @@ async fn send_requests(
     let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
     for _ in 0..inputs {
         let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
-        let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(0.9)).cloned();
-        *request = Generator::new(&mut rng).request(&method.input(), parent);
+        // Until a request is accepted, extreme values would mostly meet the first validation again.
+        let (mutated, extreme) = if accepted.is_empty() { (0.4, 0.3) } else { (0.9, 0.7) };
+        let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(mutated)).cloned();
+        *request = Generator::new(&mut rng).request(&method.input(), parent, extreme);
         report.sent += 1;
         let encoded = request.encode(&fixture.names);
         match client.call_encoded(rng.random_range(0..3), method, encoded).await {
@@ -194,6 +200,7 @@ async fn send_requests(
             }
             Err(status) => {
                 ensure!(!is_defect(&status), "{status}");
+                report.last_rejection = format!("{:?}: {:.100}", status.code(), status.message());
                 let words: String = status.message().chars().filter(|c| !c.is_ascii_hexdigit()).take(32).collect();
                 if report.kinds.insert(format!("{:?} {words}", status.code())) && request.is_small() {
                     rejected.push(request.clone());

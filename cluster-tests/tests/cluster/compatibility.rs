@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, Se
 use bristlecone_proto::temporal::api::enums::v1::{
     CommandType, EncodingType, EventType, HistoryEventFilterType, IndexedValueType, ParentClosePolicy,
 };
-use bristlecone_proto::temporal::api::failure::v1::Failure;
+use bristlecone_proto::temporal::api::failure::v1::{Failure, failure::FailureInfo};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent, history_event::Attributes};
 use bristlecone_proto::temporal::api::operatorservice::v1::AddSearchAttributesRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
@@ -311,8 +311,10 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     {
         let client = Client { api: Api::once(&cluster.address(node)).with_times(PATIENCE, PATIENCE), ..client };
         let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
-        let wrap = |cause: Failure, _| Failure { cause: Some(Box::new(cause)), ..Default::default() };
-        let failure = Some((1..levels).fold(Failure::default(), wrap));
+        let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
+        let level = Failure { failure_info, ..Default::default() };
+        let wrap = |cause: Failure, _| Failure { cause: Some(Box::new(cause)), ..level.clone() };
+        let failure = Some((1..levels).fold(level.clone(), wrap));
         client.start(&parent, None).await;
         client.work(&parent, vec![start_child("", &child, None)]).await;
         client.work(&parent, Vec::new()).await;

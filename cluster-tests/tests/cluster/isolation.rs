@@ -214,6 +214,8 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
             respond_workflow_task_failed,
             RespondWorkflowTaskFailedRequest { namespace: namespace.into(), task_token: token.clone() }
         );
+        // A valid token of another kind of task is not found, in any namespace.
+        let code = if namespace == INTRUDER { Code::NotFound } else { code };
         fails!(
             code,
             api,
