@@ -61,17 +61,20 @@ fn planted_bugs_are_found() {
 /// The seed that found a bug when all were last searched from 1 on.
 fn usual_finder(bug: Bug) -> u64 {
     match bug {
-        Bug::DedupOff | Bug::VoteNotKept | Bug::TermResumed => 2,
-        Bug::OfferedOnce | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
-        Bug::RetriedAsNew | Bug::OutboxForgotten => 4,
-        Bug::LostTailAccepted => 5,
-        Bug::ReceiptsLost => 6,
+        Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
+        Bug::LostTailAccepted => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
+        Bug::SnapshotCutShort => 5,
+        Bug::OutboxForgotten
+        | Bug::OfferedOnce
+        | Bug::ShortPages
+        | Bug::TermResumed
+        | Bug::BrokerKept
+        | Bug::ReceiptsLost => 6,
         Bug::HoleApplied => 10,
-        Bug::StaleMetadataFinal => 12,
-        Bug::SyncErrorIgnored => 23,
-        Bug::ShortPages => 47,
+        Bug::StaleMetadataFinal | Bug::RetriedAsNew => 12,
         Bug::LostMemoryApplied => 54,
+        Bug::WallClock => 56,
         Bug::ReadWithoutBarrier => 80,
         _ => 1,
     }
