@@ -186,6 +186,7 @@ impl<'a> Generator<'a> {
             Kind::Bool => Value::Varint(1),
             Kind::Float | Kind::Double => float(field, 2.0),
             Kind::String | Kind::Bytes => match (owner, field.name()) {
+                ("DescribeNamespaceRequest", "id") => text(""),
                 ("RegisterNamespaceRequest", "namespace") => Value::Unique,
                 (_, "namespace") => Value::Named("namespace"),
                 (_, "task_token") => Value::Named("task token"),

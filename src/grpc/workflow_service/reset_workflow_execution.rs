@@ -26,8 +26,8 @@ pub async fn handle(
     let execution = check::execution(request.workflow_execution.as_ref(), limits)?;
     let reapply_type = request.reset_reapply_type;
     if ResetReapplyType::try_from(reapply_type).is_err() {
-        let said = format!("unknown reset reapply type: {reapply_type}");
-        return Err(reply::plain(reply::code::INTERNAL, said));
+        // Temporal reports INTERNAL, which SDKs retry.
+        return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let chain = chain_id(&namespace.record, &execution.workflow_id);
     edge.cluster().reset_workflow(&chain, request, call.answer_by()).await
