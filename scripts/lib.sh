@@ -146,7 +146,7 @@ build_bristlecone() {
     return
   fi
   need_build_tools
-  [ -x "$target/release/bristlecone" ] || say "building the server (about ten minutes on two cores, the first time)"
+  [ -x "$target/release/bristlecone" ] || say "building the server (about twelve minutes on two cores, the first time)"
   # Only this package: with --workspace, the simulation's features would be enabled in the server.
   (cd "$root" && cargo build --release --package bristlecone --bin bristlecone)
   bristlecone=$target/release/bristlecone

@@ -21,6 +21,8 @@ const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 /// Bytes of a message, which may repeat what the client sent. It goes in a header, twice with a detail, and clients take
 /// 8 KiB of headers.
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
+/// Bytes of a message and its detail as headers. Clients built on tonic reset a stream with more than 16 KiB of them.
+const HEADER_BYTES_MAX: usize = 15 << 10;
 
 pub fn of(rejection: Rejection) -> Status {
     let Rejection { code, mut message, detail } = rejection;
@@ -30,12 +32,22 @@ pub fn of(rejection: Rejection) -> Status {
     }
     match detail {
         None => Status::new(Code::from_i32(code), message),
-        Some(detail) => {
+        Some(mut detail) => {
+            // A detail may repeat the request too. Its type alone still tells an SDK which error this is.
+            if header_bytes(&message, &detail) > HEADER_BYTES_MAX {
+                detail.value.clear();
+            }
             let headers = if code == code::RESOURCE_EXHAUSTED { exhausted(&detail) } else { MetadataMap::new() };
             let details = details(code, &message, detail);
             Status::with_details_and_metadata(Code::from_i32(code), message, details, headers)
         }
     }
+}
+
+/// At most this much once the message is percent-encoded, and message and detail together are in base64.
+fn header_bytes(message: &str, detail: &Any) -> usize {
+    let escaped = message.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
+    message.len() + 2 * escaped + (message.len() + detail.encoded_len()) * 4 / 3
 }
 
 fn exhausted(detail: &Any) -> MetadataMap {
@@ -92,6 +104,16 @@ mod tests {
     fn a_message_fits_into_a_header() {
         let status = of(reply::invalid_argument(format!("invalid: {}", "é".repeat(1 << 20))));
         assert!(status.message().starts_with("invalid: éé") && status.message().len() < 2_100);
+    }
+
+    #[test]
+    fn a_detail_that_does_not_fit_into_a_header_keeps_only_its_type() {
+        let detail = |name_bytes| {
+            let status = of(reply::namespace_not_found(&"(".repeat(name_bytes)));
+            rpc::Status::decode(status.details()).expect("it has details").details.pop().expect("it has one")
+        };
+        assert!(detail(1_000).value.len() > 1_000);
+        assert_eq!(detail(17_000), Any { value: Vec::new(), ..detail(1) });
     }
 
     #[test]
