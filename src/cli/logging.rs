@@ -63,9 +63,7 @@ fn log_panics() {
     panic::set_hook(Box::new(|info| {
         let backtrace = std::backtrace::Backtrace::force_capture();
         let thread = std::thread::current();
-        let payload = info.payload();
-        let message = payload.downcast_ref::<&str>().copied();
-        let message = message.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("panic");
+        let message = bristlecone_storage::runtime::panic_message(info.payload());
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         tracing::error!(location, thread = thread.name().unwrap_or_default(), %backtrace, "panic: {message}");
     }));

@@ -62,7 +62,8 @@ use crate::queue::Queues;
 use crate::shard::history::{ReadError, Wanted, find_event};
 use crate::shard::{CallError, EventReader, Shards, Surroundings};
 use crate::token::Tokens;
-use route::{Ask, overloaded, peer_failure, unavailable};
+use route::{Ask, peer_failure, unavailable};
+pub(crate) use route::{deadline_exceeded, overloaded};
 
 pub type Result<T> = std::result::Result<T, Rejection>;
 

@@ -356,7 +356,8 @@ pub(super) fn unavailable(message: &str) -> Rejection {
     reply::plain(reply::code::UNAVAILABLE, message)
 }
 
-pub(super) fn deadline_exceeded() -> Rejection {
+/// `DEADLINE_EXCEEDED`, with the same text wherever the time ran out.
+pub fn deadline_exceeded() -> Rejection {
     reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded")
 }
 
@@ -375,7 +376,8 @@ pub(super) fn peer_failure(error: &PeerError) -> Rejection {
     }
 }
 
-pub(super) fn overloaded(message: &str) -> Rejection {
+/// `RESOURCE_EXHAUSTED` with the cause `SYSTEM_OVERLOADED`, which SDKs retry.
+pub fn overloaded(message: &str) -> Rejection {
     use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
     let detail = bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure {
         cause: ResourceExhaustedCause::SystemOverloaded.into(),

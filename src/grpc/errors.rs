@@ -9,6 +9,8 @@ use bristlecone_proto::temporal::api::errordetails::v1::{
     NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure, ResourceExhaustedFailure,
 };
 
+use crate::cluster;
+pub(super) use crate::cluster::deadline_exceeded;
 use crate::filter::FilterError;
 
 pub fn namespace_not_set() -> Rejection {
@@ -47,11 +49,7 @@ pub fn stopping() -> Rejection {
 }
 
 pub fn overloaded(reason: &str) -> Rejection {
-    let detail = ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::SystemOverloaded.into(),
-        scope: ResourceExhaustedScope::System.into(),
-    };
-    with_detail(code::RESOURCE_EXHAUSTED, format!("no new workflows are taken at the moment: {reason}"), &detail)
+    cluster::overloaded(&format!("no new workflows are taken at the moment: {reason}"))
 }
 
 pub fn namespace_rate_exceeded() -> Rejection {
@@ -101,10 +99,6 @@ pub fn no_deadline() -> Rejection {
 
 pub fn deadline_too_short() -> Rejection {
     failed_precondition("Context timeout is too short.")
-}
-
-pub fn deadline_exceeded() -> Rejection {
-    plain(code::DEADLINE_EXCEEDED, "context deadline exceeded")
 }
 
 pub fn bad_query(error: &FilterError) -> Rejection {

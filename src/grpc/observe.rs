@@ -10,6 +10,7 @@ use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use bristlecone_storage::runtime::panic_message;
 use futures::FutureExt;
 use metrics::{Counter, Gauge, Histogram};
 use tokio::time::{Instant, timeout_at};
@@ -74,9 +75,7 @@ impl Meter {
     }
 
     fn panicked(&self, panic: &(dyn Any + Send)) -> Response {
-        let text = panic.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("?");
-        tracing::error!(operation = self.operation, "a handler panicked: {text}");
+        tracing::error!(operation = self.operation, "a handler panicked: {}", panic_message(panic));
         metrics::counter!("service_panics", "service_name" => "frontend", "operation" => self.operation).increment(1);
         Status::internal("internal error").into_http()
     }

@@ -139,7 +139,7 @@ fn methods() -> Vec<MethodDescriptor> {
     methods.filter(|method| method.name().contains(&wanted)).collect()
 }
 
-/// What came of fuzzing one RPC.
+/// The outcome of fuzzing one RPC.
 #[derive(Debug, Default)]
 struct Report {
     rpc: String,

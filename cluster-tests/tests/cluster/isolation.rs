@@ -54,7 +54,7 @@ macro_rules! fails {
 }
 pub(crate) use fails;
 
-/// What the owner has. Each id has the same slot in both namespaces.
+/// The entities of the owning namespace. Each id has the same slot in both namespaces.
 struct Owned {
     workflow_id: String,
     closed_run: String,
