@@ -1,6 +1,5 @@
 //! Prometheus metrics and health over HTTP: `/metrics`, `/healthz` (alive), `/readyz` (serves).
 
-use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -22,11 +21,11 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 /// One recorder a process: nodes of a test share it.
 static RECORDER: OnceLock<PrometheusHandle> = OnceLock::new();
 
-/// Serves until the node stops.
+/// Serves metrics and probes on `listener` until the node stops.
 ///
 /// # Errors
-/// The address cannot be listened on, or another recorder is installed.
-pub async fn serve(address: SocketAddr, cluster: Cluster, tasks: &Tasks) -> anyhow::Result<()> {
+/// Another recorder is installed.
+pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::Result<()> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
         None => {
@@ -34,7 +33,6 @@ pub async fn serve(address: SocketAddr, cluster: Cluster, tasks: &Tasks) -> anyh
             RECORDER.get_or_init(|| handle).clone()
         }
     };
-    let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let routes = Router::new()
         .route("/metrics", get(|State((handle, _)): State<(PrometheusHandle, Cluster)>| async move { handle.render() }))
         .route("/healthz", get(|| async { "ok" }))

@@ -22,6 +22,7 @@ mod identity;
 mod keeper;
 mod pulse;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ use bristlecone_proto::record;
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use parking_lot::RwLock;
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tonic::service::Routes;
@@ -129,9 +131,14 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
+    // Before the API port, so that a client that reaches the API also reaches the metrics, and before the data directory
+    // is initialized, so that a port conflict leaves nothing behind.
+    let metrics = match config.metrics_listen {
+        Some(address) => Some(bind(address).await?),
+        None => None,
+    };
     let (api, api_listens) = if env.api_port {
-        let api = tokio::net::TcpListener::bind(config.listen).await;
-        let api = api.with_context(|| format!("cannot listen on {}", config.listen))?;
+        let api = bind(config.listen).await?;
         let address = api.local_addr()?;
         (Some(api), address)
     } else {
@@ -206,6 +213,10 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let (cluster, meta_actor) = parts;
     env.tasks.spawn(meta_actor.run());
     server.set_cluster(cluster.clone());
+    // Before the first request, whose metrics would be lost without a recorder.
+    if let Some(listener) = metrics {
+        crate::metrics::serve(listener, cluster.clone(), &env.tasks)?;
+    }
     env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
     let seeds = match &config.role {
         Role::Join { seeds } => seeds.clone(),
@@ -235,10 +246,11 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
             api_service.edge().drain();
         }),
     };
-    if let Some(address) = config.metrics_listen {
-        crate::metrics::serve(address, cluster.clone(), &env.tasks).await?;
-    }
     Ok(Node { env, config, cluster, fatal, api_address, service })
+}
+
+async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
 }
 
 async fn open_log(
