@@ -16,7 +16,8 @@ pub const PATIENCE: Duration = Duration::from_secs(150);
 /// Waits until every workflow that is known has ended.
 pub async fn wait(world: &Arc<World>) {
     let rng = &mut Rng::of(world.options.seed, "wakes");
-    let since = Instant::now();
+    let mut since = Instant::now();
+    let mut started_before = world.tally.get("workflow started");
     let mut closed: BTreeSet<String> = BTreeSet::new();
     loop {
         let known: BTreeSet<String> = {
@@ -24,6 +25,10 @@ pub async fn wait(world: &Arc<World>) {
             known.runs.values().map(|run| run.workflow_id.clone()).chain(known.workflows.iter().cloned()).collect()
         };
         let started = world.tally.get("workflow started");
+        // Workflows that share an id run one after another, so each gets the whole time. Their number is fixed.
+        if started > started_before {
+            (since, started_before) = (Instant::now(), started);
+        }
         // Until it is deleted a schedule starts more.
         let deleted = world.tally.get("schedule deleted") == world.options.schedules;
         let all_started = started == world.options.workflows && deleted;
