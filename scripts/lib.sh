@@ -169,11 +169,14 @@ test_program() {
   sed -n "s/^$1 //p" "$test_programs" | grep . || die "there is no test program $1"
 }
 
+has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2>/dev/null; }
+
 # Runs a command in a network namespace of its own, where this user may make one. Tests that make networks would else
-# send what is still on its way to the machine's default route, once theirs is gone.
+# send what is still on its way to the machine's default route, once theirs is gone. The mount namespace keeps concurrent
+# tests from holding each other's disks open.
 without_network() {
-  if has unshare && has ip && unshare --net true 2>/dev/null; then
-    unshare --net bash -c 'ip link set lo up && exec "$@"' bash "$@"
+  if has_network_namespaces; then
+    unshare --net --mount bash -c 'ip link set lo up && exec "$@"' bash "$@"
   else
     "$@"
   fi
