@@ -3,18 +3,19 @@
 //! # Contract
 //! A snapshot is the rows of the group's slots and the group's own rows, as files; it is cut from one
 //! view of the store, so its applied id is the one among its rows. Files live in the staging directory,
-//! which is emptied at every start.
+//! in a subdirectory per snapshot. Every start removes such subdirectories, and nothing else.
 //!
 //! | dies after … | what is left | what recovers it |
 //! | --- | --- | --- |
-//! | some files cut or received | files in staging | emptied at the start; the leader sends anew |
+//! | some files cut or received | files in staging | removed at the start; the leader sends anew |
 //! | `ingest` | all rows of the snapshot, durably | the log is reset to them when the group opens |
 //!
 //! # Used by
 //! `network.rs` (sends), `inbound.rs` (receives), `state_machine.rs` (installs).
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, SnapshotFile, keys};
-use bristlecone_storage::vfs::{Open, Vfs, VfsFile};
+use bristlecone_storage::vfs::{FileType, Open, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -105,11 +106,11 @@ impl Drop for Staging {
 }
 
 impl Snapshots {
-    /// Empties the staging directory.
+    /// Creates the staging directory, and removes the snapshots that an earlier process left there.
     pub fn new(vfs: Arc<dyn Vfs>, tasks: Tasks, entropy: Arc<dyn Entropy>, config: &RaftConfig) -> Result<Self, Error> {
         let staging = config.staging_dir.clone();
-        let emptied = vfs.remove_dir_all(&staging).and_then(|()| vfs.create_dir_all(&staging));
-        emptied.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
+        let prepared = vfs.create_dir_all(&staging).and_then(|()| remove_leftovers(&*vfs, &staging));
+        prepared.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
         Ok(Self {
             vfs,
             tasks,
@@ -312,11 +313,43 @@ impl Snapshots {
     }
 
     fn new_staging(&self, what: &str, group: GroupId) -> Result<Staging, Error> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let path = self.staging.join(format!("{what}-{group}-{number}"));
-        self.vfs.create_dir_all(&path).map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
-        Ok(Staging { vfs: self.vfs.clone(), path })
+        let failed = |error| Error::Storage(format!("staging directory: {error}"));
+        loop {
+            let number = self.next.fetch_add(1, Ordering::Relaxed);
+            let path = self.staging.join(format!("{what}-{group}-{number}"));
+            // A foreign directory may have the name, and would be removed with the snapshot.
+            if self.vfs.file_type(&path).map_err(failed)?.is_none() {
+                self.vfs.create_dir_all(&path).map_err(failed)?;
+                return Ok(Staging { vfs: self.vfs.clone(), path });
+            }
+        }
     }
+}
+
+/// Removes each subdirectory that has the name of a staged snapshot and holds only snapshot files.
+fn remove_leftovers(vfs: &dyn Vfs, staging: &Path) -> io::Result<()> {
+    for name in vfs.list(staging)?.iter().filter(|name| is_staging_name(name)) {
+        let dir = staging.join(name);
+        if vfs.file_type(&dir)? == Some(FileType::Directory)
+            && vfs.list(&dir)?.iter().all(|file| is_snapshot_file(file))
+        {
+            vfs.remove_dir_all(&dir)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether [`Snapshots::new_staging`] gives this name to a directory.
+fn is_staging_name(name: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u64>().is_ok_and(|number| number.to_string() == text);
+    let numbers = name.strip_prefix("cut-").or_else(|| name.strip_prefix("in-")).and_then(|rest| rest.split_once('-'));
+    numbers.is_some_and(|(group, number)| is_number(group) && is_number(number))
+}
+
+/// RocksDB's snapshot files end in `.sst`, those of the simulated store in `.rows`.
+fn is_snapshot_file(name: &str) -> bool {
+    let stem = name.strip_suffix(".sst").or_else(|| name.strip_suffix(".rows"));
+    stem.is_some_and(|stem| stem == "extra" || (stem.len() == 6 && stem.bytes().all(|byte| byte.is_ascii_digit())))
 }
 
 impl Incoming {

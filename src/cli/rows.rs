@@ -1,12 +1,14 @@
 //! `bristlecone debug rows`: what a stopped node has stored, by table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use anyhow::Context;
 use bristlecone_storage::state::keys::{ChainRow, Key};
 use bristlecone_storage::state::{Direction, KeyRange, Read, RocksOptions, RocksStore};
+use bristlecone_storage::vfs::{RealVfs, Vfs};
 use serde_json::json;
 
 use super::Outcome;
@@ -27,9 +29,15 @@ pub(super) struct Rows {
 
 pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     let directory = rows.data_dir.join("state");
-    anyhow::ensure!(directory.is_dir(), "{} is no data directory of a node", rows.data_dir.display());
-    let store = RocksStore::open(&directory, RocksOptions::small())
-        .with_context(|| format!("cannot open {}: does its node run?", directory.display()))?;
+    let is_store = RealVfs.exists(&directory.join("CURRENT"))?;
+    anyhow::ensure!(is_store, "{} is no data directory of a node", rows.data_dir.display());
+    // A read-only copy cannot be locked and need not be, and a missing lock file is not created.
+    let _lock = match RealVfs.exists(&rows.data_dir.join("LOCK"))?.then(|| RealVfs.lock(&rows.data_dir)) {
+        Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => anyhow::bail!("{error}: stop its node first"),
+        lock => lock,
+    };
+    let store = RocksStore::open_read_only(&directory, RocksOptions::small())
+        .with_context(|| format!("cannot open {}", directory.display()))?;
     let counts = count(&store, rows.namespace.as_deref())?;
     match rows.output {
         Output::Table => {

@@ -12,7 +12,8 @@ use crate::node::NodeConfig;
 
 /// Whether no node has used the data directory yet.
 pub(super) fn is_unused(config: &NodeConfig) -> bool {
-    config.data_dir.as_ref().is_some_and(|dir| !dir.join("identity").exists())
+    // If that cannot be told, the start reports why.
+    config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join("identity").try_exists(), Ok(false)))
 }
 
 /// Listens where the API will be until somebody names a seed; `None` when a signal came instead.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bristlecone_storage::vfs::{Open, Space, Vfs};
+use bristlecone_storage::vfs::{FileType, Open, Space, Vfs};
 
 const FREE_MIN: u64 = 1 << 30;
 const BALLAST: u64 = 64 << 20;
@@ -33,7 +33,13 @@ impl Disk {
         let Some(dir) = &self.dir else { return };
         let ballast = dir.join("ballast");
         let Ok(space) = self.vfs.space(dir) else { return };
-        let held = self.vfs.exists(&ballast).unwrap_or(false);
+        let held = match self.vfs.file_type(&ballast) {
+            Ok(Some(FileType::File(BALLAST))) => true,
+            // A crash can leave it empty.
+            Ok(None | Some(FileType::File(0))) => false,
+            Ok(Some(_)) => return tracing::warn!(path = %ballast.display(), "no ballast: a foreign file has its name"),
+            Err(error) => return tracing::warn!(%error, "no ballast file"),
+        };
         // The log's next segment takes as much as the ballast.
         if held && space.free < BALLAST * 2 {
             tracing::warn!("the disk is full: the ballast file is given up");
@@ -42,7 +48,9 @@ impl Disk {
             // It is only a reserve: without it the node works as well.
             let reserved = self.vfs.open(&ballast, Open::Create).and_then(|file| file.allocate(BALLAST));
             if let Err(error) = reserved {
-                tracing::warn!(%error, "no ballast file");
+                tracing::warn!(%error, path = %ballast.display(), "no ballast file");
+                // A partly allocated file would be taken for a foreign one.
+                drop(self.vfs.remove(&ballast));
             }
         }
     }

@@ -64,8 +64,7 @@ impl Env {
             Some(dir) => {
                 let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
-                let lock = vfs.lock(dir);
-                let lock = lock.with_context(|| format!("another process uses {}", dir.display()))?;
+                let lock = vfs.lock(dir)?;
                 // A directory that is not ours is refused before anything is created in it.
                 data.prepare(&config.role, &fresh_key())?;
                 // What opens its files next needs room.

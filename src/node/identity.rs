@@ -5,9 +5,11 @@
 //! identity    magic «BCNODE01», CRC-32C of the rest (u32, little endian), record.NodeIdentity
 //! founding    present while a cluster is being founded: what else is there may be thrown away
 //! join        the random key under which this directory asked to join
-//! lock        held while a process uses the directory
+//! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
+//! Files that the node did not create are never changed or removed, even if they have one of these names.
+//!
 //! Each start is recorded in the log and then in `identity`, so each exposes an older or foreign copy of the other.
 //!
 //! | dies after … | what is left | what recovers it |
@@ -22,10 +24,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::record::NodeIdentity;
-use bristlecone_storage::log::{Log, mark_path};
+use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
-use bristlecone_storage::vfs::{Open, Vfs, read_exact_at};
+use bristlecone_storage::state::is_store_file;
+use bristlecone_storage::vfs::{FileType, Vfs, create_temporary, read_head};
 use prost::Message;
+use uuid::fmt::Hyphenated;
 
 use super::config::Role;
 
@@ -35,9 +39,16 @@ pub const FORMAT: u32 = 3;
 /// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
 const START_RECORD: u64 = 0;
 
+/// Bytes that are read of the identity and the marker files; far more than any of them has.
+const FILE_BYTES_MAX: usize = 64 << 10;
+/// The files that mark a first start as under way.
+const MARKERS: [&str; 2] = ["founding", "join"];
+
 /// Appended to every refusal to start on corrupt data.
 pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
                                   data directory (see docs/durability.md)";
+
+type IsOwnName = fn(&str) -> bool;
 
 /// A data directory, before anything in it is opened.
 #[derive(Debug)]
@@ -48,7 +59,7 @@ pub struct DataDir {
 
 impl DataDir {
     pub fn new(vfs: Arc<dyn Vfs>, dir: &Path) -> anyhow::Result<Self> {
-        vfs.create_dir_all(dir).with_context(|| format!("cannot create the data directory {}", dir.display()))?;
+        vfs.create_dir_all(dir).with_context(|| format!("data directory {}", dir.display()))?;
         Ok(Self { vfs, dir: dir.to_path_buf() })
     }
 
@@ -60,15 +71,10 @@ impl DataDir {
         self.dir.join("state")
     }
 
-    pub fn snapshots(&self) -> PathBuf {
-        self.dir.join("snapshots")
-    }
-
     /// The identity; `None` in a directory that no node has used.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
         let path = self.dir.join("identity");
-        let bytes = self.read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let Some(bytes) = bytes else { return Ok(None) };
+        let Some(bytes) = self.read(&path)? else { return Ok(None) };
         let damaged = || format!("{} is damaged", path.display());
         let (magic, rest) = bytes.split_first_chunk::<8>().with_context(damaged)?;
         ensure!(magic == MAGIC, "{} is not the identity of a Bristlecone node", path.display());
@@ -99,8 +105,12 @@ impl DataDir {
         bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
         self.replace("identity", &bytes)?;
-        self.remove(&self.dir.join("founding"))?;
-        self.remove(&self.dir.join("join"))
+        for marker in MARKERS {
+            if self.has_marker(marker)? {
+                self.remove(&self.dir.join(marker))?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that `identity` and the log belong together, gives `identity` the incarnation of this start, and records
@@ -140,7 +150,7 @@ impl DataDir {
     }
 
     /// Makes a directory without identity ready for its first start, before anything in it is opened: throws
-    /// away what an interrupted first start left, and leaves the mark of this one. `fresh_key` is used if there
+    /// away what an interrupted first start left, and leaves the mark of this one. `fresh_key`, a UUID, is used if there
     /// is no key to join under yet. Does nothing to a directory that has an identity.
     ///
     /// # Errors
@@ -149,19 +159,21 @@ impl DataDir {
         if self.identity()?.is_some() {
             return Ok(());
         }
-        if self.vfs.exists(&self.dir.join("founding"))? || self.vfs.exists(&self.dir.join("join"))? {
-            for dir in [self.log(), self.state(), self.snapshots()] {
-                self.vfs.remove_dir_all(&dir)?;
-            }
-            self.remove(&mark_path(&self.log()))?;
+        if self.has_marker("founding")? || self.has_marker("join")? {
+            self.discard_first_start()?;
+        } else {
+            self.require_empty()?;
         }
-        self.require_empty()?;
+        for marker in MARKERS {
+            let path = self.dir.join(marker);
+            ensure!(self.has_marker(marker)? || self.vfs.file_type(&path)?.is_none(), self.foreign(&path));
+        }
         match role {
             Role::Restart => {
                 bail!("the data directory is empty: say --bootstrap to found a cluster, or --join to join one")
             }
             Role::Bootstrap { .. } => self.replace("founding", b""),
-            Role::Join { .. } if self.vfs.exists(&self.dir.join("join"))? => Ok(()),
+            Role::Join { .. } if self.has_marker("join")? => Ok(()),
             Role::Join { .. } => self.replace("join", fresh_key.as_bytes()),
         }
     }
@@ -172,49 +184,90 @@ impl DataDir {
         Ok(String::from_utf8(key.context("the directory was not made ready for joining")?)?)
     }
 
+    /// Whether the marker file exists and a node wrote it: `founding` is empty, and `join` holds a UUID.
+    fn has_marker(&self, name: &str) -> io::Result<bool> {
+        let path = self.dir.join(name);
+        Ok(match (name, self.vfs.file_type(&path)?) {
+            ("founding", Some(FileType::File(0))) => true,
+            ("join", Some(FileType::File(bytes))) if bytes == Hyphenated::LENGTH as u64 => {
+                self.read(&path)?.is_some_and(|key| is_join_key(&key))
+            }
+            _ => false,
+        })
+    }
+
+    /// The subdirectories that hold data, each with a test for the names of its files.
+    fn data_dirs(&self) -> [(PathBuf, IsOwnName); 2] {
+        [(self.log(), is_log_file), (self.state(), is_store_file)]
+    }
+
+    /// Removes the files of an interrupted first start. The directories stay: they may be mount points or links.
+    fn discard_first_start(&self) -> anyhow::Result<()> {
+        for (dir, is_own) in self.data_dirs() {
+            let own: Vec<String> = self.list(&dir)?.into_iter().filter(|name| is_own(name)).collect();
+            for name in &own {
+                self.vfs.remove(&dir.join(name))?;
+            }
+            if !own.is_empty() {
+                self.vfs.sync_dir(&dir)?;
+            }
+        }
+        self.remove(&mark_path(&self.log()))
+    }
+
     /// Refuses a directory that holds data but does not say whose.
     fn require_empty(&self) -> anyhow::Result<()> {
-        for dir in [self.log(), self.state()] {
-            let names = match self.vfs.list(&dir) {
-                Ok(names) => names,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(error.into()),
-            };
+        for (dir, is_own) in self.data_dirs() {
+            let names = self.list(&dir)?;
             ensure!(
-                names.is_empty(),
+                !names.iter().any(|name| is_own(name)),
                 "{} holds data, but {} has no identity file: it is damaged or no data directory of a node",
                 dir.display(),
                 self.dir.display()
             );
+            // A new volume has `lost+found`, or hidden entries such as `.snapshot`.
+            if let Some(name) = names.iter().find(|name| *name != "lost+found" && !name.starts_with('.')) {
+                bail!(self.foreign(&dir.join(name)));
+            }
         }
         let mark = mark_path(&self.log());
         ensure!(
-            !self.vfs.exists(&mark)?,
+            self.vfs.file_type(&mark)?.is_none(),
             "{} is left from a node whose identity file and log are gone: {REPLACE_ADVICE}",
             mark.display()
         );
         Ok(())
     }
 
+    fn foreign(&self, path: &Path) -> String {
+        format!(
+            "{} was not created by a node, and {} has no identity file: move it away, or use another data directory",
+            path.display(),
+            self.dir.display()
+        )
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        match self.vfs.list(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            other => other,
+        }
+    }
+
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
-        let file = match self.vfs.open(path, Open::Existing) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(0)];
-        read_exact_at(&*file, &mut bytes, 0)?;
-        Ok(Some(bytes))
+        match read_head(&*self.vfs, path, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            other => other.map(Some),
+        }
     }
 
     /// Writes a small file whole or not at all.
     fn replace(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
-        let fresh = self.dir.join(format!("{name}.new"));
-        let file = self.vfs.open(&fresh, Open::Create)?;
-        file.truncate(0)?;
-        file.write_at(bytes, 0)?;
-        file.sync_all()?;
-        self.vfs.rename(&fresh, &self.dir.join(name))?;
+        let path = self.dir.join(name);
+        let (fresh, file) = create_temporary(&*self.vfs, &path, |head| head.starts_with(MAGIC) || is_join_key(head))?;
+        let written = file.write_at(bytes, 0).and_then(|()| file.sync_all());
+        written.with_context(|| format!("cannot write {}", fresh.display()))?;
+        self.vfs.rename(&fresh, &path)?;
         self.vfs.sync_dir(&self.dir)?;
         Ok(())
     }
@@ -228,12 +281,16 @@ impl DataDir {
     }
 }
 
+fn is_join_key(bytes: &[u8]) -> bool {
+    uuid::Uuid::try_parse_ascii(bytes).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use bristlecone_storage::log::LogOptions;
     use bristlecone_storage::runtime::Tasks;
-    use bristlecone_storage::vfs::ModelVfs;
+    use bristlecone_storage::vfs::{ModelVfs, Open};
 
     fn directory() -> (ModelVfs, DataDir) {
         let vfs = ModelVfs::new(1);
@@ -304,14 +361,16 @@ mod tests {
     #[test]
     fn what_an_interrupted_first_start_left_is_thrown_away_and_its_join_key_is_not() {
         let (vfs, dir) = directory();
-        for (role, key) in [(joins(), "first"), (joins(), "second"), (founds(), "")] {
+        let [first, second] = [1, 2].map(|bits| uuid::Uuid::from_u128(bits).to_string());
+        for (role, key) in [(joins(), first.as_str()), (joins(), second.as_str()), (founds(), "")] {
             dir.prepare(&role, key).expect("ready");
             vfs.open(&mark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
             vfs.create_dir_all(&dir.state()).expect("room");
             vfs.sync_dir(Path::new("/data")).expect("room");
-            vfs.open(&dir.state().join("CURRENT"), Open::Create).expect("room");
+            vfs.open(&dir.state().join("CURRENT"), Open::CreateNew).expect("the last one was removed");
+            vfs.sync_dir(&dir.state()).expect("room");
             vfs.crash();
-            assert_eq!(dir.join_key().expect("written"), "first");
+            assert_eq!(dir.join_key().expect("written"), first);
         }
         assert!(dir.prepare(&Role::Restart, "").expect_err("empty").to_string().contains("--bootstrap"));
     }

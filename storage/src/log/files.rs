@@ -23,6 +23,18 @@ const ZEROS: usize = 1 << 20;
 const READY: &str = "seg";
 const UNREADY: &str = "new";
 
+/// Whether the log gives this name to files in its directory.
+pub fn is_log_file(name: &str) -> bool {
+    parse_name(name).is_some()
+}
+
+/// The number and the extension of a segment file.
+fn parse_name(name: &str) -> Option<(u64, &str)> {
+    let (digits, extension) = name.split_once('.')?;
+    let number: u64 = digits.parse().ok()?;
+    (format!("{number:08}") == digits && [READY, UNREADY].contains(&extension)).then_some((number, extension))
+}
+
 /// An open segment file. Whoever reads it holds the `Arc`; it is reused when nobody does.
 #[derive(Debug)]
 pub(super) struct SegmentFile {
@@ -64,16 +76,16 @@ struct Spares {
 
 impl Files {
     /// Opens all files of a directory, which is created when it is not there; half-made ones are removed. Their
-    /// names are made durable: whoever gave them may have died before that.
+    /// names are made durable: whoever gave them may have died before that. Files with other names are left alone.
     pub(super) fn open(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<(Self, Vec<Arc<SegmentFile>>)> {
         vfs.create_dir_all(&dir)?;
         let mut found = Vec::new();
         let (mut next_name, mut bytes) = (1, 0);
         for name in vfs.list(&dir)? {
             let path = dir.join(&name);
-            match name.rsplit_once('.') {
+            match parse_name(&name) {
                 Some((number, READY)) => {
-                    next_name = next_name.max(number.parse::<u64>().map_or(0, |number| number + 1));
+                    next_name = next_name.max(number.saturating_add(1));
                     let file = vfs.open(&path, Open::Existing)?;
                     let whole = file.len()? / SECTOR as u64 * SECTOR as u64;
                     bytes += whole;

@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::error::Corruption;
+use super::error::{Corruption, LogError};
 use super::files::SegmentFile;
 use super::sector::SECTOR;
-use crate::vfs::{Open, Vfs, VfsFile};
+use crate::vfs::{Open, Vfs, VfsFile, create_temporary};
 
 /// How long a written mark may stay unsynced.
 pub(super) const SYNC_EVERY: Duration = Duration::from_secs(1);
@@ -111,14 +111,19 @@ impl Position {
 }
 
 /// Reads the mark. `None` when there is no file and none is `required`, or when the operator asked for a rebuild.
-pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<Position>, Corruption> {
-    let corrupt = |what: String| Corruption { file: path.to_owned(), offset: 0, what };
-    let mut bytes = vec![0; PAGE + SECTOR];
-    match vfs.open(path, Open::Existing).and_then(|file| file.read_at(&mut bytes, 0)) {
-        Ok(read) => bytes.truncate(read),
+pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<Position>, LogError> {
+    let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
+    let unreadable = |error: io::Error| corrupt(format!("the high-water mark cannot be read: {error}"));
+    let file = match vfs.open(path, Open::Existing) {
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
-        Err(error) => return Err(corrupt(format!("the high-water mark cannot be read: {error}"))),
-    }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unreadable(error)),
+        // Permissions and the like say nothing about the content.
+        Err(error) => return Err(LogError::Open(error.to_string().into())),
+    };
+    let mut bytes = vec![0; PAGE + SECTOR];
+    let read = file.read_at(&mut bytes, 0).map_err(unreadable)?;
+    bytes.truncate(read);
     if bytes.trim_ascii() == REBUILD {
         tracing::warn!(path = %path.display(), "rebuilding the high-water mark as requested; a lost tail goes undetected");
         return Ok(None);
@@ -149,8 +154,10 @@ impl Mark {
     pub(super) fn store(vfs: &dyn Vfs, path: PathBuf, position: &Position, was_valid: bool) -> io::Result<Self> {
         let mut page = position.encode();
         page.resize(PAGE, 0);
-        let target = if was_valid { path.clone() } else { path.with_extension("mark.new") };
-        let file = vfs.open(&target, Open::Create)?;
+        let (target, file) = match was_valid {
+            true => (path.clone(), vfs.open(&path, Open::Existing)?),
+            false => create_temporary(vfs, &path, |head| Position::decode(head).is_some())?,
+        };
         file.write_at(&page.repeat(2), 0)?;
         file.sync_all()?;
         if !was_valid {

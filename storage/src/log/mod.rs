@@ -74,6 +74,7 @@ use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 pub use error::{Corruption, LogError};
+pub use files::is_log_file;
 pub use mark::mark_path;
 pub use options::LogOptions;
 

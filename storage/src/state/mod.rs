@@ -34,5 +34,5 @@ pub use hash::state_hash;
 #[cfg(any(test, feature = "simulation"))]
 pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
-pub use rocks::{RocksOptions, RocksStore};
+pub use rocks::{RocksOptions, RocksStore, is_store_file};
 pub use store::{Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};

@@ -20,7 +20,6 @@ mod tests;
 mod tuning;
 
 use std::fmt;
-use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -39,10 +38,12 @@ use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
 use super::store::{Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
 use pacer::Pacer;
 use sst::SstSink;
 
+pub use integrity::is_store_file;
 pub use tuning::RocksOptions;
 
 pub struct RocksStore {
@@ -63,30 +64,55 @@ pub struct RocksStore {
     manifest_mark: ManifestMark,
 }
 
+enum Mode {
+    ReadWrite,
+    ReadOnly,
+    InMemory(Env),
+}
+
 impl RocksStore {
     /// Opens the store of a directory, which is made if need be, and which one process may open at a time.
     /// [`Error::Corrupt`] names a file that is corrupt, missing or older than the others.
     pub fn open(directory: &Path, options: RocksOptions) -> Result<Self> {
-        make_directory(directory).map_err(|error| io_error(directory, &error))?;
+        // RocksDB makes the names in its directory durable, not the directory's own.
+        RealVfs.create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
         integrity::check(directory)?;
-        let store = Self::open_in(directory, None, options).map_err(|error| integrity::blame(directory, error))?;
+        let store =
+            Self::open_in(directory, Mode::ReadWrite, options).map_err(|error| integrity::blame(directory, error))?;
         store.manifest_mark.advance(directory);
         Ok(store)
+    }
+
+    /// Opens an existing store without creating, changing or locking any file. Writes to it fail.
+    ///
+    /// # Errors
+    /// As for [`RocksStore::open`], or the directory holds no store.
+    pub fn open_read_only(directory: &Path, options: RocksOptions) -> Result<Self> {
+        integrity::check(directory)?;
+        Self::open_in(directory, Mode::ReadOnly, options).map_err(|error| integrity::blame(directory, error))
     }
 
     /// An empty store that keeps its files in memory.
     pub fn in_memory(options: RocksOptions) -> Result<Self> {
         let env = Env::mem_env().map_err(classify)?;
-        Self::open_in(Path::new("/state"), Some(env), options)
+        Self::open_in(Path::new("/state"), Mode::InMemory(env), options)
     }
 
-    fn open_in(directory: &Path, env: Option<Env>, options: RocksOptions) -> Result<Self> {
+    fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
         let cache = tuning::cache(options.cache_bytes);
         let mut tuned = tuning::tuned(&options, &cache).map_err(classify)?;
-        if let Some(env) = &env {
+        if let Mode::InMemory(env) = &mode {
             tuned.set_env(env);
         }
-        let db = DB::open_cf_with_opts(&tuned, directory, [(FAMILY, tuned.clone())]).map_err(classify)?;
+        let families = [(FAMILY, tuned.clone())];
+        let db = match mode {
+            Mode::ReadWrite | Mode::InMemory(_) => DB::open_cf_with_opts(&tuned, directory, families),
+            Mode::ReadOnly => {
+                tuned.create_if_missing(false);
+                DB::open_cf_with_opts_for_read_only(&tuned, directory, families, false)
+            }
+        };
+        let db = db.map_err(classify)?;
         let mut persisted_reads = ReadOptions::default();
         persisted_reads.set_read_tier(ReadTier::Persisted);
         let db = Arc::new(db);
@@ -100,7 +126,7 @@ impl RocksStore {
             order: RwLock::new(()),
             poisoned: OnceLock::new(),
             options,
-            directory: env.is_none().then(|| directory.to_owned()),
+            directory: (!matches!(mode, Mode::InMemory(_))).then(|| directory.to_owned()),
             manifest_mark: ManifestMark::default(),
         })
     }
@@ -444,6 +470,10 @@ const FAMILY: &str = "default";
 const BATCH_HEADER_BYTES: usize = 12;
 const BULK_READ_BYTES: usize = 1 << 20;
 
+/// Errors of the operating system that say nothing about a file's content.
+const ACCESS_ERRORS: [&str; 4] =
+    ["Permission denied", "Operation not permitted", "Read-only file system", "Too many open files"];
+
 /// Bytes that are verified in one go, as long as these are not too many parts.
 const VERIFIED_BYTES: u64 = 4 << 30;
 const PARTS_MAX: u16 = 255;
@@ -538,18 +568,6 @@ fn last_key_before(end: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-fn make_directory(directory: &Path) -> io::Result<()> {
-    if directory.try_exists()? {
-        return Ok(());
-    }
-    std::fs::create_dir_all(directory)?;
-    // RocksDB makes the names in its directory durable, not the directory's own.
-    match directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => Ok(()),
-    }
-}
-
 fn io_error(path: &Path, error: &io::Error) -> Error {
     let text = format!("{}: {error}", path.display());
     if error.kind() == io::ErrorKind::StorageFull { Error::Full(text) } else { Error::Io(text) }
@@ -561,6 +579,10 @@ fn classify(error: rocksdb::Error) -> Error {
         return Error::Full(text);
     }
     match kind {
+        // RocksDB reports a table that it cannot open as a corrupt manifest.
+        _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => {
+            Error::Io(text.split(" The file ").next().unwrap_or(&text).replace("Corruption: ", ""))
+        }
         ErrorKind::Corruption => Error::Corrupt { file: file_in(&text).unwrap_or("state").to_owned(), detail: text },
         _ => Error::Io(text),
     }

@@ -3,9 +3,9 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{ModelVfs, Open, RealVfs, Vfs, VfsFile, read_exact_at};
+use super::{FileType, ModelVfs, Open, RealVfs, Vfs, VfsFile, create_temporary, read_exact_at};
 
-const TESTS: [fn(&dyn Vfs, &Path); 9] = [
+const TESTS: [fn(&dyn Vfs, &Path); 10] = [
     opening_asks_for_what_is_there,
     reads_and_writes_at_any_offset,
     files_grow_and_shrink,
@@ -13,6 +13,7 @@ const TESTS: [fn(&dyn Vfs, &Path); 9] = [
     renaming_replaces,
     removed_files_stay_readable,
     directories,
+    temporary_files_replace_only_leftovers,
     locks_are_exclusive,
     space_is_told,
 ];
@@ -141,6 +142,20 @@ fn directories(vfs: &dyn Vfs, dir: &Path) {
     assert_eq!(vfs.list(&deep).unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(vfs.sync_dir(&deep).unwrap_err().kind(), ErrorKind::NotFound);
     assert_eq!(vfs.list(dir).unwrap(), ["z"]);
+}
+
+fn temporary_files_replace_only_leftovers(vfs: &dyn Vfs, dir: &Path) {
+    let foreign = vfs.open(&dir.join("file.new"), Open::CreateNew).unwrap();
+    foreign.write_at(b"foreign", 0).unwrap();
+    for _ in 0..2 {
+        let (path, file) = create_temporary(vfs, &dir.join("file"), |head| head == b"own").unwrap();
+        assert_eq!(vfs.file_type(&path).unwrap(), Some(FileType::File(0)));
+        file.write_at(b"own", 0).unwrap();
+    }
+    assert_eq!(vfs.list(dir).unwrap(), ["file.new", "file.new1"]);
+    assert_eq!(contents(&*foreign), b"foreign");
+    assert_eq!(vfs.file_type(dir).unwrap(), Some(FileType::Directory));
+    assert_eq!(vfs.file_type(&dir.join("file")).unwrap(), None);
 }
 
 fn locks_are_exclusive(vfs: &dyn Vfs, dir: &Path) {

@@ -27,7 +27,7 @@ mod model_tests;
 
 use std::fmt::Debug;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ pub const SECTOR: usize = 512;
 /// A file system.
 ///
 /// Paths are of files unless the name of a method says otherwise. All errors are of the kinds that
-/// `std::fs` gives: `NotFound`, `AlreadyExists`, `StorageFull` (at its capacity), and others for faults.
+/// `std::fs` gives: `NotFound`, `AlreadyExists`, `StorageFull` (at its capacity), and others for faults. The errors
+/// of [`RealVfs`] name the path.
 pub trait Vfs: Debug + Send + Sync + 'static {
     /// Opens a file to read and write it. `StorageFull`, `NotFound`, `AlreadyExists` as `how` says.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>>;
@@ -60,6 +61,9 @@ pub trait Vfs: Debug + Send + Sync + 'static {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     fn exists(&self, path: &Path) -> io::Result<bool>;
+
+    /// What is at `path`, without following a symbolic link there; `None` if nothing is.
+    fn file_type(&self, path: &Path) -> io::Result<Option<FileType>>;
 
     /// Creates a directory and its missing parents, durably; one that is there is no error.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
@@ -131,12 +135,68 @@ pub enum Open {
     CreateNew,
 }
 
+/// The type of a directory entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileType {
+    /// A regular file of this many bytes.
+    File(u64),
+    Directory,
+    /// A symbolic link, pipe, socket or device. A node creates none of these.
+    Other,
+}
+
 /// Bytes of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
     /// What an unprivileged process may still use.
     pub free: u64,
     pub total: u64,
+}
+
+/// Creates an empty file that is to be renamed to `target`: `<target>.new`, or `<target>.new1` and so on if a foreign
+/// file has that name. A file left by an interrupted attempt is replaced. It is recognized by its first sector, which is
+/// blank or satisfies `is_own`.
+///
+/// # Errors
+/// A directory has the name, or the file system fails.
+pub fn create_temporary(
+    vfs: &dyn Vfs,
+    target: &Path,
+    is_own: impl Fn(&[u8]) -> bool,
+) -> io::Result<(PathBuf, Arc<dyn VfsFile>)> {
+    let mut path = target.with_added_extension("new");
+    for attempt in 1.. {
+        match vfs.file_type(&path)? {
+            None => break,
+            Some(FileType::Other) => {}
+            Some(FileType::File(_) | FileType::Directory) => {
+                let head = read_head(vfs, &path, SECTOR)?;
+                if head.iter().all(|byte| *byte == 0) || is_own(&head) {
+                    vfs.remove(&path)?;
+                    break;
+                }
+            }
+        }
+        path = target.with_added_extension(format!("new{attempt}"));
+    }
+    let file = vfs.open(&path, Open::CreateNew)?;
+    Ok((path, file))
+}
+
+/// Reads a file, up to `bytes_max` bytes.
+///
+/// # Errors
+/// The file cannot be opened or read; the message names it.
+pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; bytes_max];
+    let read = vfs.open(path, Open::Existing)?.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Adds the operation and the path to an error, and keeps its kind.
+fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> io::Error + 'a {
+    move |error| io::Error::new(error.kind(), format!("cannot {operation} {}: {error}", path.display()))
 }
 
 /// Fills the whole buffer, or fails with `UnexpectedEof`.

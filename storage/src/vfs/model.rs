@@ -21,7 +21,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::model_disk::{Content, Names, Rng};
-use super::{DirLock, Open, Space, Vfs, VfsFile};
+use super::{DirLock, FileType, Open, Space, Vfs, VfsFile};
 
 /// Capacity of a disk whose capacity was not set, in bytes.
 const CAPACITY: u64 = 1 << 40;
@@ -361,6 +361,14 @@ impl Vfs for ModelVfs {
         let disk = self.disk.lock();
         disk.powered()?;
         Ok(disk.has_dir(path) || disk.names.get(path).is_some())
+    }
+
+    fn file_type(&self, path: &Path) -> Result<Option<FileType>> {
+        let disk = self.disk.lock();
+        disk.powered()?;
+        let file = disk.names.get(path).and_then(|file| disk.files.get(&file));
+        let file = file.map(|content| FileType::File(content.len() as u64));
+        Ok(file.or_else(|| disk.has_dir(path).then_some(FileType::Directory)))
     }
 
     fn create_dir_all(&self, dir: &Path) -> Result<()> {

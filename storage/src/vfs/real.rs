@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{DirLock, Open, Space, Vfs, VfsFile};
+use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
 
 /// Name of the file whose lock is the lock of its directory.
 const LOCK_FILE: &str = "LOCK";
@@ -31,38 +32,48 @@ impl Vfs for RealVfs {
                 options.create_new(true);
             }
         }
-        Ok(Arc::new(RealFile(options.open(path)?)))
+        Ok(Arc::new(RealFile(open_regular(&options, path).map_err(failed("open", path))?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         if from.parent() != to.parent() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a file stays in its directory"));
+            return Err(io::Error::new(InvalidInput, "a file stays in its directory"));
         }
-        fs::rename(from, to)
+        fs::rename(from, to).map_err(failed("replace", to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        fs::remove_file(path).map_err(failed("remove", path))
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         match fs::remove_dir_all(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
+            other => other.map_err(failed("remove", dir)),
         }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(dir)? {
-            names.push(entry?.file_name().to_string_lossy().into_owned());
+        for entry in fs::read_dir(dir).map_err(failed("list", dir))? {
+            names.push(entry.map_err(failed("list", dir))?.file_name().to_string_lossy().into_owned());
         }
         names.sort_unstable();
         Ok(names)
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        path.try_exists()
+        path.try_exists().map_err(failed("access", path))
+    }
+
+    fn file_type(&self, path: &Path) -> io::Result<Option<FileType>> {
+        match path.symlink_metadata() {
+            Ok(found) if found.is_file() => Ok(Some(FileType::File(found.len()))),
+            Ok(found) if found.is_dir() => Ok(Some(FileType::Directory)),
+            Ok(_) => Ok(Some(FileType::Other)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("access", path)(error)),
+        }
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -74,37 +85,54 @@ impl Vfs for RealVfs {
             }
             match fs::create_dir(dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
-                other => other?,
+                // A file, or a symbolic link whose target is missing or cannot be reached.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    let cause = dir.metadata().err().unwrap_or_else(|| Errno::NOTDIR.into());
+                    return Err(failed(if dir.is_symlink() { "follow the link" } else { "use" }, dir)(cause));
+                }
+                other => other.map_err(failed("create", dir))?,
             }
         }
         // Also when it was there: whoever created it may have died before this.
         match self.sync_dir(parent.unwrap_or(Path::new("."))) {
-            Err(error) if exists && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            // The parent of a mount point may be unreadable, or on a read-only file system that has no fsync.
+            Err(error) if exists && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput) => {
+                Ok(())
+            }
             other => other,
         }
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
-        let stat = rustix::fs::statvfs(dir)?;
+        let stat = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("get the free space of", dir))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         Ok(Space { free: bytes(stat.f_bavail), total: bytes(stat.f_blocks) })
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE))?;
+        let path = dir.join(LOCK_FILE);
+        // Not created through a symbolic link.
+        let is_new = self.file_type(&path)?.is_none();
+        let file = open_regular(OpenOptions::new().read(true).write(true).create(is_new).truncate(false), &path);
+        let file = file.map_err(failed("open", &path))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(RealLock { _file: file })),
-            Err(TryLockError::WouldBlock) => Err(io::Error::new(
-                io::ErrorKind::WouldBlock,
-                format!("{} is in use by another process", dir.display()),
-            )),
-            Err(TryLockError::Error(error)) => Err(error),
+            Err(TryLockError::WouldBlock) => {
+                Err(io::Error::new(io::ErrorKind::WouldBlock, format!("another process uses {}", dir.display())))
+            }
+            Err(TryLockError::Error(error)) => Err(failed("lock", &path)(error)),
         }
     }
+}
+
+/// `options` must ask for reading and writing, which does not block on a named pipe.
+fn open_regular(options: &OpenOptions, path: &Path) -> io::Result<File> {
+    let file = options.open(path)?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
 #[derive(Debug)]

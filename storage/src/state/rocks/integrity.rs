@@ -9,16 +9,28 @@
 //! too old to be replayed.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags};
 
 use super::io_error;
 use crate::state::error::{Error, Result};
 
 const CURRENT: &str = "CURRENT";
 const MARK: &str = "manifest.mark";
+
+/// Whether the store gives this name to files in its directory (RocksDB's `file/filename.h`).
+pub fn is_store_file(name: &str) -> bool {
+    let is_number = |digits: &str| digits.len() >= 6 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
+    match stem.strip_prefix("MANIFEST-").or_else(|| stem.strip_prefix("OPTIONS-")) {
+        Some(number) => is_number(number) && matches!(extension, "" | "dbtmp"),
+        None if is_number(stem) => matches!(extension, "sst" | "blob" | "log" | "dbtmp"),
+        None => matches!(name, CURRENT | MARK | "IDENTITY" | "LOCK"),
+    }
+}
 
 /// The first bytes of a `MANIFEST`, which is append-only.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -72,7 +84,10 @@ impl ManifestMark {
             File::open(directory)?.sync_all()?;
         }
         let prefix = Prefix { manifest, bytes: known.bytes + more, crc };
-        fs::write(directory.join(MARK), prefix.encode())?;
+        // Never through a symbolic link: its target is not the store's.
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mark = rustix::fs::open(directory.join(MARK), flags, Mode::from_raw_mode(0o666))?;
+        File::from(mark).write_all(prefix.encode().as_bytes())?;
         *recorded = prefix;
         Ok(())
     }
@@ -81,7 +96,12 @@ impl ManifestMark {
 /// Checks that `CURRENT` and the `MANIFEST` have lost nothing. Changes no file.
 pub(super) fn check(directory: &Path) -> Result<()> {
     let current = directory.join(CURRENT);
-    let mark = fs::read_to_string(directory.join(MARK)).ok().and_then(|text| Prefix::decode(&text));
+    let mark = match fs::read_to_string(directory.join(MARK)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Err(io_error(&directory.join(MARK), &error));
+        }
+        text => text.ok().and_then(|text| Prefix::decode(&text)),
+    };
     let manifest = match current_manifest(directory) {
         Ok(Some(manifest)) => manifest,
         Ok(None) => return Err(corrupt(&current, "it names no MANIFEST")),
