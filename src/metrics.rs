@@ -34,7 +34,7 @@ pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::
         }
     };
     let routes = Router::new()
-        .route("/metrics", get(|State((handle, _)): State<(PrometheusHandle, Cluster)>| async move { handle.render() }))
+        .route("/metrics", get(|State((handle, _)): State<(PrometheusHandle, Cluster)>| render(handle)))
         .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(|State((_, cluster)): State<(PrometheusHandle, Cluster)>| async move { ready(&cluster) }))
         .with_state((handle.clone(), cluster.clone()));
@@ -45,6 +45,18 @@ pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::
     });
     tasks.spawn_service("metrics collector", read_gauges(handle, cluster));
     Ok(())
+}
+
+/// Renders one page at a time, on a blocking thread: with many series that takes milliseconds.
+async fn render(handle: PrometheusHandle) -> Result<String, StatusCode> {
+    static RENDERING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let turn = RENDERING.lock().await;
+    let page = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        crate::stdio::publish_metrics();
+        handle.render()
+    });
+    page.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 fn ready(cluster: &Cluster) -> (StatusCode, &'static str) {
@@ -77,7 +89,7 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
-        for namespace in cluster.meta().namespaces() {
+        for namespace in cluster.meta().namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
             crate::shard::announce_counters(&namespace.record.name);
         }
         cluster.parts().memory.publish();

@@ -6,7 +6,7 @@
 //! serve.rs      runs a node to its end     logging.rs    logs, and what a panic says
 //! cluster/      the operator's commands    bench.rs      a load on any server
 //! visibility.rs  are listings right?        say.rs        what they print
-//! config.rs     checks configuration files
+//! config.rs     checks configuration files  environment.rs  variables as a source of flags
 //! debug.rs, rows.rs, version.rs, completion.rs
 //! ```
 //!
@@ -25,6 +25,7 @@ mod cluster;
 mod completion;
 mod config;
 mod debug;
+mod environment;
 mod logging;
 mod rows;
 mod say;
@@ -41,6 +42,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+
+use crate::stdio;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, or healthy; 1 not done; 2 done in part, or the cluster is not healthy; \
 3 a running node could not go on.";
@@ -101,23 +104,40 @@ enum Server {
 
 /// Runs the command that the process was started with.
 pub fn run() -> ExitCode {
+    let _flush = FlushOnDrop;
     let words = start_dev::drop_unknown(as_plugin(std::env::args_os().collect()));
-    let cli = match Cli::try_parse_from(words) {
-        Ok(cli) => cli,
-        Err(error) => {
+    let (cli, variables) = match environment::parse::<Cli>(&words) {
+        Ok(parsed) => parsed,
+        Err((error, variable)) => {
             // Help and version come this way too. A closed standard output is not worth a word.
             drop(error.print());
+            if let Some(variable) = variable {
+                stdio::report(format_args!("the environment variable {variable} is invalid"));
+            }
             return if error.use_stderr() { ExitCode::from(1) } else { ExitCode::SUCCESS };
         }
     };
+    if matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_)) {
+        // From here on, not even a fatal error waits for standard error.
+        stdio::stderr();
+    }
     match dispatch(cli.command) {
         Ok(Outcome::Done) => ExitCode::SUCCESS,
         Ok(Outcome::Unhealthy) => ExitCode::from(2),
         Ok(Outcome::NodeFailed) => ExitCode::from(3),
         Err(error) => {
-            eprintln!("bristlecone: {error:#}");
+            stdio::report(variables.annotate(format!("{error:#}")));
             ExitCode::from(1)
         }
+    }
+}
+
+/// Writes the last log lines when the command returns or panics.
+struct FlushOnDrop;
+
+impl Drop for FlushOnDrop {
+    fn drop(&mut self) {
+        stdio::flush();
     }
 }
 

@@ -20,7 +20,7 @@ fn write(text: std::fmt::Arguments<'_>) {
         if error.kind() == ErrorKind::BrokenPipe {
             std::process::exit(0);
         }
-        eprintln!("bristlecone: cannot write to standard output: {error}");
+        crate::stdio::report(format_args!("cannot write to standard output: {error}"));
         std::process::exit(1);
     }
 }

@@ -13,7 +13,9 @@ const INTERRUPTED: i32 = 130;
 
 /// Runs a command on a runtime with a thread per core.
 pub(super) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(super::environment::worker_threads()?).enable_all().build();
+    let runtime = runtime.context("no runtime")?;
     let outcome = runtime.block_on(command);
     // What still runs belongs to a node that was stopped or has failed.
     runtime.shutdown_background();
@@ -44,7 +46,7 @@ pub(super) async fn node(config: NodeConfig, announce: impl FnOnce(&Node)) -> an
         () = node.stop() => tracing::info!("stopped"),
         name = signals.next() => {
             tracing::warn!("{name} again: ends at once");
-            std::process::exit(INTERRUPTED);
+            crate::stdio::exit(INTERRUPTED);
         }
     }
     Ok(Outcome::Done)

@@ -90,7 +90,7 @@ pub(super) struct Settings {
 impl Settings {
     /// What a file says.
     pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = crate::config_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         toml::from_str(&text).with_context(|| format!("{} is not a configuration", path.display()))
     }
 
@@ -152,14 +152,10 @@ impl Settings {
         require_loopback("--listen", listen, insecure)?;
         require_loopback("--internal-listen", internal_listen, insecure)?;
         let role = self.role()?;
-        let namespaces = match role {
-            Role::Bootstrap { .. } => vec!["default".to_string()],
-            Role::Restart | Role::Join { .. } => Vec::new(),
-        };
         let given: Result<Vec<dynamic::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
         let mut settings = dynamic::Settings::default();
-        dynamic::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?)?;
+        dynamic::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
         Ok(NodeConfig {
             data_dir: Some(data_dir),
             node_name: self.node_name.unwrap_or_default(),
@@ -168,7 +164,7 @@ impl Settings {
             listen,
             internal_listen,
             role,
-            namespaces,
+            namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             settings,
@@ -190,9 +186,13 @@ impl Settings {
         }
         if bootstrap {
             let shards = self.shards.or(self.bootstrap_expect).unwrap_or(SHARDS_DEFAULT);
-            ensure!((1..=1024).contains(&shards), "a cluster has 1 to 1024 shards, not {shards}");
+            let flag = if self.shards.is_some() { "--shards" } else { "--bootstrap-expect" };
+            ensure!((1..=1024).contains(&shards), "{flag}: a cluster has 1 to 1024 shards, not {shards}");
             let replication_factor = self.replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT);
-            ensure!((1..=7).contains(&replication_factor), "a shard has 1 to 7 replicas, not {replication_factor}");
+            ensure!(
+                (1..=7).contains(&replication_factor),
+                "--replication-factor: a shard has 1 to 7 replicas, not {replication_factor}"
+            );
             return Ok(Role::Bootstrap { shards, replication_factor });
         }
         if seeds.is_empty() { Ok(Role::Restart) } else { Ok(Role::Join { seeds }) }
@@ -298,7 +298,6 @@ mod tests {
         assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
         assert_eq!(config.internal_listen.to_string(), "127.0.0.1:7234");
         assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });
-        assert_eq!(config.namespaces, ["default"]);
         assert_eq!(config.metrics_listen, None);
         assert!(config.memory.limit as u64 <= crate::process::machine_memory_bytes().max(4 << 30));
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::settings::Settings;
-use super::{Outcome, logging, serve, unjoined};
+use super::{Outcome, environment, logging, serve, unjoined};
 use crate::node::Role;
 
 #[derive(Debug, clap::Args)]
@@ -19,6 +19,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let file = args.config.as_deref().map(Settings::from_file).transpose()?;
     let settings = args.settings.or(file.unwrap_or_default());
     logging::init(settings.log_level(), settings.log_format())?;
+    environment::log_service_links::<Args>();
     let mut config = settings.into_config()?;
     if !config.listen.ip().is_loopback() || !config.internal_listen.ip().is_loopback() {
         tracing::warn!("--insecure: ports are open to other machines without TLS and authorisation");

@@ -2,7 +2,6 @@
 //! official development server has.
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -11,18 +10,18 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use clap::CommandFactory;
 
 use super::logging::{self, LogFormat};
-use super::say::say;
 use super::settings::require_loopback;
 use super::{Cli, Outcome, serve};
 use crate::dynamic::{self, Setting};
 use crate::node::{Node, NodeConfig, Role};
+use crate::stdio::{self, Urgency};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Keeps the data in this directory, which can become node 1 of a cluster [default: in memory, lost at the end].
     #[arg(long, short = 'f', value_name = "DIR")]
     db_filename: Option<PathBuf>,
-    /// Creates this namespace; may be repeated. `default` always exists.
+    /// Creates this namespace at each start if it is missing, like `default`; may be repeated.
     #[arg(long, short, value_name = "NAME")]
     namespace: Vec<String>,
     /// Port of the gRPC API.
@@ -80,18 +79,20 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let (log_config, http_port) = (args.log_config, args.http_port);
     let config = config(args)?;
     if !headless || http_port.is_some() {
-        eprintln!("bristlecone: there is no web UI and no HTTP API yet: --ui-port and --http-port are ignored");
+        stdio::report("there is no web UI and no HTTP API yet: --ui-port and --http-port are ignored");
     }
     if log_config {
-        say(format_args!("{config:#?}"));
+        print(&format!("{config:#?}\n"));
     }
     let metrics = config.metrics_listen;
     let kept = config.data_dir.clone();
-    let greet = move |node: &Node| {
-        // A server goes on whether somebody reads this or not.
-        drop(std::io::stdout().write_all(banner(node, metrics, kept.as_deref()).as_bytes()));
-    };
+    let greet = move |node: &Node| print(&banner(node, metrics, kept.as_deref()));
     serve::block_on(serve::node(config, greet))
+}
+
+/// Prints on standard output without waiting for a reader.
+fn print(text: &str) {
+    stdio::stdout().push(text.as_bytes(), Urgency::Normal);
 }
 
 fn config(args: Args) -> anyhow::Result<NodeConfig> {
@@ -178,7 +179,8 @@ pub(super) fn drop_unknown(words: Vec<OsString>) -> Vec<OsString> {
             }
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {
-                eprintln!("bristlecone: start-dev does not know {text}: ignored");
+                let warning = format!("bristlecone: start-dev does not know {text}: ignored\n");
+                stdio::stderr().push(warning.as_bytes(), Urgency::Normal);
                 if text.starts_with('-') && !text.contains('=') {
                     rest.next_if(|next| !next.to_string_lossy().starts_with('-'));
                 }

@@ -8,6 +8,7 @@
 //! keys.rs    which keys act and what each sets    file.rs     the form of the file
 //! names.rs   all other key names                  yaml.rs     YAML as Temporal's parser reads it
 //! value.rs   lenient reading of values            problem.rs  what is reported
+//! reload.rs  loading and watching the file
 //!
 //! # Used by
 //! The API's edge by the namespace of the call, shards by the namespace of the chain.
@@ -16,16 +17,15 @@ mod file;
 mod keys;
 mod names;
 mod problem;
+mod reload;
 mod value;
 mod yaml;
 
 use std::collections::HashMap;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
 use bristlecone_machine::Limits;
 use bristlecone_machine::stamp::QueueLevels;
 use parking_lot::RwLock;
@@ -35,11 +35,6 @@ use self::file::{Entry, File};
 pub use self::keys::{Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
-
-/// How often the file is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Bytes of the file.
-const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// All that can be set.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -233,8 +228,8 @@ impl Default for EdgeSettings {
 pub struct Dynamic {
     /// What the command line says; the file goes on top.
     base: Settings,
-    /// With its stamp from before it was read.
-    file: Option<(PathBuf, Option<Stamp>)>,
+    /// The file to watch.
+    file: Option<reload::Source>,
     now: RwLock<Arc<Loaded>>,
 }
 
@@ -255,16 +250,6 @@ impl Dynamic {
     pub fn fixed(base: Settings) -> Self {
         let now = RwLock::new(Arc::new(loaded(&base, &File::default())));
         Self { base, file: None, now }
-    }
-
-    /// Settings that a file changes, now and whenever it is written.
-    ///
-    /// # Errors
-    /// The file cannot be read, or makes no sense; the message names every error with its line.
-    pub fn of_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
-        let seen = stamp(&path);
-        let now = RwLock::new(Arc::new(loaded(&base, &read(&path)?)));
-        Ok(Self { base, file: Some((path, seen)), now })
     }
 
     /// What holds where no namespace is asked for.
@@ -294,32 +279,11 @@ impl Dynamic {
         Duration::from_millis(self.of_queue(namespace, queue, task_type).edge.poll_ms.unsigned_abs())
     }
 
-    /// Reads the file again whenever it changes; ends at once without one.
-    pub async fn follow(&self) {
-        let Some((path, seen)) = &self.file else { return };
-        let mut seen = *seen;
-        let mut is_rejected = false;
-        loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            let stamp = stamp(path);
-            if stamp != seen {
-                seen = stamp;
-                let taken = read(path).map(|file| self.take(&file));
-                is_rejected = taken.is_err();
-                if let Err(error) = taken {
-                    tracing::warn!(file = %path.display(), "the dynamic configuration stays as it was: {error:#}");
-                }
-            }
-            metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
-            metrics::gauge!("dynamic_config_warnings").set(self.now.read().warnings as f64);
-        }
-    }
-
     fn take(&self, file: &File) {
         let next = Arc::new(loaded(&self.base, file));
-        let mut now = self.now.write();
-        if **now != *next {
-            *now = next;
+        // Compared and freed outside of the lock, which every request takes.
+        let previous = std::mem::replace(&mut *self.now.write(), Arc::clone(&next));
+        if previous != next {
             tracing::info!("the dynamic configuration has changed");
         }
     }
@@ -327,45 +291,9 @@ impl Dynamic {
 
 /// All problems with a file of dynamic configuration, by line. A node rejects the file if one is an error.
 pub fn check_file(path: &Path) -> Vec<Problem> {
-    parse_file(path).problems
-}
-
-/// When a file was written last, and its length.
-type Stamp = (SystemTime, u64);
-
-fn stamp(path: &Path) -> Option<Stamp> {
-    let known = std::fs::metadata(path).ok()?;
-    Some((known.modified().ok()?, known.len()))
-}
-
-/// Loads a file and logs its warnings.
-fn read(path: &Path) -> anyhow::Result<File> {
-    let file = parse_file(path);
-    let source = path.display().to_string();
-    let (errors, others): (Vec<_>, Vec<_>) =
-        file.problems.iter().cloned().partition(|problem| problem.severity == Severity::Error);
-    for problem in others {
-        problem.log(&source);
-    }
-    if !errors.is_empty() {
-        bail!("{source} is not a valid dynamic configuration: {}", problem::joined(&errors));
-    }
-    Ok(file)
-}
-
-fn parse_file(path: &Path) -> File {
-    let text = || {
-        let mut text = String::new();
-        std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-        ensure!(text.len() as u64 <= FILE_BYTES_MAX, "it is larger than {FILE_BYTES_MAX} bytes");
-        anyhow::Ok(text)
-    };
-    match text() {
-        Ok(text) => file::parse(&text),
-        Err(error) => {
-            let problem = Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"));
-            File { entries: Vec::new(), problems: vec![problem] }
-        }
+    match crate::config_file::read(path) {
+        Ok(text) => file::parse(&text).problems,
+        Err(error) => vec![Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"))],
     }
 }
 
@@ -480,28 +408,5 @@ mod tests {
         let overrides =
             |namespace, queue| dynamic.of_queue(namespace, queue, TaskType::Activity).edge.weight_overrides_max;
         assert_eq!([overrides("a", "p"), overrides("a", "q"), overrides("b", "p")], [2, 1_000, 1_000]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_file_is_read_again_when_it_changes() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("dynamic.yaml");
-        std::fs::write(&path, "limit.maxIDLength:\n- value: 10\n").expect("written");
-        let dynamic = Arc::new(Dynamic::of_file(Settings::default(), path.clone()).expect("it makes sense"));
-        assert_eq!(dynamic.all().core.id_bytes_max, 10);
-        let following = tokio::spawn({
-            let dynamic = Arc::clone(&dynamic);
-            async move { dynamic.follow().await }
-        });
-        let after = async |text: &str| {
-            std::fs::write(&path, text).expect("written");
-            tokio::time::sleep(LOOK_EVERY * 2).await;
-            dynamic.all().core.id_bytes_max
-        };
-        assert_eq!(after("limit.maxIDLength:\n- value: 1234\n").await, 1234);
-        assert_eq!(after("limit.maxIDLength: 5\n").await, 1234, "a rejected file changes nothing");
-        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n").await, 77, "a warning rejects nothing");
-        assert_eq!(after("{}").await, 1000, "what is not said has its default");
-        following.abort();
     }
 }

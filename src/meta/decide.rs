@@ -149,8 +149,7 @@ fn put_namespace(
                     format!("the cluster has {NAMESPACES_MAX} namespaces, its limit"),
                 ));
             }
-            let id = namespace.id.clone().into_bytes();
-            rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), &id);
+            return Ok(create_namespace(rows, namespace));
         }
         Some(known) if known.record.version != namespace.version => {
             return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace was changed meanwhile, try again"));
@@ -161,6 +160,12 @@ fn put_namespace(
         Some(_) => {}
     }
     Ok(put_next(rows, namespace))
+}
+
+/// Writes the rows of a new namespace. The caller has checked that its name and id are free.
+pub fn create_namespace(rows: &mut BatchBuilder, namespace: record::Namespace) -> record::Namespace {
+    rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), namespace.id.as_bytes());
+    put_next(rows, namespace)
 }
 
 /// The next version of a namespace.

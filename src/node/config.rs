@@ -22,7 +22,7 @@ pub struct NodeConfig {
     pub advertise: String,
     pub internal_advertise: String,
     pub role: Role,
-    /// Namespaces to create at the start when they don't exist (with a retention of one day).
+    /// Namespaces to create at every start if they are missing. A new cluster gets `default` in any case.
     pub namespaces: Vec<String>,
     /// Search attributes of those namespaces: name to `IndexedValueType`.
     pub search_attributes: Vec<(String, i32)>,
@@ -60,7 +60,7 @@ impl NodeConfig {
             advertise: String::new(),
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },
-            namespaces: vec!["default".to_string()],
+            namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: None,
             settings: Settings::default(),

@@ -6,12 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_machine::reply::code;
-use bristlecone_machine::stamp::{duration, timestamp};
-use bristlecone_proto::node::{JoinRequest, Request, StatusRequest, meta_call, request, response};
+use bristlecone_machine::stamp::timestamp;
+use bristlecone_proto::node::{JoinRequest, Request, StatusRequest, request, response};
 use bristlecone_proto::raft::Extent;
-use bristlecone_proto::record::{Cluster as ClusterRecord, Member, Namespace, NodeIdentity, Shard, member};
-use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
+use bristlecone_proto::record::{Cluster as ClusterRecord, Member, NodeIdentity, Shard, member};
 use bristlecone_raft::{Decision, Groups, ProposeError};
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
@@ -21,8 +19,8 @@ use tokio::time::Instant;
 use super::config::{NodeConfig, Role};
 use super::env::Env;
 use super::identity::FORMAT;
-use crate::cluster::Cluster;
-use crate::meta::{META_GROUP, MetaView, SYSTEM_NAMESPACE, decide};
+use super::namespaces;
+use crate::meta::{META_GROUP, MetaView, decide};
 use crate::peer::Peers;
 
 /// How long a node asks to be taken in.
@@ -32,8 +30,6 @@ const CHECK_TIME: Duration = Duration::from_millis(500);
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 /// How long founding waits for the lone node to lead.
 const FOUND_TIME: Duration = Duration::from_secs(30);
-/// Retention of namespaces that the command line names: one day, in nanoseconds.
-const RETENTION: i64 = 86_400_000_000_000;
 
 /// What a node knows of itself and others before it has its metadata.
 #[derive(Debug, Clone)]
@@ -215,7 +211,12 @@ async fn found(
         joined: Some(timestamp(now)),
         ..me.clone()
     };
-    let mutations = decide::found(&cluster, &member, &map).finish()?;
+    let mut rows = decide::found(&cluster, &member, &map);
+    // In the same entry, so that they are created exactly once however the first start ends.
+    for namespace in namespaces::initial(&*env.entropy, now) {
+        decide::create_namespace(&mut rows, namespace);
+    }
+    let mutations = rows.finish()?;
     let write = async {
         let mut leadership = meta.leadership();
         let epoch = loop {
@@ -249,49 +250,6 @@ fn shard_map(shards: u32, leader: u64) -> Vec<Shard> {
             preferred_leader: leader,
         })
         .collect()
-}
-
-/// Creates the system's namespace, and those that the command line names.
-pub async fn create_namespaces(config: &NodeConfig, cluster: &Cluster) {
-    let named = |name: &String| Namespace {
-        id: cluster.new_id(),
-        name: name.clone(),
-        retention: Some(duration(RETENTION)),
-        search_attributes: config.search_attributes.iter().cloned().collect(),
-        ..Namespace::default()
-    };
-    for namespace in std::iter::once(system_namespace()).chain(config.namespaces.iter().map(named)) {
-        let name = namespace.name.clone();
-        if cluster.meta().namespace(&name).is_some() {
-            continue;
-        }
-        let namespace = Namespace {
-            state: NamespaceState::Registered.into(),
-            created: Some(timestamp(cluster.wall())),
-            history_archival_state: ArchivalState::Disabled.into(),
-            visibility_archival_state: ArchivalState::Disabled.into(),
-            ..namespace
-        };
-        let deadline = Instant::now() + Duration::from_secs(10);
-        if let Err(rejection) = cluster.meta_call(meta_call::Kind::PutNamespace(namespace), deadline).await
-            // The view of a node that has just joined is behind.
-            && rejection.code != code::ALREADY_EXISTS
-        {
-            tracing::warn!(namespace = name, reason = rejection.message, "the namespace was not created");
-        }
-    }
-}
-
-/// It has the same id in every cluster.
-fn system_namespace() -> Namespace {
-    Namespace {
-        id: "32049b68-7872-4094-8e63-d0dd59896a83".to_string(),
-        name: SYSTEM_NAMESPACE.to_string(),
-        description: "Temporal internal system namespace".to_string(),
-        owner_email: "temporal-core@temporal.io".to_string(),
-        retention: Some(duration(7 * RETENTION)),
-        ..Namespace::default()
-    }
 }
 
 #[cfg(test)]

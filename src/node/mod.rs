@@ -5,6 +5,7 @@
 //! founding.rs  a new cluster, a new member             keeper.rs     members, replicas, leaders: kept as the metadata says
 //! clocks.rs    how far its clock is off                disk.rs       room on the disk
 //! pulse.rs     does it get the processor?              deletion.rs   what deleted namespaces leave
+//! namespaces.rs  the namespaces that it creates
 //! ```
 //!
 //! # Contract
@@ -20,6 +21,7 @@ mod env;
 mod founding;
 mod identity;
 mod keeper;
+mod namespaces;
 mod pulse;
 
 use std::net::SocketAddr;
@@ -146,7 +148,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     };
     let api_address = advertised(&config.advertise, &api_listens.to_string());
     let dynamic = Arc::new(match config.dynamic_config.clone() {
-        Some(path) => Dynamic::of_file(config.settings.clone(), path)?,
+        Some(path) => Dynamic::load(config.settings.clone(), path, &env.tasks).await?,
         None => Dynamic::fixed(config.settings.clone()),
     });
     let server = Server::default();
@@ -224,9 +226,9 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     };
     keeper::spawn(&cluster, &env, me, seeds, &fatal_sender);
     let dynamic = Arc::clone(&cluster.parts().dynamic);
-    env.tasks.spawn(async move { dynamic.follow().await });
+    env.tasks.spawn(dynamic.follow(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
-    founding::create_namespaces(&config, &cluster).await;
+    namespaces::ensure(&config, &cluster).await;
     let api_service = ApiService::new(Edge::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
     env.tasks

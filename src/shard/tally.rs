@@ -4,10 +4,21 @@
 //! The leader counts, once the batch is applied; so the sum over all nodes has nothing twice. What a leader had under
 //! way when it died is in no counter.
 
+use std::collections::BTreeSet;
+
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::{Row, Step};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use metrics::Counter;
+use parking_lot::RwLock;
+
+/// Namespaces with series of their own. The recorder never forgets a series, and clients can create and delete
+/// namespaces without end.
+const LABELS_MAX: usize = 1_000;
+const OTHER: &str = "__other__";
+
+/// The names in use as labels. Like the recorder, one per process.
+static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// What the steps of one batch count: the counter's name, the namespace, and by how much.
 #[derive(Debug, Default)]
@@ -42,7 +53,20 @@ pub fn announce_counters(namespace: &str) {
 }
 
 fn counter(name: &'static str, namespace: String) -> Counter {
-    metrics::counter!(name, "namespace" => namespace)
+    metrics::counter!(name, "namespace" => label(&LABELS, namespace))
+}
+
+/// The `namespace` label: the name itself for the first [`LABELS_MAX`] names, and [`OTHER`] for the rest.
+fn label(labels: &RwLock<BTreeSet<String>>, namespace: String) -> String {
+    if labels.read().contains(&namespace) {
+        return namespace;
+    }
+    let mut labels = labels.write();
+    if labels.len() >= LABELS_MAX {
+        return OTHER.to_owned();
+    }
+    labels.insert(namespace.clone());
+    namespace
 }
 
 fn of_missed(why: Missed) -> &'static str {
@@ -64,4 +88,17 @@ fn of_end(last: EventType) -> Option<&'static str> {
         EventType::WorkflowExecutionContinuedAsNew => "workflow_continued_as_new",
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn namespace_labels_are_limited() {
+        let labels = RwLock::default();
+        let used: BTreeSet<String> = (0..3 * LABELS_MAX).map(|number| label(&labels, number.to_string())).collect();
+        assert_eq!(used.len(), LABELS_MAX + 1);
+        assert_eq!([label(&labels, "7".into()), label(&labels, "new".into())], ["7", OTHER]);
+    }
 }

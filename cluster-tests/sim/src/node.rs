@@ -305,7 +305,6 @@ impl SimNode {
             node_name: format!("n{}", self.number),
             internal_listen: address(7234),
             role,
-            namespaces: if first { vec!["default".to_string()] } else { Vec::new() },
             settings: Settings { core: limits, ..usual.settings.clone() },
             drain_time: Duration::from_secs(3),
             ..usual

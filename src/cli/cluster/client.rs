@@ -72,8 +72,7 @@ impl Target {
             bail!("TLS is asked for (--tls or TEMPORAL_TLS), and this version has none yet");
         }
         let bearer = self.api_key.as_ref().map(|key| format!("Bearer {key}").parse()).transpose();
-        let key =
-            ApiKey { bearer: bearer.map_err(|_| anyhow!("the API key has characters that a header cannot have"))? };
+        let key = ApiKey { bearer: bearer.map_err(|_| anyhow!("--api-key has characters that a header cannot have"))? };
         let mut failures = Vec::new();
         for address in self.addresses()? {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
@@ -101,7 +100,7 @@ impl Target {
 
 /// The address in a profile of the official CLI's configuration file.
 fn profile_address(path: &Path, profile: &str) -> anyhow::Result<Option<String>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = crate::config_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let file: toml::Table = text.parse().with_context(|| format!("{} is not TOML", path.display()))?;
     let value = file.get("profile").and_then(|profiles| profiles.get(profile)).and_then(|known| known.get("address"));
     Ok(value.and_then(toml::Value::as_str).map(str::to_string))

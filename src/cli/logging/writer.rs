@@ -1,0 +1,125 @@
+//! Passes formatted log lines to standard error, with limits on their length and rate.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tracing::callsite::Identifier;
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
+
+use super::LogFormat;
+use crate::stdio::{self, Urgency};
+
+/// Longer lines are cut. Bytes; enough for a backtrace.
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// Lines that one log statement may write per [`WINDOW`]. Clients can trigger some statements at will, including
+/// warnings of the HTTP/2 library.
+const WINDOW_LINES_MAX: u32 = 100;
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// Creates the writer for each log line.
+#[derive(Debug)]
+pub(super) struct Lines {
+    format: LogFormat,
+    /// When each statement's window began, and its lines since then. Bounded by the statements in the program.
+    windows: Mutex<HashMap<Identifier, (Instant, u32)>>,
+}
+
+/// Takes one formatted line in one `write`.
+#[derive(Debug)]
+pub(super) struct Line {
+    format: LogFormat,
+    /// `None`: over the rate limit.
+    urgency: Option<Urgency>,
+}
+
+impl Lines {
+    pub(super) fn new(format: LogFormat) -> Self {
+        Self { format, windows: Mutex::default() }
+    }
+
+    fn admit(&self, statement: &Metadata<'_>) -> bool {
+        // Only the operator causes these, and wants all of them.
+        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::dynamic") {
+            return true;
+        }
+        let now = Instant::now();
+        let mut windows = self.windows.lock();
+        let (start, lines) = windows.entry(statement.callsite()).or_insert((now, 0));
+        if now - *start >= WINDOW {
+            (*start, *lines) = (now, 0);
+        }
+        *lines = lines.saturating_add(1);
+        *lines <= WINDOW_LINES_MAX
+    }
+}
+
+impl MakeWriter<'_> for Lines {
+    type Writer = Line;
+
+    fn make_writer(&self) -> Line {
+        Line { format: self.format, urgency: Some(Urgency::Normal) }
+    }
+
+    fn make_writer_for(&self, statement: &Metadata<'_>) -> Line {
+        let urgency = if *statement.level() == Level::ERROR { Urgency::High } else { Urgency::Normal };
+        Line { format: self.format, urgency: self.admit(statement).then_some(urgency) }
+    }
+}
+
+impl io::Write for Line {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match self.urgency {
+            Some(urgency) => stdio::stderr().push(&shortened(line, self.format), urgency),
+            None => stdio::stderr().count_rate_limited(),
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Cuts a line that is too long. A JSON line stays valid JSON.
+fn shortened(line: &[u8], format: LogFormat) -> Cow<'_, [u8]> {
+    let Some((head, cut)) = line.split_at_checked(LINE_BYTES_MAX).filter(|(_, cut)| !cut.is_empty()) else {
+        return line.into();
+    };
+    let head = String::from_utf8_lossy(head);
+    let text = match format {
+        LogFormat::Pretty => format!("{head}... truncated_bytes={}\n", cut.len()),
+        LogFormat::Json => format!("{}\n", serde_json::json!({ "message": head, "truncated_bytes": cut.len() })),
+    };
+    text.into_bytes().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_huge_line_is_cut_and_stays_valid() {
+        let huge = format!("{{\"message\":\"{}\"}}\n", "é".repeat(1 << 20));
+        let pretty = shortened(huge.as_bytes(), LogFormat::Pretty);
+        assert!(pretty.len() < LINE_BYTES_MAX + 100 && pretty.ends_with(b"\n"));
+        let json: serde_json::Value =
+            serde_json::from_slice(&shortened(huge.as_bytes(), LogFormat::Json)).expect("JSON");
+        assert_eq!(json["truncated_bytes"], huge.len() - LINE_BYTES_MAX);
+        assert_eq!(&*shortened(b"short\n", LogFormat::Json), b"short\n");
+    }
+
+    #[test]
+    fn each_statement_has_its_own_rate_limit() {
+        let statements = tracing::subscriber::with_default(tracing_subscriber::registry(), || {
+            [tracing::warn_span!("one"), tracing::warn_span!("other"), tracing::debug_span!("debug")]
+                .map(|span| span.metadata().expect("enabled"))
+        });
+        let lines = Lines::new(LogFormat::Pretty);
+        let admitted = statements.map(|statement| (0..150).filter(|_| lines.admit(statement)).count());
+        assert_eq!(admitted, [100, 100, 150]);
+    }
+}

@@ -1,0 +1,213 @@
+//! Loads the dynamic configuration file, and reloads it when its content changes.
+//!
+//! # Contract
+//! The file is read and parsed on blocking threads, which nothing waits for without a time limit. New content is applied
+//! only after it has stayed the same for a while, so that a file that is being rewritten in place is not applied in
+//! part. A file that is unreadable, invalid or hangs leaves the last good settings in force.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bristlecone_storage::runtime::Tasks;
+use parking_lot::RwLock;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::file::{self, File};
+use super::{Dynamic, Settings, Severity, loaded, problem};
+use crate::config_file;
+
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// Consecutive reads that must return the same new content before it is applied: two seconds.
+const STABLE_READS: u32 = 3;
+/// The same for an empty file, which is what a writer leaves while it waits for its input: ten seconds.
+const STABLE_READS_EMPTY: u32 = 11;
+/// Time limit of the first read, after which the start fails.
+const LOAD_TIME_MAX: Duration = Duration::from_secs(30);
+/// Time limit of a later read.
+const READ_TIME_MAX: Duration = Duration::from_secs(5);
+/// A read that hangs cannot be cancelled and keeps its thread. At this many, no more are started.
+const HUNG_READS_MAX: usize = 4;
+
+/// A file to watch, and the text that it had at startup.
+#[derive(Debug)]
+pub(super) struct Source {
+    path: PathBuf,
+    first: Content,
+}
+
+/// The text of the file, or why it cannot be read.
+type Content = Result<Arc<str>, String>;
+
+impl Dynamic {
+    /// As [`Dynamic::of_file`], without blocking the runtime.
+    ///
+    /// # Errors
+    /// As [`Dynamic::of_file`], or the file was not read within 30 seconds.
+    pub async fn load(base: Settings, path: PathBuf, tasks: &Tasks) -> anyhow::Result<Self> {
+        let hung = format!("cannot read {}: timed out after {LOAD_TIME_MAX:?}", path.display());
+        timeout(LOAD_TIME_MAX, tasks.blocking(move || Self::of_file(base, path))).await.ok().context(hung)?
+    }
+
+    /// Loads a file on top of `base`, and logs its warnings. Blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read or is invalid; the message names every error with its line.
+    pub fn of_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
+        let text = config_file::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let now = RwLock::new(Arc::new(loaded(&base, &parse(&path, &text)?)));
+        // A pipe, such as a shell's `<(command)`, can be read only once.
+        let file = (!is_special(&path)).then(|| Source { path, first: Ok(text.into()) });
+        Ok(Self { base, file, now })
+    }
+
+    /// Reloads the file whenever its content changes. Returns at once if there is no file to watch.
+    pub async fn follow(self: Arc<Self>, tasks: Tasks) {
+        let Some(Source { path, first }) = &self.file else { return };
+        let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
+        let mut changes = Changes::after(first.clone());
+        let mut is_rejected = false;
+        loop {
+            metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
+            metrics::gauge!("dynamic_config_warnings").set(self.now.read().warnings as f64);
+            sleep(READ_EVERY).await;
+            let file = path.clone();
+            let content = read_bounded(&tasks, &threads, move || read_regular(&file)).await;
+            let Some(content) = changes.observe(content) else { continue };
+            let (dynamic, file) = (Arc::clone(&self), path.clone());
+            let outcome = tasks.blocking(move || dynamic.reload(&file, content)).await;
+            match &outcome {
+                Ok(()) if is_rejected => {
+                    tracing::info!(file = %path.display(), "the dynamic configuration is valid again")
+                }
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::warn!(file = %path.display(), "the dynamic configuration stays as it was: {error:#}");
+                }
+            }
+            is_rejected = outcome.is_err();
+        }
+    }
+
+    fn reload(&self, path: &Path, content: Content) -> anyhow::Result<()> {
+        let text = content.map_err(anyhow::Error::msg).with_context(|| format!("cannot read {}", path.display()))?;
+        self.take(&parse(path, &text)?);
+        Ok(())
+    }
+}
+
+/// Turns a series of reads into the changes that lasted.
+#[derive(Debug)]
+struct Changes {
+    reported: Content,
+    latest: Content,
+    /// Consecutive reads that returned `latest`.
+    reads: u32,
+}
+
+impl Changes {
+    fn after(first: Content) -> Self {
+        Self { reported: first.clone(), latest: first, reads: 0 }
+    }
+
+    /// Returns content once, when it differs from what was last returned and has become stable.
+    fn observe(&mut self, content: Content) -> Option<Content> {
+        if content != self.latest {
+            (self.latest, self.reads) = (content, 0);
+        }
+        self.reads = self.reads.saturating_add(1);
+        let is_empty = self.latest.as_ref().is_ok_and(|text| text.trim().is_empty());
+        let needed = if is_empty { STABLE_READS_EMPTY } else { STABLE_READS };
+        (self.reads == needed && self.latest != self.reported).then(|| {
+            self.reported = self.latest.clone();
+            self.latest.clone()
+        })
+    }
+}
+
+/// Runs `read` on a blocking thread, and gives up on it after [`READ_TIME_MAX`].
+async fn read_bounded(
+    tasks: &Tasks,
+    threads: &Arc<Semaphore>,
+    read: impl FnOnce() -> Content + Send + 'static,
+) -> Content {
+    let hung = || format!("the file system does not respond within {READ_TIME_MAX:?}");
+    let permit = Arc::clone(threads).try_acquire_owned().map_err(|_| hung())?;
+    let work = tasks.blocking(move || {
+        let _permit = permit;
+        read()
+    });
+    timeout(READ_TIME_MAX, work).await.map_err(|_| hung())?
+}
+
+fn read_regular(path: &Path) -> Content {
+    if is_special(path) {
+        return Err("not a regular file".to_string());
+    }
+    config_file::read(path).map(Arc::from).map_err(|error| error.to_string())
+}
+
+/// Whether it is a pipe, a socket or a device.
+fn is_special(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
+/// Parses a file's text and logs its warnings.
+fn parse(path: &Path, text: &str) -> anyhow::Result<File> {
+    let file = file::parse(text);
+    let source = path.display().to_string();
+    let (errors, others): (Vec<_>, Vec<_>) =
+        file.problems.iter().cloned().partition(|problem| problem.severity == Severity::Error);
+    for problem in others {
+        problem.log(&source);
+    }
+    if !errors.is_empty() {
+        bail!("{source} is not a valid dynamic configuration: {}", problem::joined(&errors));
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_content_that_lasts_and_is_valid_is_applied() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("dynamic.yaml");
+        std::fs::write(&path, "limit.maxIDLength:\n- value: 10\n").expect("written");
+        let dynamic = Arc::new(Dynamic::of_file(Settings::default(), path.clone()).expect("valid"));
+        let following = tokio::spawn(Arc::clone(&dynamic).follow(Tasks::single_threaded()));
+        // Between two reads.
+        sleep(READ_EVERY / 2).await;
+        let after = async |text: &str, reads: u32| {
+            std::fs::write(&path, text).expect("written");
+            sleep(READ_EVERY * reads).await;
+            dynamic.all().core.id_bytes_max
+        };
+        assert_eq!(after("limit.maxIDLength:\n- value: 12", 2).await, 10, "half-written");
+        assert_eq!(after("limit.maxIDLength:\n- value: 1234\n", 3).await, 1234);
+        assert_eq!(after("limit.maxIDLength:\n- value: 4321\n", 3).await, 4321, "the same length");
+        assert_eq!(after("limit.maxIDLength: 5\n", 3).await, 4321, "a rejected file changes nothing");
+        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await, 77, "a warning rejects nothing");
+        assert_eq!(after("", 10).await, 77, "empty for a moment");
+        assert_eq!(after("", 1).await, 1000, "empty on purpose");
+        following.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_reads_time_out_and_their_threads_are_limited() {
+        let (tasks, threads) = (Tasks::threaded(), Arc::new(Semaphore::new(1)));
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let hung = read_bounded(&tasks, &threads, move || released.recv().map(|()| "".into()).map_err(|_| "".into()));
+        // A paused clock does not advance by itself while a blocking thread runs.
+        let (hung, ()) = tokio::join!(biased; hung, tokio::time::advance(READ_TIME_MAX));
+        assert!(hung.expect_err("timed out").contains("does not respond"));
+        assert!(read_bounded(&tasks, &threads, || Ok("text".into())).await.is_err(), "no thread is left");
+        drop(release);
+        drop(threads.acquire().await);
+        assert_eq!(read_bounded(&tasks, &threads, || Ok("text".into())).await, Ok("text".into()));
+    }
+}

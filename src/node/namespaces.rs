@@ -1,0 +1,123 @@
+//! The namespaces that a node creates by itself.
+//!
+//! # Contract
+//! `default` and the system namespace are written with the cluster's first metadata, so exactly once. Only `start-dev`
+//! asks for namespaces and search attributes at every start, as Temporal's development server does. It never takes the
+//! name of a deleted namespace that can still be undeleted.
+
+use std::time::Duration;
+
+use bristlecone_machine::reply::code;
+use bristlecone_machine::stamp::{duration, timestamp};
+use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record::Namespace;
+use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
+use bristlecone_storage::runtime::{Entropy, UnixNanos};
+use tokio::time::Instant;
+
+use super::config::{NodeConfig, Role};
+use crate::cluster::Cluster;
+use crate::meta::SYSTEM_NAMESPACE;
+
+/// Retention of the namespaces created here: one day, in nanoseconds.
+const RETENTION: i64 = 86_400_000_000_000;
+const CALL_TIME: Duration = Duration::from_secs(10);
+/// How long a start waits for the requested namespaces before it serves without them.
+const START_WAIT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The namespaces of a new cluster, the system namespace last.
+pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
+    let id = uuid::Builder::from_random_bytes(entropy.next().to_be_bytes()).into_uuid().to_string();
+    let system = Namespace {
+        description: "Temporal internal system namespace".to_string(),
+        owner_email: "temporal-core@temporal.io".to_string(),
+        retention: Some(duration(7 * RETENTION)),
+        // It has the same id in every cluster.
+        ..new_namespace("32049b68-7872-4094-8e63-d0dd59896a83".to_string(), SYSTEM_NAMESPACE, now)
+    };
+    [new_namespace(id, "default", now), system]
+}
+
+/// Creates the configured namespaces and search attributes that are missing. Without a quorum this returns after
+/// [`START_WAIT`], and the work is retried in the background.
+pub async fn ensure(config: &NodeConfig, cluster: &Cluster) {
+    let is_unfinished =
+        matches!(config.role, Role::Bootstrap { .. }) && cluster.meta().namespace(SYSTEM_NAMESPACE).is_none();
+    if config.namespaces.is_empty() && !is_unfinished {
+        return;
+    }
+    let (names, attributes, owned) = (config.namespaces.clone(), config.search_attributes.clone(), cluster.clone());
+    let work = cluster.parts().tasks.spawn_joined(async move {
+        if is_unfinished {
+            retry(SYSTEM_NAMESPACE, || finish_bootstrap(&owned)).await;
+        }
+        for name in &names {
+            retry(name, || ensure_one(&owned, name, &attributes)).await;
+        }
+    });
+    if tokio::time::timeout(START_WAIT, work).await.is_err() {
+        tracing::warn!("the requested namespaces are not confirmed yet; retrying in the background");
+    }
+}
+
+async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attempt: impl Fn() -> F) {
+    while let Err(rejection) = attempt().await {
+        // ALREADY_EXISTS: an earlier attempt or a client won the race, and there may be more to do.
+        if ![code::UNAVAILABLE, code::DEADLINE_EXCEEDED, code::ALREADY_EXISTS].contains(&rejection.code) {
+            return tracing::warn!(namespace, reason = rejection.message, "failed to create the namespace");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Earlier versions created the initial namespaces after the cluster, and could crash in between. The system namespace
+/// cannot be deleted, so it tells whether they did.
+async fn finish_bootstrap(cluster: &Cluster) -> Result<(), Rejection> {
+    cluster.parts().meta.catch_up().await?;
+    let view = cluster.meta();
+    if view.namespace(SYSTEM_NAMESPACE).is_none() {
+        for namespace in initial(&*cluster.parts().entropy, cluster.wall()) {
+            if view.namespace(&namespace.name).is_none() {
+                cluster.meta_call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn ensure_one(cluster: &Cluster, name: &str, attributes: &[(String, i32)]) -> Result<(), Rejection> {
+    // After a crash, the local copy of the metadata may lack a creation or a deletion.
+    cluster.parts().meta.catch_up().await?;
+    let view = cluster.meta();
+    let existing = view.namespace(name).map(|entry| &entry.record);
+    let had_name = |namespace: &Namespace| namespace.former.as_ref().is_some_and(|former| former.name == name);
+    if existing.is_none() && view.namespaces().any(|entry| had_name(&entry.record)) {
+        tracing::warn!(namespace = name, "namespace not created: a deleted one of this name can still be undeleted");
+        return Ok(());
+    }
+    let mut namespace = existing.cloned().unwrap_or_else(|| new_namespace(cluster.new_id(), name, cluster.wall()));
+    for (attribute, kind) in attributes {
+        if namespace.search_attributes.entry(attribute.clone()).or_insert(*kind) != kind {
+            tracing::warn!(namespace = name, attribute, "the search attribute exists with another type, and keeps it");
+        }
+    }
+    if existing != Some(&namespace) {
+        cluster.meta_call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
+    }
+    Ok(())
+}
+
+fn new_namespace(id: String, name: &str, now: UnixNanos) -> Namespace {
+    Namespace {
+        id,
+        name: name.to_string(),
+        state: NamespaceState::Registered.into(),
+        retention: Some(duration(RETENTION)),
+        created: Some(timestamp(now)),
+        history_archival_state: ArchivalState::Disabled.into(),
+        visibility_archival_state: ArchivalState::Disabled.into(),
+        ..Namespace::default()
+    }
+}
