@@ -119,16 +119,32 @@ impl Node {
     /// # Errors
     /// The program is missing, or the process runs already.
     pub fn start(&mut self) -> anyhow::Result<()> {
+        self.start_command(self.command(), |_| {})
+    }
+
+    /// Starts `command` as this node's process. Its output goes to the node's log, unless `adjust` changes that.
+    ///
+    /// # Errors
+    /// As for [`Node::start`].
+    pub fn start_command(&mut self, mut command: Command, adjust: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
         ensure!(self.process.is_none(), "{} runs already", self.name);
         fs::create_dir_all(&self.dir)?;
         let log = File::options().create(true).append(true).open(self.log_path())?;
-        let mut command = self.command();
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        adjust(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log));
         self.process = Some(command.spawn().with_context(|| format!("cannot start {command:?}"))?);
         Ok(())
     }
 
-    fn command(&self) -> Command {
+    /// `start-dev` on this node's API port, with its data directory and flags.
+    pub fn dev_command(&self) -> Command {
+        let mut command = Command::new(program());
+        let port = self.place.api.rsplit(':').next().unwrap_or_default();
+        command.args(["start-dev", "--port", port, "-f"]).arg(self.data_dir()).args(&self.flags);
+        command
+    }
+
+    /// The command that [`Node::start`] runs.
+    pub fn command(&self) -> Command {
         let mut command = match &self.place.namespace {
             None => Command::new(program()),
             Some(namespace) => {

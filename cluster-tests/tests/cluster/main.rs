@@ -4,10 +4,12 @@
 
 mod batch;
 mod bench;
+mod bootstrap;
 mod compatibility;
 mod configuration;
 mod connections;
 mod damage;
+mod data_directory;
 mod durability;
 mod isolation;
 mod life;
@@ -16,6 +18,7 @@ mod memory;
 mod quarantine;
 mod refusals;
 mod release;
+mod side_channels;
 mod stalls;
 
 use std::process::Output;

@@ -84,7 +84,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     }
 }
 
-async fn metric(port: u16, name: &str) -> Option<f64> {
+pub(super) async fn metric(port: u16, name: &str) -> Option<f64> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
     let mut text = String::new();

@@ -1,0 +1,225 @@
+//! A node touches only its own files, and its file errors name the path and the true cause.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::cluster::{HEAL_TIME, ask_status};
+use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::node::{Becomes, program};
+use bristlecone_cluster_tests::{Cluster, Node, until};
+use tonic::Code;
+
+use super::{done, refused};
+
+const FOREIGN: &str = "not the node's";
+
+/// Runs the node as `start-dev -f`, and waits until it serves.
+pub(super) async fn start_dev(node: &mut Node) -> Api {
+    node.start_command(node.dev_command(), |_| {}).expect("the program starts");
+    until("the API", HEAL_TIME, || {
+        assert!(node.is_running(), "{}", node.log());
+        let address = node.place.api.clone();
+        async move { ask_status(&address).await }
+    })
+    .await;
+    Api::new(std::slice::from_ref(&node.place.api))
+}
+
+fn plant(dir: &Path, names: &[&str]) -> Vec<PathBuf> {
+    let write = |name: &&str| {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().expect("in a directory")).expect("created");
+        fs::write(&path, FOREIGN).expect("written");
+        path
+    };
+    names.iter().map(write).collect()
+}
+
+#[track_caller]
+fn assert_intact(paths: &[PathBuf]) {
+    for path in paths {
+        assert_eq!(fs::read_to_string(path).ok().as_deref(), Some(FOREIGN), "{}", path.display());
+    }
+}
+
+/// Runs a start that must fail, and checks that its last line has the path and the cause, and no false cause.
+async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
+    node.start_command(command, |_| {}).expect("the program starts");
+    let status = node.wait_end(HEAL_TIME).await;
+    let log = node.log();
+    let last = log.lines().last().unwrap_or_default();
+    let case = format!("{}: {last}", path.display());
+    assert_eq!(status.code(), Some(1), "{case}");
+    assert!(last.contains(&*path.to_string_lossy()) && last.contains(cause), "{case}");
+    for wrong in ["damaged", "orrupt", "another process", "cluster remove"] {
+        assert!(!last.contains(wrong), "{case}");
+    }
+}
+
+/// `command`, run by `wrapper`.
+fn wrapped(wrapper: &[&str], command: &Command) -> Command {
+    let mut outer = Command::new(wrapper[0]);
+    outer.args(&wrapper[1..]).arg(command.get_program()).args(command.get_args());
+    outer
+}
+
+fn require_wrapper(wrapper: &[&str]) {
+    if !wrapped(wrapper, &Command::new("true")).status().is_ok_and(|status| status.success()) {
+        skip(format_args!("needs root and {}", wrapper[0]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_files_survive_every_start() {
+    let mut cluster = Cluster::unstarted("foreign", 1);
+    let node = cluster.node(1);
+    let data = node.data_dir();
+    let mut foreign = plant(&node.dir, &["outside", "volume/lost+found/1"]);
+    foreign
+        .extend(plant(&data, &["lost+found/1", "state/lost+found/1", "state/.snapshot/1", "ballast", "log.mark.new"]));
+    foreign.extend(plant(&data, &["snapshots/monday.tar", "snapshots/in-2024-05/a", "snapshots/cut-2-0/notes"]));
+    let links = [("log", "volume"), ("identity.new", "outside"), ("snapshots/in-2-1", "volume")];
+    for (link, target) in links {
+        symlink(node.dir.join(target), data.join(link)).expect("linked");
+    }
+    start_dev(node).await.start("w", "W", "q", &(), "w").await.expect("started");
+    assert!(node.stop().await.success());
+    assert_intact(&foreign);
+
+    foreign.extend(plant(&data, &["log/config.new", "log/2024.new", "log/backup.seg", "state/notes.txt"]));
+    let markers = plant(&data, &["join", "founding"]);
+    let leftovers = plant(&data, &["snapshots/in-2-7/000000.sst", "log/00000099.new"]);
+    fs::remove_file(data.join("state/manifest.mark")).expect("removed");
+    symlink(node.dir.join("outside"), data.join("state/manifest.mark")).expect("linked");
+    start_dev(node).await.describe("w").await.expect("kept");
+    assert!(node.stop().await.success());
+    assert_intact(&foreign);
+    assert_intact(&markers);
+    assert!(!leftovers.iter().any(|path| path.exists()));
+
+    // As a first start leaves it if it dies just before it writes its identity.
+    for name in ["identity", "join"] {
+        fs::remove_file(data.join(name)).expect("removed");
+    }
+    fs::write(data.join("founding"), "").expect("written");
+    assert_eq!(start_dev(node).await.describe("w").await.expect_err("a new cluster").code(), Code::NotFound);
+    assert_intact(&foreign);
+    assert!(links.iter().all(|(link, _)| data.join(link).is_symlink()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_start_refuses_a_directory_that_it_cannot_share() {
+    let mut cluster = Cluster::unstarted("shared", 1);
+    let node = cluster.node(1);
+    let cases: [(&[&str], &str); 6] = [
+        (&["join"], "not created by a node"),
+        (&["log/notes.txt", "founding", "snapshots/monday.tar"], "not created by a node"),
+        (&["state/terraform.tfstate", "join"], "not created by a node"),
+        (&["log"], "Not a directory"),
+        (&["state"], "Not a directory"),
+        (&["snapshots"], "Not a directory"),
+    ];
+    for (number, (names, cause)) in cases.into_iter().enumerate() {
+        node.set_data_dir(node.dir.join(number.to_string()));
+        let foreign = plant(&node.data_dir(), names);
+        assert_fails(node, node.dev_command(), &foreign[0], cause).await;
+        assert_intact(&foreign);
+    }
+    let file = plant(&node.dir, &["file"]).remove(0);
+    node.set_data_dir(file.join("data"));
+    assert_fails(node, node.command(), &file, "Not a directory").await;
+    let link = node.dir.join("link");
+    symlink(node.dir.join("not-mounted"), &link).expect("linked");
+    node.set_data_dir(link.clone());
+    assert_fails(node, node.command(), &link, "No such file").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_permission_is_reported_as_that() {
+    // Root ignores permissions only while it has these capabilities.
+    let capabilities = "-dac_override,-dac_read_search";
+    let as_root = ["setpriv", "--bounding-set", capabilities, "--inh-caps", capabilities];
+    let wrapper: &[&str] = if rustix::process::geteuid().is_root() { &as_root } else { &["env"] };
+    require_wrapper(wrapper);
+    let mut cluster = Cluster::unstarted("permissions", 1);
+    let node = cluster.node(1);
+    let data = node.data_dir();
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("set");
+    fs::create_dir_all(&data).expect("created");
+    set_mode(&data, 0o555);
+    assert_fails(node, wrapped(wrapper, &node.command()), &data, "Permission denied").await;
+    set_mode(&data, 0o755);
+
+    start_dev(node).await;
+    assert!(node.stop().await.success());
+    // Without --bootstrap, a node that overlooked its identity would wait to be joined.
+    node.set_becomes(Becomes::Unjoined);
+    let in_state = |part: &str| {
+        let mut paths = fs::read_dir(data.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
+        paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(part))).expect(part)
+    };
+    let mut paths = vec![data.clone(), in_state("MANIFEST-"), in_state(".sst")];
+    paths.extend(
+        ["LOCK", "identity", "state", "state/CURRENT", "state/LOCK", "state/manifest.mark"].map(|n| data.join(n)),
+    );
+    paths.extend(["log", "log/00000001.seg", "log.mark", "snapshots"].map(|name| data.join(name)));
+    for path in paths {
+        set_mode(&path, 0);
+        assert_fails(node, wrapped(wrapper, &node.command()), &path, "Permission denied").await;
+        set_mode(&path, 0o755);
+    }
+    start_dev(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_file_system_is_reported_as_that() {
+    let mut cluster = Cluster::unstarted("read-only", 1);
+    let node = cluster.node(1);
+    let data = node.data_dir();
+    fs::create_dir_all(&data).expect("created");
+    let script = r#"mount --bind -o ro "$0" "$0" && exec "$@""#;
+    let wrapper = ["unshare", "--mount", "sh", "-c", script, data.to_str().expect("UTF-8")];
+    require_wrapper(&wrapper);
+    assert_fails(node, wrapped(&wrapper, &node.command()), &data, "Read-only file system").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counting_rows_changes_no_file() {
+    let rows = |dir: &Path| {
+        Command::new(program()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("the program runs")
+    };
+    let files = |dir: &Path| {
+        let entries = fs::read_dir(dir.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
+        let mut files: Vec<_> = entries.map(|path| (fs::read(&path).expect("read"), path)).collect();
+        files.sort();
+        files
+    };
+    let mut cluster = Cluster::unstarted("rows", 1);
+    let node = cluster.node(1);
+    let other = node.dir.join("other");
+    plant(&other, &["state/notes.txt"]);
+    refused(&rows(&other), "no data directory");
+    assert_eq!(files(&other).len(), 1);
+
+    start_dev(node).await;
+    refused(&rows(&node.data_dir()), "another process uses");
+    assert!(node.stop().await.success());
+    let before = files(&node.data_dir());
+    assert!(done(&rows(&node.data_dir())).contains("namespaces"));
+    assert!(files(&node.data_dir()) == before);
+}
+
+#[test]
+fn cleaning_a_local_cluster_keeps_other_files() {
+    let mut cluster = Cluster::unstarted("clean", 1);
+    let dir = cluster.node(1).dir.clone();
+    let foreign = plant(&dir, &["todo.txt", "notes/data/a", "n2/heap.prof"]);
+    plant(&dir, &["n1/log", "n1/data/identity", "n2/log", "n2/data/identity"]);
+    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/cluster"));
+    done(&script.arg("clean").env("BRISTLECONE_CLUSTER_DIR", &dir).output().expect("the script runs"));
+    assert_intact(&foreign);
+    assert!(!dir.join("n1").exists() && !dir.join("n2/data").exists());
+}

@@ -1,0 +1,261 @@
+//! Logs, configuration files and the environment cannot stop a node.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::cluster::HEAL_TIME;
+use bristlecone_cluster_tests::node::{free_port, program};
+use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use futures::future::join_all;
+use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::memory::metric;
+use super::{done, refused};
+
+/// A node that is not started yet, with a metrics port.
+fn single(name: &str) -> (Cluster, u16) {
+    let (mut cluster, port) = (Cluster::unstarted(name, 1), free_port());
+    fs::create_dir_all(&cluster.node(1).dir).expect("created");
+    cluster.node(1).flags = vec![format!("--metrics-port={port}")];
+    (cluster, port)
+}
+
+async fn assert_serves(node: &Node, id: &str) {
+    Api::new(std::slice::from_ref(&node.place.api)).start(id, "W", "q", &(), id).await.expect("the node serves");
+}
+
+async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
+    until(name, HEAL_TIME, || async {
+        let value = metric(port, name).await;
+        if value.is_some_and(holds) { Ok(()) } else { Err(value) }
+    })
+    .await;
+}
+
+async fn wait_dropped(port: u16, reason: &str) {
+    wait_metric(port, &format!("log_lines_dropped{{reason=\"{reason}\"}}"), |lines| lines > 0.0).await;
+}
+
+async fn wait_logged(node: &Node, text: &str) {
+    until(text, HEAL_TIME, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
+}
+
+/// A pipe in which the next write blocks, as on a stopped terminal.
+fn full_pipe() -> (PipeReader, PipeWriter) {
+    let (reader, mut writer) = std::io::pipe().expect("a pipe");
+    fcntl_setfl(&writer, OFlags::NONBLOCK).expect("set");
+    while writer.write(&[b'\n'; 4096]).is_ok() {}
+    fcntl_setfl(&writer, OFlags::empty()).expect("set");
+    (reader, writer)
+}
+
+fn full_device() -> Stdio {
+    File::options().write(true).open("/dev/full").expect("opened").into()
+}
+
+fn broken_pipe() -> Stdio {
+    std::io::pipe().expect("a pipe").1.into()
+}
+
+fn make_fifo(path: &Path) {
+    mknodat(CWD, path, FileType::Fifo, Mode::RWXU, 0).expect("created");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
+    let (_reader, writer) = full_pipe();
+    let blocked = || Stdio::from(writer.try_clone().expect("cloned"));
+    let outputs: [(&dyn Fn() -> Stdio, bool); 3] = [(&full_device, true), (&broken_pipe, true), (&blocked, false)];
+    join_all(outputs.map(|(output, fails)| async move {
+        let redirect = |command: &mut Command| {
+            command.stdout(output()).stderr(output());
+        };
+        let (mut cluster, port) = single("output");
+        let node = cluster.node(1);
+        // Each of these prints something.
+        node.flags.extend(["--log-level=info", "--log-config", "--ui-port=1", "--unknown"].map(String::from));
+        node.start_command(node.dev_command(), redirect).expect("the program starts");
+        assert_serves(node, "w").await;
+        if fails {
+            wait_dropped(port, "write_failed").await;
+        }
+        assert!(node.stop().await.success());
+
+        node.flags = vec!["--config=missing.toml".to_string()];
+        node.start_command(node.command(), redirect).expect("the program starts");
+        assert_eq!(node.wait_end(HEAL_TIME).await.code(), Some(1));
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
+    let (mut cluster, port) = single("stalled-log");
+    let node = cluster.node(1);
+    // Each unknown key is a warning; together they are more than the buffer holds.
+    let keys: String = (0..10_000).map(|number| format!("k{number}: []\n")).collect();
+    let file = node.dir.join("dynamic.yaml");
+    fs::write(&file, keys).expect("written");
+    node.flags.extend([format!("--dynamic-config={}", file.display()), "--log-format=json".to_string()]);
+    let (reader, writer) = full_pipe();
+    node.start_command(node.command(), |command| _ = command.stderr(writer)).expect("the program starts");
+    assert_serves(node, "w").await;
+    wait_dropped(port, "buffer_full").await;
+
+    let report = tokio::task::spawn_blocking(move || {
+        let lines = BufReader::new(reader).lines().map_while(Result::ok).filter(|line| !line.is_empty());
+        let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).expect("whole lines"));
+        lines.find(|line| line["message"] == "log lines were dropped")
+    });
+    let report = within("the report", HEAL_TIME, report).await.expect("read").expect("logged");
+    assert!(report["buffer_full"].as_u64() > Some(1_000), "{report}");
+    assert_serves(node, "after the reader has gone").await;
+    assert!(node.stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stranger_cannot_flood_the_log_and_the_last_line_is_written() {
+    let (mut cluster, port) = single("log-flood");
+    let node = cluster.node(1);
+    node.start().expect("the program starts");
+    assert_serves(node, "w").await;
+    let before = node.log().lines().count();
+    for address in [node.place.internal.clone(), node.place.api.clone(), format!("127.0.0.1:{port}")] {
+        for _ in 0..300 {
+            let mut stream = TcpStream::connect(&address).await.expect("connected");
+            // The node may close the connection at any point.
+            drop(stream.write_all(b"GET /nothing HTTP/1.0\r\nPadding: longer than any preface\r\n\r\n").await);
+            drop(within("the connection", HEAL_TIME, stream.read_to_end(&mut Vec::new())).await);
+        }
+    }
+    assert!(node.stop().await.success());
+    let log = node.log();
+    assert!(log.lines().count() - before < 200 && log.contains("stopped"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
+    let limit = |bytes: u32| format!("limit.maxIDLength: [{{value: {bytes}}}]\n");
+    let replacements: [(fn(&Path), &str); 4] = [
+        (make_fifo, "not a regular file"),
+        (|path| fs::create_dir(path).expect("created"), "Is a directory"),
+        (|path| File::create(path).and_then(|file| file.set_len(1 << 30)).expect("created"), "is larger than"),
+        (|_| {}, "No such file"),
+    ];
+    join_all(replacements.map(|(replace, cause)| async move {
+        let (mut cluster, port) = single("reload");
+        let node = cluster.node(1);
+        let path = node.dir.join("dynamic.yaml");
+        // Always the same length and time, as in a store of immutable files.
+        let write = |bytes| {
+            let fresh = path.with_extension("new");
+            fs::write(&fresh, limit(bytes)).expect("written");
+            File::open(&fresh).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("set");
+            fs::rename(fresh, &path).expect("renamed");
+        };
+        write(90);
+        node.flags.push(format!("--dynamic-config={}", path.display()));
+        node.start().expect("the program starts");
+        let (api, id) = (Api::new(std::slice::from_ref(&node.place.api)), "x".repeat(50));
+        assert_serves(node, &id).await;
+        write(40);
+        wait_logged(node, "the dynamic configuration has changed").await;
+
+        fs::remove_file(&path).expect("removed");
+        replace(&path);
+        wait_metric(port, "dynamic_config_rejected", |value| value == 1.0).await;
+        wait_logged(node, cause).await;
+        let error = api.start(&id, "W", "q", &(), "again").await.expect_err("the last good limit holds");
+        assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error}");
+        assert!(node.stop().await.success());
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configuration_file_that_hangs_or_never_ends_does_not_hold_a_start() {
+    let (mut cluster, _) = single("hung-file");
+    let node = cluster.node(1);
+    let path = node.dir.join("dynamic.yaml");
+    make_fifo(&path);
+    node.flags = vec![format!("--dynamic-config={}", path.display())];
+    node.start().expect("the program starts");
+    // Succeeds once the node has it open, and keeps its read waiting.
+    let open = || async { rustix::fs::open(&path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) };
+    let _writer = until("a reader", HEAL_TIME, open).await;
+    assert!(node.stop().await.success());
+
+    for flag in ["--config", "--dynamic-config"] {
+        node.flags = vec![format!("{flag}=/dev/zero")];
+        refused(&node.command().output().expect("the program runs"), "/dev/zero: it is larger than");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_links_and_empty_variables_count_as_unset() {
+    let mut variables = Vec::new();
+    for service in ["BRISTLECONE", "BRISTLECONE_METRICS", "BRISTLECONE_INTERNAL", "TEMPORAL", "TEMPORAL_FRONTEND"] {
+        let link = "tcp://10.0.0.1:9090";
+        let suffixes =
+            [("PORT", link), ("PORT_9090_TCP", link), ("SERVICE_HOST", "10.0.0.1"), ("SERVICE_PORT", "9090")];
+        variables.extend(suffixes.map(|(suffix, value)| (format!("{service}_{suffix}"), value)));
+    }
+    for name in ["CONFIG", "JOIN", "SHARDS", "SET", "INSECURE", "LOG_FORMAT", "ADVERTISE", "DYNAMIC_CONFIG"] {
+        variables.push((format!("BRISTLECONE_{name}"), ""));
+    }
+    for name in ["TEMPORAL_CONFIG_FILE", "TEMPORAL_API_KEY", "TEMPORAL_NAMESPACE", "TOKIO_WORKER_THREADS"] {
+        variables.push((name.to_string(), ""));
+    }
+    let set = |command: &mut Command| {
+        command.envs(variables.clone()).env("BRISTLECONE_UNRELATED", OsStr::from_bytes(b"\xff"));
+    };
+    let (mut cluster, port) = single("environment");
+    let node = cluster.node(1);
+    let file = node.dir.join("node.toml");
+    fs::write(&file, format!("metrics-port = {port}\n")).expect("written");
+    node.flags = vec![format!("--config={}", file.display())];
+    node.start_command(node.command(), set).expect("the program starts");
+    wait_logged(node, "BRISTLECONE_METRICS_PORT").await;
+    wait_metric(port, "memory_budget_limit_bytes", |bytes| bytes > 0.0).await;
+    cluster.wait_healthy().await;
+    let address = cluster.address(1);
+    for words in
+        [["cluster", "status", "--address", &address], ["config", "validate", "--config", &file.to_string_lossy()]]
+    {
+        let mut command = Command::new(program());
+        set(command.args(words));
+        done(&command.output().expect("the program runs"));
+    }
+}
+
+#[test]
+fn an_invalid_variable_is_named() {
+    let cases: [(&str, &str, &[u8]); 12] = [
+        ("start", "BRISTLECONE_METRICS_PORT", b"ninety"),
+        ("start", "BRISTLECONE_NODE_NAME", b"\xff"),
+        ("start", "BRISTLECONE_LISTEN", b"here"),
+        ("start", "BRISTLECONE_SHARDS", b"0"),
+        ("start", "BRISTLECONE_LOG_LEVEL", b"loud"),
+        ("start", "BRISTLECONE_MEMORY_LIMIT", b"1"),
+        ("start", "BRISTLECONE_SET", b"limit.maxIDLength=x"),
+        ("start", "BRISTLECONE_CONFIG", b"missing.toml"),
+        ("start", "TOKIO_WORKER_THREADS", b"0"),
+        ("cluster status", "TEMPORAL_ADDRESS", b"not an address"),
+        ("cluster status", "TEMPORAL_PROFILE", b"\xff"),
+        ("cluster status", "TEMPORAL_API_KEY", b"two\nlines"),
+    ];
+    for (words, name, value) in cases {
+        let mut command = Command::new(program());
+        command.args(words.split(' ')).env_clear().env(name, OsStr::from_bytes(value));
+        // A start that overlooks the variable fails on this directory.
+        command.env("BRISTLECONE_DATA_DIR", "/dev/null/data").env("BRISTLECONE_BOOTSTRAP", "true");
+        refused(&command.output().expect("the program runs"), name);
+    }
+}
