@@ -1,5 +1,7 @@
 //! Prometheus metrics and health over HTTP: `/metrics`, `/healthz` (alive), `/readyz` (serves).
 
+mod server;
+
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -13,7 +15,9 @@ use metrics::gauge;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
+use self::server::Renderer;
 use crate::cluster::Cluster;
+use crate::listen::FileBudget;
 
 /// How often gauges that nobody pushes are read, and histograms are tidied up.
 const READ_EVERY: Duration = Duration::from_secs(5);
@@ -33,30 +37,15 @@ pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::
             RECORDER.get_or_init(|| handle).clone()
         }
     };
+    let renderer = Renderer::new(handle.clone(), tasks.clone());
     let routes = Router::new()
-        .route("/metrics", get(|State((handle, _)): State<(PrometheusHandle, Cluster)>| render(handle)))
+        .route("/metrics", get(move || renderer.clone().render()))
         .route("/healthz", get(|| async { "ok" }))
-        .route("/readyz", get(|State((_, cluster)): State<(PrometheusHandle, Cluster)>| async move { ready(&cluster) }))
-        .with_state((handle.clone(), cluster.clone()));
-    tasks.spawn_service("metrics server", async move {
-        if let Err(error) = axum::serve(listener, routes).await {
-            tracing::error!(%error, "metrics are not served any more");
-        }
-    });
+        .route("/readyz", get(|State(cluster): State<Cluster>| async move { ready(&cluster) }))
+        .with_state(cluster.clone());
+    tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
     tasks.spawn_service("metrics collector", read_gauges(handle, cluster));
     Ok(())
-}
-
-/// Renders one page at a time, on a blocking thread: with many series that takes milliseconds.
-async fn render(handle: PrometheusHandle) -> Result<String, StatusCode> {
-    static RENDERING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let turn = RENDERING.lock().await;
-    let page = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        crate::stdio::publish_metrics();
-        handle.render()
-    });
-    page.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 fn ready(cluster: &Cluster) -> (StatusCode, &'static str) {
@@ -93,6 +82,12 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
             crate::shard::announce_counters(&namespace.record.name);
         }
         cluster.parts().memory.publish();
-        handle.run_upkeep();
+        let handle = handle.clone();
+        let upkeep = move || {
+            FileBudget::current().publish();
+            // Waits for a rendering that is under way.
+            handle.run_upkeep();
+        };
+        cluster.parts().tasks.blocking(upkeep).await;
     }
 }

@@ -35,6 +35,7 @@ pub mod probe;
 pub mod raw;
 pub mod relay;
 mod replicas;
+pub mod scrape;
 pub mod wait;
 pub mod work;
 pub mod worker;

@@ -60,6 +60,8 @@ pub struct Node {
     pub flags: Vec<String>,
     /// What its environment has beside ours.
     pub environment: Vec<(String, PathBuf)>,
+    /// Its limit on open files, soft and hard.
+    pub open_files: Option<usize>,
     process: Option<Child>,
 }
 
@@ -75,6 +77,7 @@ impl Node {
             becomes,
             flags: Vec::new(),
             environment: Vec::new(),
+            open_files: None,
             process: None,
         }
     }
@@ -154,6 +157,12 @@ impl Node {
                 command
             }
         };
+        if let Some(limit) = self.open_files {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
+            shell.arg(command.get_program()).args(command.get_args());
+            command = shell;
+        }
         command.arg("start").arg("--data-dir").arg(self.data_dir());
         command.args([
             "--node-name",

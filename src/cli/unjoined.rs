@@ -4,7 +4,6 @@
 //! `crate::grpc::admin_service` (the one RPC that it answers).
 
 use anyhow::Context;
-use tokio::net::TcpListener;
 
 use super::serve::Signals;
 use crate::grpc::admin_service::unjoined;
@@ -18,8 +17,9 @@ pub(super) fn is_unused(config: &NodeConfig) -> bool {
 
 /// Listens where the API will be until somebody names a seed; `None` when a signal came instead.
 pub(super) async fn wait(config: &NodeConfig) -> anyhow::Result<Option<String>> {
+    crate::listen::FileBudget::current().check()?;
     let mut signals = Signals::new()?;
-    let listener = TcpListener::bind(config.listen).await;
+    let listener = crate::listen::bind(config.listen).await;
     let listener = listener.with_context(|| format!("cannot listen on {}", config.listen))?;
     let address = listener.local_addr()?;
     tracing::info!(%address, "belongs to no cluster: waits for `bristlecone cluster join --address {address} SEED`");

@@ -42,11 +42,12 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 }
 
 async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(CALL_TIME).await?;
     let bar = ProgressBar::new(SLOTS.into()).with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} slots")?);
     let (mut found, mut left) = (ListingFaults::default(), ListingFaults::default());
     let mut slot = 0;
     while slot < u32::from(SLOTS) {
+        // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
+        let mut admin = args.target.connect(CALL_TIME).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
         let mut request = tonic::Request::new(CheckVisibilityRequest { namespace, slot, rebuild });
         request.set_timeout(CALL_TIME);

@@ -13,6 +13,7 @@
 //! # Used by
 //! The API's edge by the namespace of the call, shards by the namespace of the chain.
 
+mod connections;
 mod file;
 mod keys;
 mod names;
@@ -30,6 +31,7 @@ use bristlecone_machine::Limits;
 use bristlecone_machine::stamp::QueueLevels;
 use parking_lot::RwLock;
 
+pub use self::connections::ConnectionSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
 pub use self::keys::{Setting, apply, set_all};
@@ -72,6 +74,7 @@ impl Default for Thresholds {
 /// What only the API's edge goes by.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EdgeSettings {
+    pub connections: ConnectionSettings,
     /// How long a poll waits for a task, milliseconds (`matching.longPollExpirationInterval`).
     pub poll_ms: i64,
     /// How long a reader of a history waits for its next event, milliseconds (`history.longPollExpirationInterval`).
@@ -177,6 +180,7 @@ impl Allowance {
 impl Default for EdgeSettings {
     fn default() -> Self {
         Self {
+            connections: ConnectionSettings::default(),
             // Below the 60 s after which common proxies end an idle request.
             poll_ms: 55_000,
             history_wait_ms: 20_000,

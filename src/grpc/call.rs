@@ -24,6 +24,8 @@ pub struct Call {
     pub started: Instant,
     /// The caller's own; `None` when it did not say.
     pub deadline: Option<Instant>,
+    /// When a long poll must return because its connection is about to be closed.
+    pub polls_end: Option<Instant>,
     /// Empty when the caller did not say.
     pub client_name: String,
     /// Whether the caller goes from a run to the one that a retry or a cron schedule made after it.
@@ -38,6 +40,7 @@ impl Call {
         Self {
             started: now,
             deadline: timeout(headers).and_then(|timeout| now.checked_add(timeout)),
+            polls_end: None,
             client_name: header("client-name").to_owned(),
             follows_runs: header("supported-features").split(',').any(|feature| feature == "follows-next-run-id"),
             takes_eager_activities: version::takes_eager_activities(header("client-name"), header("client-version")),
@@ -54,6 +57,7 @@ impl Call {
         Self {
             started,
             deadline: Some(started + time),
+            polls_end: None,
             client_name: String::new(),
             follows_runs: true,
             takes_eager_activities: true,
@@ -74,16 +78,20 @@ impl Call {
         if deadline.saturating_duration_since(self.started) < POLL_TIME_MIN {
             return Err(errors::deadline_too_short());
         }
-        Ok(deadline - POLL_TAIL)
+        Ok(self.within_connection(deadline - POLL_TAIL))
     }
 
     /// Until when a reader waits for something new, for `longest` at most. One with little time doesn't wait.
     pub fn wait_until(&self, longest: Duration) -> Instant {
-        let longest = self.started + longest;
+        let longest = self.within_connection(self.started + longest);
         match self.deadline.map(|deadline| deadline.checked_sub(WAIT_TAIL)) {
             None => longest,
             Some(deadline) => deadline.unwrap_or(self.started).clamp(self.started, longest),
         }
+    }
+
+    fn within_connection(&self, until: Instant) -> Instant {
+        self.polls_end.map_or(until, |end| until.min(end.max(self.started)))
     }
 
     /// Whether the caller takes events that stand in no row yet. People look at a history through these

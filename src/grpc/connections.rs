@@ -1,43 +1,35 @@
-//! The connections of clients: how many there are, and what each may keep in memory.
+//! One client connection: its socket, and the calls that it carries.
 //!
 //! # Contract
-//! - At the limit, a new connection replaces the one that has been idle longest; those that never made a call go
-//!   first. If every connection has a call running, the new one is closed, so that its client tries another node.
-//! - A response stays charged until its last byte is written. A connection that leaves one unread is closed.
+//! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
+//! - A response stays charged until its last byte is written.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::task::AtomicWaker;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
-use tonic::transport::server::Connected;
 
+use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
 
-/// Pause after the operating system refused to accept (mostly: no file descriptors).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long a client may take to read one response, and how often that is checked.
-const UNREAD_TIME_MAX: Duration = Duration::from_secs(30);
-const UNREAD_INTERVAL: Duration = Duration::from_secs(5);
 /// After reading so many bytes a connection yields. HTTP/2 buffers whatever is read, and only the calls charge it.
 const READ_BYTES_PER_TURN: usize = 32 << 10;
-
-/// The open connections of a listener; clones share them.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Connections(Arc<Mutex<BTreeMap<u64, Client>>>);
+/// Silence after which the server no longer waits for the client to close its side.
+const LINGER_TIME: Duration = Duration::from_secs(2);
+/// The HTTP/2 client preface, and the header of the SETTINGS frame that follows it, which begins with a 24-bit length.
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
 
 /// One connection as its calls see it, in the extensions of each request.
 #[derive(Debug, Clone)]
@@ -45,20 +37,40 @@ pub(super) struct Client(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    id: u64,
-    closed: AtomicBool,
-    waker: AtomicWaker,
+    usage: Usage,
     activity: Mutex<Activity>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Activity {
     /// Calls so far; the count numbers them.
     calls: u64,
-    /// When the connection was accepted, or its last call ended.
-    idle_since: Instant,
     /// Calls whose requests have arrived, with the time at which the response was ready.
     running: BTreeMap<u64, Option<Instant>>,
+    /// All but `unread_since`, which follows from `running`.
+    progress: Progress,
+    polls_end: Option<Instant>,
+}
+
+/// What a connection's timers depend on.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Progress {
+    pub has_handshake: bool,
+    /// Requests whose headers have arrived and whose response is not ready yet.
+    pub requests: usize,
+    /// Those of them that are for the admin service.
+    pub admin_requests: usize,
+    /// When the last call ended.
+    pub last_call: Option<Instant>,
+    /// When the oldest response that is not written yet was ready.
+    pub unread_since: Option<Instant>,
+}
+
+/// A request, from the arrival of its headers until its response is ready.
+#[derive(Debug)]
+pub(super) struct Pending {
+    client: Client,
+    is_admin: bool,
 }
 
 /// A call of a connection, from the arrival of its whole request until its response is written.
@@ -68,66 +80,20 @@ pub(super) struct Running {
     call: u64,
 }
 
-impl Connections {
-    /// Accepts connections and keeps at most `limit` open.
-    pub fn accept(&self, listener: TcpListener, limit: usize) -> impl Stream<Item = io::Result<Connection>> + use<> {
-        futures::stream::unfold((self.clone(), listener, 0), move |(all, listener, id)| async move {
-            loop {
-                match listener.accept().await {
-                    Ok((stream, _)) if all.make_room(limit) => {
-                        return Some((Ok(all.add(id, stream)), (all, listener, id + 1)));
-                    }
-                    Ok(_) => metrics::counter!("service_connections_refused").increment(1),
-                    Err(error) => {
-                        tracing::warn!("cannot accept connections: {error}");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                    }
-                }
-            }
-        })
-    }
-
-    /// Closes connections that do not read their responses; never ends.
-    pub async fn close_slow_readers(&self) {
-        loop {
-            tokio::time::sleep(UNREAD_INTERVAL).await;
-            for client in self.0.lock().values() {
-                let is_unread = |ready: &Instant| ready.elapsed() >= UNREAD_TIME_MAX;
-                if client.0.activity.lock().running.values().flatten().any(is_unread) {
-                    client.close("responses");
-                }
-            }
-        }
-    }
-
-    fn make_room(&self, limit: usize) -> bool {
-        let mut open = self.0.lock();
-        if open.len() < limit {
-            return true;
-        }
-        let idle = open.iter().filter_map(|(id, client)| {
-            let activity = client.0.activity.lock();
-            activity.running.is_empty().then_some((activity.calls > 0, activity.idle_since, *id))
-        });
-        let Some(client) = idle.min().and_then(|(_, _, id)| open.remove(&id)) else { return false };
-        client.close("connections");
-        true
-    }
-
-    fn add(&self, id: u64, stream: TcpStream) -> Connection {
-        // Small responses must not wait for others; a socket that refuses still works.
-        let _ = stream.set_nodelay(true);
-        let activity = Mutex::new(Activity { calls: 0, idle_since: Instant::now(), running: BTreeMap::new() });
-        let client =
-            Client(Arc::new(Shared { id, closed: AtomicBool::new(false), waker: AtomicWaker::new(), activity }));
-        self.0.lock().insert(id, client.clone());
-        Connection { stream, client, all: self.clone(), read_in_turn: 0 }
-    }
-}
-
 impl Client {
+    pub fn new(usage: Usage) -> Self {
+        Self(Arc::new(Shared { usage, activity: Mutex::default() }))
+    }
+
     pub fn tenant(&self) -> Tenant {
-        Tenant::numbered(self.0.id)
+        Tenant::numbered(self.0.usage.id())
+    }
+
+    pub fn begin_request(&self, is_admin: bool) -> Pending {
+        let progress = &mut self.0.activity.lock().progress;
+        progress.requests += 1;
+        progress.admin_requests += usize::from(is_admin);
+        Pending { client: self.clone(), is_admin }
     }
 
     pub fn begin_call(self) -> Running {
@@ -135,21 +101,38 @@ impl Client {
             let mut activity = self.0.activity.lock();
             activity.calls += 1;
             let call = activity.calls;
+            if activity.running.is_empty() {
+                self.0.usage.set(State::Busy);
+            }
             activity.running.insert(call, None);
             call
         };
         Running { client: self, call }
     }
 
-    fn close(&self, account: &'static str) {
-        metrics::counter!("memory_budget_evictions", "account" => account).increment(1);
-        self.0.closed.store(true, Ordering::Release);
-        self.0.waker.wake();
+    pub fn progress(&self) -> Progress {
+        let activity = self.0.activity.lock();
+        Progress { unread_since: activity.running.values().flatten().min().copied(), ..activity.progress }
     }
 
-    fn check_open(&self, context: &Context<'_>) -> io::Result<()> {
-        self.0.waker.register(context.waker());
-        if self.0.closed.load(Ordering::Acquire) { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    /// When long polls must return, because the connection will be closed soon after.
+    pub fn polls_end(&self) -> Option<Instant> {
+        self.0.activity.lock().polls_end
+    }
+
+    pub fn set_polls_end(&self, at: Instant) {
+        self.0.activity.lock().polls_end = Some(at);
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        let progress = &mut self.client.0.activity.lock().progress;
+        progress.requests -= 1;
+        progress.admin_requests -= usize::from(self.is_admin);
+        if progress.requests == 0 {
+            progress.last_call = Some(Instant::now());
+        }
     }
 }
 
@@ -157,7 +140,11 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut activity = self.client.0.activity.lock();
         activity.running.remove(&self.call);
-        activity.idle_since = Instant::now();
+        if activity.running.is_empty() {
+            let now = Instant::now();
+            activity.progress.last_call = Some(now);
+            self.client.0.usage.set(State::IdleSince(now));
+        }
     }
 }
 
@@ -190,31 +177,54 @@ pub(super) fn until_sent(
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&tie))))
 }
 
-/// An accepted connection.
-pub(super) struct Connection {
+/// An accepted socket.
+pub(super) struct Socket {
     stream: TcpStream,
-    client: Client,
-    all: Connections,
+    /// `None` once the handshake is complete.
+    handshake: Option<Handshake>,
     read_in_turn: usize,
 }
 
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.all.0.lock().remove(&self.client.0.id);
+/// Finds the end of the client's first frame, which hyper does not report.
+struct Handshake {
+    client: Client,
+    head: Vec<u8>,
+    received: usize,
+}
+
+impl Socket {
+    pub fn new(stream: TcpStream, client: Client) -> Self {
+        // Small responses must not wait for others; a socket that refuses still works.
+        let _ = stream.set_nodelay(true);
+        Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_in_turn: 0 }
+    }
+
+    /// Discards input until the client closes its side, falls silent, or `deadline` passes. A closed socket responds to
+    /// a late ping or window update with a reset, which destroys the responses that are still in its send buffer.
+    pub async fn linger(mut self, deadline: Instant) {
+        let mut discarded = [0; 512];
+        while Instant::now() < deadline {
+            let until = deadline.min(Instant::now() + LINGER_TIME);
+            let Ok(Ok(1..)) = timeout_at(until, self.stream.read(&mut discarded)).await else { return };
+        }
     }
 }
 
-impl Connected for Connection {
-    type ConnectInfo = Client;
-
-    fn connect_info(&self) -> Client {
-        self.client.clone()
+impl Handshake {
+    /// Takes note of received bytes; `true` when they complete the handshake.
+    fn advance(&mut self, bytes: &[u8]) -> bool {
+        self.received += bytes.len();
+        self.head.extend(bytes.iter().take(PREFACE_BYTES + 3 - self.head.len()));
+        let Some(&[high, middle, low]) = self.head.get(PREFACE_BYTES..) else { return false };
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+        let is_complete = self.received >= PREFACE_BYTES + FRAME_HEADER_BYTES + length;
+        self.client.0.activity.lock().progress.has_handshake = is_complete;
+        is_complete
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.client.check_open(cx)?;
         if self.read_in_turn >= READ_BYTES_PER_TURN {
             self.read_in_turn = 0;
             cx.waker().wake_by_ref();
@@ -222,14 +232,15 @@ impl AsyncRead for Connection {
         }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        self.read_in_turn = if read.is_ready() { self.read_in_turn + buf.filled().len() - before } else { 0 };
+        let bytes = buf.filled().get(before..).unwrap_or_default();
+        self.read_in_turn = if read.is_ready() { self.read_in_turn + bytes.len() } else { 0 };
+        self.handshake.take_if(|handshake| handshake.advance(bytes));
         read
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.client.check_open(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -238,7 +249,6 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.client.check_open(cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
     }
 
@@ -257,52 +267,41 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
     use http_body_util::Full;
-    use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::listen::Pool;
     use crate::memory::{Budget, Plan};
 
-    async fn listen(limit: usize) -> (Connections, impl Stream<Item = io::Result<Connection>> + Unpin, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("it is bound").to_string();
-        let all = Connections::default();
-        let incoming = Box::pin(all.accept(listener, limit));
-        (all, incoming, address)
-    }
-
     #[tokio::test]
-    async fn at_the_limit_an_idle_connection_makes_room_and_a_busy_one_does_not() {
-        let (_, mut incoming, address) = listen(1).await;
-        let _first = TcpStream::connect(&address).await.expect("it listens");
-        let mut accepted = incoming.next().await.expect("it goes on").expect("accepted");
-        let running = accepted.connect_info().begin_call();
-        let mut second = TcpStream::connect(&address).await.expect("the kernel accepts");
-        let waiting = tokio::spawn(async move { incoming.next().await });
-        assert_eq!(second.read(&mut [0]).await.expect("closed in order"), 0);
-        drop(running);
-        let _third = TcpStream::connect(&address).await.expect("it listens");
-        assert!(waiting.await.expect("no panic").expect("it goes on").is_ok());
-        assert!(accepted.read(&mut [0]).await.is_err(), "the idle one was closed");
-    }
-
-    #[tokio::test]
-    async fn an_unread_response_stays_charged_and_costs_its_connection() {
-        let (all, mut incoming, address) = listen(1).await;
-        let _client = TcpStream::connect(&address).await.expect("it listens");
-        let mut accepted = incoming.next().await.expect("it goes on").expect("accepted");
-        tokio::time::pause();
+    async fn an_unread_response_stays_charged_and_keeps_its_connection_busy() {
+        let pool = Pool::new("test", 1);
+        let slot = pool.admit().await.expect("empty");
+        let client = Client::new(slot.usage().clone());
         let account = Budget::new(Plan::development()).responses.clone();
         let response = http::Response::new(Body::new(Full::new(Bytes::from_static(b"response"))));
-        let running = accepted.connect_info().begin_call();
+        let running = client.clone().begin_call();
         let mut body = until_sent(response, account.charge(Tenant::NONE, 8), Some(running)).into_body();
         let queued = body.frame().await;
         drop(body);
         assert_eq!(account.used(), 8);
-        drop(tokio::time::timeout(UNREAD_TIME_MAX * 2, all.close_slow_readers()).await);
-        assert!(accepted.read(&mut [0]).await.is_err());
+        assert!(client.progress().unread_since.is_some());
+        assert!(pool.admit().await.is_none());
         drop(queued);
         assert_eq!(account.used(), 0);
+        assert!(client.progress().unread_since.is_none());
+    }
+
+    #[tokio::test]
+    async fn the_handshake_ends_with_the_last_byte_of_the_settings() {
+        let slot = Pool::new("test", 1).admit().await.expect("empty");
+        let bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x02\0\0\0\0";
+        for size in 1..=bytes.len() {
+            let client = Client::new(slot.usage().clone());
+            let mut handshake = Handshake { client: client.clone(), head: Vec::new(), received: 0 };
+            let last = bytes.chunks(size).position(|chunk| handshake.advance(chunk));
+            assert_eq!(last, Some(bytes.len().div_ceil(size) - 1));
+            assert!(client.progress().has_handshake);
+        }
     }
 }

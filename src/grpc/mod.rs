@@ -25,6 +25,7 @@ mod edge;
 mod errors;
 mod freshness;
 mod history;
+mod lifetime;
 mod listing;
 mod namespaces;
 mod observe;

@@ -77,9 +77,10 @@ impl ApiService {
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
         let Some(method) = self.methods.get(request.uri().path()) else {
-            return Box::pin(self.serve_other(request)).await;
+            return Box::pin(self.serve_other_in_time(request)).await;
         };
-        let call = Call::of(request.headers(), Instant::now());
+        let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
+        let call = Call { polls_end, ..Call::of(request.headers(), Instant::now()) };
         let admitted = self.admit(method, &call, &request);
         match admitted {
             Ok((rpc, edge)) => {
@@ -117,6 +118,13 @@ impl ApiService {
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
         *received.body_mut() = Body::new(Full::new(self.uploads.receive(connection, request.into_body()).await?));
         Ok((received, client.map(Client::begin_call)))
+    }
+
+    async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
+        let deadline = Call::of(request.headers(), Instant::now()).deadline;
+        let Some(deadline) = deadline else { return self.serve_other(request).await };
+        let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
+        response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
     }
 
     /// Admin calls and health checks are small and have the highest priority. Reflection and health watches are

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::config::NodeConfig;
 use super::disk::Disk;
 use super::identity::DataDir;
+use crate::listen::FileBudget;
 use crate::peer::{Network, TcpNetwork};
 
 #[derive(Debug, Clone)]
@@ -54,10 +55,12 @@ impl Env {
     /// The operating system's everything; the rows are opened here, because that may take long.
     pub fn system(config: &NodeConfig) -> anyhow::Result<Self> {
         // A file of the log or of the rows that cannot be opened ends the node.
-        crate::process::raise_open_files();
+        let files = FileBudget::current();
+        files.check()?;
         let options = |base: RocksOptions| RocksOptions {
             memtable_bytes: config.memory.memtables(),
             cache_bytes: config.memory.store - config.memory.memtables(),
+            open_files_max: base.open_files_max.min(i32::try_from(files.store).unwrap_or(i32::MAX)),
             ..base
         };
         let (vfs, state, lock): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {

@@ -239,9 +239,13 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
     match api {
         Some(api) => env.tasks.spawn(async move {
-            if let Err(error) = crate::grpc::serve(api, api_service, stopped).await {
-                drop(fatal_sender.send(format!("the API server failed: {error}")));
-            }
+            let edge = api_service.edge().clone();
+            let drained = async {
+                stopped.await;
+                edge.drain();
+                edge.set_serving(false).await;
+            };
+            crate::grpc::serve(api, api_service, drained).await;
         }),
         None => env.tasks.spawn(async move {
             stopped.await;
@@ -252,7 +256,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
 }
 
 async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
+    crate::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))
 }
 
 async fn open_log(

@@ -7,6 +7,7 @@
 //! - Answers leave in whatever order they are ready.
 //! - What one connection can make this node hold is limited by its lane; calls beyond are
 //!   answered Busy, and nothing is read while too many answers wait to be taken.
+//! - At the connection limit, any connection may be evicted except the lanes of cluster members.
 //! - Nothing that arrives can hurt more than its own connection.
 //!
 //! # Used by
@@ -24,7 +25,7 @@ use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};
 use super::facts::{Facts, Turn};
@@ -36,12 +37,9 @@ use super::network::{ByteStream, Listener};
 use super::outbox::{Item, Outbox, Payload};
 use super::peers::Peers;
 use super::stream::{Broken, FrameReader};
+use crate::listen::{FileBudget, Pool, State, Usage};
 use crate::memory::{self, CallMemory, LARGE_BYTES, Priority};
 
-/// Connections that one listener serves at a time.
-const CONNECTIONS_MAX: usize = 2_048;
-/// Pause after the operating system refused to accept (mostly: no file descriptors).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Memory of the task that serves a request, apart from the request.
 const TASK_BYTES: usize = 8 << 10;
 /// A request runs no longer than this, whatever its caller says.
@@ -69,30 +67,31 @@ impl Peers {
 }
 
 async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<dyn Handler>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let pool = Pool::new("internal", FileBudget::current().internal);
     loop {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                peers.context.reports.connection(&listener.local_address(), &error);
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                pool.accept_failed(&error).await;
                 continue;
             }
         };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            peers.context.reports.connection(&address, &"too many connections");
-            continue;
-        };
+        let Some(slot) = pool.admit().await else { continue };
         let (peers, handler) = (peers.clone(), Arc::clone(&handler));
         let tasks = peers.context.tasks.clone();
         tasks.spawn_request(async move {
-            let _place = place;
-            serve_connection(&peers, stream, address.into(), handler).await;
+            slot.run(serve_connection(&peers, stream, address.into(), handler, slot.usage())).await;
         });
     }
 }
 
-async fn serve_connection(peers: &Peers, stream: Box<dyn ByteStream>, address: Arc<str>, handler: Arc<dyn Handler>) {
+async fn serve_connection(
+    peers: &Peers,
+    stream: Box<dyn ByteStream>,
+    address: Arc<str>,
+    handler: Arc<dyn Handler>,
+    usage: &Usage,
+) {
     let context = &*peers.context;
     let facts_of = |node_id| peers.facts(node_id).map_err(|error| error.to_string());
     let connection = match hello::accept(stream, Arc::clone(&address), &*context.policy, facts_of).await {
@@ -101,6 +100,7 @@ async fn serve_connection(peers: &Peers, stream: Box<dyn ByteStream>, address: A
         Err(Unserved::Left) => return,
     };
     let Connection { mut reader, mut writer, peer, process, lane, lasting, facts } = connection;
+    usage.set(if facts.is_some() && lasting { State::Busy } else { State::IdleSince(Instant::now()) });
     if facts.is_some() {
         peers.is_back(peer.node_id);
     }

@@ -13,6 +13,7 @@ mod data_directory;
 mod durability;
 mod isolation;
 mod life;
+mod listeners;
 mod listings;
 mod memory;
 mod quarantine;

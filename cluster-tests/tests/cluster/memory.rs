@@ -10,13 +10,12 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::cluster::ask_status;
 use bristlecone_cluster_tests::node::{free_port, program};
+use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::wait::pass;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -82,14 +81,6 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
         assert_eq!(metric(port, "memory_budget_limit_bytes").await, Some((LIMIT_MIB << 20) as f64));
         assert!(metric(port, "memory_budget_rejections{account=\"uploads\"}").await > Some(0.0));
     }
-}
-
-pub(super) async fn metric(port: u16, name: &str) -> Option<f64> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.ok()?;
-    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
 /// A client, worker and operator in another namespace, with small requests to each node in turn.

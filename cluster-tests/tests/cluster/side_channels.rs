@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::HEAL_TIME;
 use bristlecone_cluster_tests::node::{free_port, program};
+use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
 use futures::future::join_all;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::memory::metric;
 use super::{done, refused};
 
 /// A node that is not started yet, with a metrics port.

@@ -1,6 +1,8 @@
 //! The operator's service of a node that belongs to no cluster yet: it takes `JoinNode` and nothing else.
 
-use anyhow::{Context, bail};
+use std::sync::Arc;
+
+use anyhow::Context;
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
 use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
@@ -8,28 +10,33 @@ use bristlecone_proto::admin::{
     ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
     UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
 };
+use bristlecone_storage::runtime::Tasks;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-/// Answers on `listener` until somebody names a seed, and closes it.
+use crate::dynamic::{Dynamic, Settings};
+use crate::grpc::serve::serve_with;
+use crate::grpc::service::OTHER_REQUEST_BYTES_MAX;
+
+/// Connections at one time: only operators have a reason to connect.
+const CONNECTIONS_MAX: usize = 48;
+
+/// Serves on `listener` until an operator names a seed, then closes it and returns the seed.
 ///
 /// # Errors
-/// The listener fails.
+/// The service ended without a seed.
 pub async fn serve(listener: TcpListener) -> anyhow::Result<String> {
     let (told, mut seeds) = mpsc::channel(1);
-    let service = AdminServiceServer::new(Unjoined { told });
-    let serving = Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener));
-    tokio::select! {
-        served = serving => {
-            served.context("the listener failed")?;
-            bail!("the listener was closed")
-        }
-        // Connections are tasks of their own: the answer leaves although the listener is gone.
-        seed = seeds.recv() => seed.context("nobody can name a seed any more"),
-    }
+    let service = AdminServiceServer::new(Unjoined { told }).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
+    let mut seed = None;
+    let was_told = async {
+        seed = seeds.recv().await;
+        seeds.close();
+    };
+    let dynamic = Arc::new(Dynamic::fixed(Settings::default()));
+    serve_with(listener, service, CONNECTIONS_MAX, dynamic, &Tasks::threaded(), was_told).await;
+    seed.context("nobody can name a seed any more")
 }
 
 #[derive(Debug)]
@@ -129,8 +136,7 @@ mod tests {
                 Code::InvalidArgument
             );
             admin.join_node(join("127.0.0.1:7234")).await.expect("taken");
-            let again = admin.join_node(join("127.0.0.1:7234")).await.map_err(code);
-            assert_eq!(again.expect_err("only once"), Code::FailedPrecondition);
+            admin.join_node(join("127.0.0.1:7235")).await.expect_err("only once");
         };
         let (seed, ()) = tokio::join!(serve(listener), caller);
         assert_eq!(seed.expect("told"), "127.0.0.1:7234");

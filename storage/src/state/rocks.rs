@@ -392,7 +392,7 @@ impl StateStore for RocksStore {
             let end = slot.map_or_else(|| all.end.clone(), |slot| keys::slot_range(slot, keys::SLOTS).start);
             let part = KeyRange::new(std::mem::replace(&mut start, end.clone()), end);
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
-            let verified = verify_files(directory, self.options.open_files_max, &part);
+            let verified = verify_files(directory, &part);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
             verified.map_err(|error| integrity::blame(directory, classify(error)))?;
         }
@@ -477,11 +477,13 @@ const ACCESS_ERRORS: [&str; 4] =
 /// Bytes that are verified in one go, as long as these are not too many parts.
 const VERIFIED_BYTES: u64 = 4 << 30;
 const PARTS_MAX: u16 = 255;
+/// Files that a verification keeps open beside those of the store: RocksDB's minimum, since each is read only once.
+const VERIFY_OPEN_FILES: i32 = 20;
 
 /// Reads a part of the rows in the files of a directory as another process would: past every cache of the open store.
-fn verify_files(directory: &Path, open_files_max: i32, part: &KeyRange) -> std::result::Result<(), rocksdb::Error> {
+fn verify_files(directory: &Path, part: &KeyRange) -> std::result::Result<(), rocksdb::Error> {
     let cache = Cache::new_lru_cache(BULK_READ_BYTES);
-    let db = DB::open_for_read_only(&tuning::bulk(&cache, open_files_max), directory, false)?;
+    let db = DB::open_for_read_only(&tuning::bulk(&cache, VERIFY_OPEN_FILES), directory, false)?;
     let mut reads = ReadOptions::default();
     reads.set_verify_checksums(true);
     reads.fill_cache(false);

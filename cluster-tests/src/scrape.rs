@@ -1,0 +1,24 @@
+//! The metrics port of a node on this machine: probes and metrics.
+
+use anyhow::{Context, ensure};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// The body of a successful GET.
+///
+/// # Errors
+/// The port does not respond, or the status is not 200.
+pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
+    ensure!(head.split(' ').nth(1) == Some("200"), "{response}");
+    Ok(body.to_owned())
+}
+
+/// The value of a series, given with its labels.
+pub async fn metric(port: u16, name: &str) -> Option<f64> {
+    get(port, "/metrics").await.ok()?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}

@@ -1,0 +1,317 @@
+//! Every port is bounded in connections and time, and API connections end gracefully.
+
+mod http2;
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use bristlecone_cluster_tests::api::{Api, NAMESPACE};
+use bristlecone_cluster_tests::node::{Becomes, free_port, program};
+use bristlecone_cluster_tests::scrape::{get, metric};
+use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::{Cluster, until, within};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::PollActivityTaskQueueRequest;
+use futures::future::join_all;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use self::http2::{ANY_STREAM, HEALTH_CHECK, Http2, PREFACE};
+use crate::done;
+
+const TIME: Duration = Duration::from_secs(45);
+const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
+/// The lowest limit that a node accepts. It leaves 62 connections for the API, 32 for peers and 16 for metrics.
+const OPEN_FILES: usize = 256;
+/// Ways not to finish a handshake on any port.
+const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
+    let (mut cluster, port) = (Cluster::unstarted("floods", 2), free_port());
+    let node = cluster.node(1);
+    node.flags.push(format!("--metrics-port={port}"));
+    node.open_files = Some(100);
+    node.start().expect("the program starts");
+    assert_eq!(node.wait_end(TIME).await.code(), Some(1));
+    assert!(node.log().contains("the limit on open files is 100, but a node needs at least 256"), "{}", node.log());
+    node.open_files = Some(OPEN_FILES);
+    node.start().expect("the program starts");
+    let (pid, started) = (node.pid().expect("it runs"), Instant::now());
+    let ports = [node.place.api.clone(), node.place.internal.clone(), format!("127.0.0.1:{port}")];
+    until("readiness", TIME, || get(port, "/readyz")).await;
+    let mut established = Http2::connect(&ports[0]).await;
+    assert!(established.is_served(1).await);
+
+    let mut flood = JoinSet::new();
+    for (number, address) in ports.iter().cycle().take(3 * 150).enumerate() {
+        // Each connection is held until the node closes it, and then comes back.
+        let (address, opening) = (address.clone(), UNFINISHED[number % UNFINISHED.len()]);
+        flood.spawn(async move {
+            loop {
+                hold(&address, opening, false).await;
+                pass(Duration::from_millis(500)).await;
+            }
+        });
+    }
+    for name in ["api", "internal", "metrics"] {
+        wait_closed(port, name, "evicted").await;
+    }
+    cluster.node(2).start().expect("the program starts");
+    cluster.wait_healthy().await;
+    for round in 0..5 {
+        get(port, "/healthz").await.expect("probes are served");
+        let id = format!("during-{round}");
+        Api::new(&ports[..1]).start(&id, "W", "q", &(), &id).await.expect("new clients are served");
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count();
+        assert!(open < OPEN_FILES * 3 / 4, "{open} open files leave too few for storage");
+    }
+    until("cluster health", TIME, || async {
+        let output = cluster.cli(1, &["health"]);
+        output.status.success().then_some(()).ok_or(output)
+    })
+    .await;
+    assert!(established.is_served(3).await, "the flood evicts only itself");
+    flood.shutdown().await;
+
+    let log = cluster.node(1).log();
+    assert!(log.contains("the limit on open files is low"), "{log}");
+    let warnings = log.matches("connection limit reached").count() as u64;
+    assert!((3..=3 * (started.elapsed().as_secs() / 10 + 1)).contains(&warnings), "{log}");
+    assert!(!log.contains("Too many open files"), "{log}");
+    assert_eq!(metric(port, "process_max_fds").await, Some(256.0));
+    assert_eq!(metric(port, "file_budget{share=\"api\"}").await, Some(62.0));
+    for series in ["process_open_fds", "listener_connections{port=\"internal\"}"] {
+        assert!(metric(port, series).await > Some(0.0), "{series}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_are_served_while_every_connection_is_busy() {
+    let mut cluster = Cluster::unstarted("busy", 1);
+    cluster.node(1).open_files = Some(OPEN_FILES);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let address = cluster.address(1);
+    let mut pollers = JoinSet::new();
+    let rejected = until("a full port", TIME, || {
+        let api = Api::once(&address).with_times(Duration::from_secs(70), Duration::ZERO);
+        pollers.spawn(async move {
+            api.call(poll(), |mut client, request| async move { client.poll_activity_task_queue(request).await }).await
+        });
+        let ended = pollers.try_join_next().and_then(|ended| ended.expect("no panic").err());
+        async { ended.filter(|status| status.message().contains("connection limit")).ok_or("there is room") }
+    })
+    .await;
+    assert_eq!(rejected.code(), tonic::Code::Unavailable);
+    done(&cluster.cli(1, &["health"]));
+    assert!(Http2::connect(&address).await.is_served(1).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_handshakes_are_closed_on_every_port() {
+    // The second node has no cluster to join, and waits for an operator on its API port.
+    let (mut cluster, port) = (Cluster::unstarted("handshakes", 2), free_port());
+    cluster.node(1).flags.push(format!("--metrics-port={port}"));
+    cluster.node(2).set_becomes(Becomes::Unjoined);
+    cluster.start_all();
+    let (api, unjoined) = (cluster.address(1), cluster.address(2));
+    until("readiness", TIME, || get(port, "/readyz")).await;
+    until("the waiting node", TIME, || TcpStream::connect(&unjoined)).await;
+    let mut quiet = Http2::connect(&api).await;
+    let (internal, metrics) = (cluster.node(1).place.internal.clone(), format!("127.0.0.1:{port}"));
+
+    let settings = [PREFACE, b"\0\x17\x70\x04\0\0\0\0\0"].concat();
+    let mut cases = Vec::new();
+    for address in [&api, &unjoined, &internal, &metrics] {
+        cases.extend(UNFINISHED.map(|opening| hold(address, opening, false)));
+    }
+    // A SETTINGS frame of 6,000 bytes and a header without an end, byte by byte; a connection that is kept alive.
+    cases.push(hold(&api, &settings, true));
+    cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nX: ", true));
+    cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n", false));
+    within("every unfinished handshake", TIME, join_all(cases)).await;
+    wait_closed(port, "api", "handshake_timeout").await;
+    wait_closed(port, "metrics", "handshake_timeout").await;
+    assert!(quiet.is_served(1).await, "a client that completed its handshake may stay silent");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accept_errors_neither_spin_nor_end_the_node() {
+    let server = DevServer::start(&[]).await;
+    let limit = getrlimit(Resource::Nofile).maximum;
+    let set_limit = |current| prlimit(Some(server.pid), Resource::Nofile, Rlimit { current, maximum: limit });
+    let started = Instant::now();
+    set_limit(Some(3)).expect("the process is ours");
+    let (mut client, probe, ()) = within("recovery", TIME, async {
+        tokio::join!(Http2::connect(&server.address), get(server.metrics_port, "/healthz"), async {
+            pass(Duration::from_secs(1)).await;
+            set_limit(limit).expect("the process is ours");
+        })
+    })
+    .await;
+    probe.expect("served once descriptors are available");
+    assert!(client.is_served(1).await);
+    // On a slow machine the server may not have tried to accept in time.
+    let errors = metric(server.metrics_port, "listener_accept_errors{port=\"api\"}").await.unwrap_or_default();
+    assert!(errors <= 10.0 * started.elapsed().as_secs_f64() + 1.0, "{errors} attempts");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_connection_gets_goaway_and_no_call_is_cut() {
+    let (mut cluster, port) = (Cluster::unstarted("age", 1), free_port());
+    let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
+    let set_age = |age: &str| {
+        let grace = "frontend.keepAliveMaxConnectionAgeGrace: [{value: 5s}]";
+        let next = file.with_extension("next");
+        std::fs::write(&next, format!("frontend.keepAliveMaxConnectionAge: [{{value: {age}}}]\n{grace}\n"))
+            .and_then(|()| std::fs::rename(&next, &file))
+            .expect("temporary files can be written");
+    };
+    set_age("0");
+    cluster.node(1).flags.extend([format!("--dynamic-config={}", file.display()), format!("--metrics-port={port}")]);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let address = cluster.address(1);
+    let mut earlier = Http2::connect(&address).await;
+    set_age("1500ms");
+    // Open connections follow the change.
+    within("the first GOAWAY", TIME, earlier.await_goaway()).await;
+
+    let long_poll = async {
+        let mut client = Http2::connect(&address).await;
+        client.begin(1, POLL).await;
+        client.finish(1, &poll()).await;
+        assert!(client.succeeds(1).await, "a poll returns before the grace ends");
+        assert_eq!(client.goaways, [ANY_STREAM]);
+    };
+    let never_finished = async {
+        let mut client = Http2::connect(&address).await;
+        client.begin(1, HEALTH_CHECK).await;
+        client.await_goaway().await;
+        client.acknowledge_pings().await;
+        client.await_close().await;
+    };
+    let late = async { finishes_calls_after_goaway(begin_late_call(&address).await).await };
+    within("every case", TIME, async { tokio::join!(long_poll, never_finished, late) }).await;
+    wait_closed(port, "api", "grace_timeout").await;
+    assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_and_dead_connections_are_closed() {
+    let idle = async {
+        let server = DevServer::start(&["frontend.keepAliveMaxConnectionIdle=1"]).await;
+        let mut client = Http2::connect(&server.address).await;
+        client.await_goaway().await;
+        client.acknowledge_pings().await;
+        client.await_close().await;
+    };
+    let dead = async {
+        let server = DevServer::start(&["frontend.keepAliveTime=1", "frontend.keepAliveTimeout=1"]).await;
+        Http2::connect(&server.address).await.await_close().await;
+    };
+    within("both connections", TIME, async { tokio::join!(idle, dead) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_node_finishes_calls_within_the_drain_time() {
+    let finished = async {
+        // Longer than the test waits: connections without calls must not use it up.
+        let mut server = DevServer::start(&["frontend.shutdownDrainDuration=600"]).await;
+        let _silent = TcpStream::connect(&server.address).await.expect("it listens");
+        let _deaf = Http2::connect(&server.address).await;
+        let client = begin_late_call(&server.address).await;
+        server.terminate();
+        finishes_calls_after_goaway(client).await;
+        assert!(server.process.wait().await.expect("it was started").success());
+    };
+    let unfinished = async {
+        let mut server = DevServer::start(&["frontend.shutdownDrainDuration=2"]).await;
+        let _client = begin_late_call(&server.address).await;
+        let signalled = Instant::now();
+        server.terminate();
+        assert!(server.process.wait().await.expect("it was started").success());
+        assert!(signalled.elapsed() >= Duration::from_secs(2));
+    };
+    within("both stops", TIME, async { tokio::join!(finished, unfinished) }).await;
+}
+
+/// A connection on which the server has seen the headers of call 1, and waits for its message.
+async fn begin_late_call(address: &str) -> Http2 {
+    let mut client = Http2::connect(address).await;
+    client.begin(1, "/temporal.api.workflowservice.v1.WorkflowService/ListNamespaces").await;
+    assert!(client.is_served(3).await);
+    client
+}
+
+/// Both a call that crosses the first GOAWAY and one whose message follows two seconds later succeed.
+async fn finishes_calls_after_goaway(mut client: Http2) {
+    client.await_goaway().await;
+    assert!(client.is_served(5).await, "a call that crossed the GOAWAY");
+    client.acknowledge_pings().await;
+    pass(Duration::from_secs(2)).await;
+    client.finish(1, &()).await;
+    assert!(client.succeeds(1).await, "the late call");
+    client.await_close().await;
+    assert_eq!(client.goaways[..2], [ANY_STREAM, 5]);
+}
+
+/// Sends `opening`, then nothing or a byte now and then, until the server closes the connection.
+async fn hold(address: &str, opening: &[u8], drips: bool) {
+    let mut stream = TcpStream::connect(address).await.expect("it listens");
+    let (mut reader, mut writer) = stream.split();
+    let send = async {
+        // The server may have closed it already.
+        drop(writer.write_all(opening).await);
+        while drips && writer.write_all(b"a").await.is_ok() {
+            pass(Duration::from_millis(200)).await;
+        }
+        std::future::pending().await
+    };
+    let mut received = Vec::new();
+    tokio::select! {
+        _ = reader.read_to_end(&mut received) => {}
+        () = send => {}
+    }
+}
+
+async fn wait_closed(metrics_port: u16, port: &str, reason: &str) {
+    let series = format!("listener_connections_closed{{port=\"{port}\",reason=\"{reason}\"}}");
+    until(&series, TIME, || async { metric(metrics_port, &series).await.ok_or("not counted") }).await;
+}
+
+fn poll() -> PollActivityTaskQueueRequest {
+    let task_queue = Some(TaskQueue { name: "empty".to_owned(), ..Default::default() });
+    PollActivityTaskQueueRequest { namespace: NAMESPACE.to_owned(), task_queue, ..Default::default() }
+}
+
+/// A node in memory, which starts quickly and opens no files.
+struct DevServer {
+    process: Child,
+    pid: Pid,
+    address: String,
+    metrics_port: u16,
+}
+
+impl DevServer {
+    async fn start(settings: &[&str]) -> Self {
+        let (port, metrics_port) = (free_port(), free_port());
+        let mut command = Command::new(program());
+        command.args(["start-dev", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
+        command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
+        let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the program starts");
+        let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("it runs");
+        let address = format!("127.0.0.1:{port}");
+        Api::new(std::slice::from_ref(&address)).namespace_id().await.expect("it serves");
+        Self { process, pid, address, metrics_port }
+    }
+
+    fn terminate(&self) {
+        kill_process(self.pid, Signal::TERM).expect("the process is ours");
+    }
+}

@@ -1,0 +1,120 @@
+//! How the process's limit on open files (`RLIMIT_NOFILE`) is divided.
+
+use std::sync::LazyLock;
+
+use anyhow::ensure;
+
+/// Below this, the shares are too small for a cluster of three.
+const LIMIT_MIN: usize = 256;
+/// Below this, storage and the ports get less than they can use in a small production cluster.
+const LIMIT_ADVISED: usize = 4_096;
+/// Standard streams, the runtime, listeners, the directory lock, configuration files and name lookups.
+const BASE: usize = 24;
+/// RocksDB rounds its table cache up to a multiple of its number of shards.
+const TABLE_CACHE_SHARDS: usize = 64;
+
+/// The shares of the limit, in file descriptors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileBudget {
+    pub limit: usize,
+    /// RocksDB's `max_open_files`.
+    pub store: usize,
+    /// Reserved for log segments, snapshots, compactions and scrubbing.
+    pub storage_reserve: usize,
+    /// Reserved for connections to other nodes: five to each.
+    pub peer_reserve: usize,
+    /// Connections accepted on each port.
+    pub internal: usize,
+    pub metrics: usize,
+    pub api: usize,
+}
+
+impl FileBudget {
+    /// The budget of this process. The first call raises the soft limit to the hard limit.
+    pub fn current() -> Self {
+        static BUDGET: LazyLock<FileBudget> = LazyLock::new(|| FileBudget::of(crate::process::raise_open_files()));
+        *BUDGET
+    }
+
+    fn of(limit: usize) -> Self {
+        // A smaller limit is rejected by `check`.
+        let total = limit.max(LIMIT_MIN);
+        let store = (total / 4 / TABLE_CACHE_SHARDS * TABLE_CACHE_SHARDS).min(512);
+        let storage_reserve = (total / 6).min(4_096);
+        let peer_reserve = (total / 16).min(2_048);
+        let internal = (total / 8).min(2_048);
+        let metrics = (total / 16).min(64);
+        let api = (total - BASE - store - storage_reserve - peer_reserve - internal - metrics).min(10_000);
+        Self { limit, store, storage_reserve, peer_reserve, internal, metrics, api }
+    }
+
+    /// Logs a warning if the limit is low.
+    ///
+    /// # Errors
+    /// The limit is too low for a node to run.
+    pub fn check(&self) -> anyhow::Result<()> {
+        const HOW: &str = "raise the hard limit (ulimit -n, or LimitNOFILE in systemd)";
+        let limit = self.limit;
+        ensure!(limit >= LIMIT_MIN, "the limit on open files is {limit}, but a node needs at least {LIMIT_MIN}: {HOW}");
+        if limit < LIMIT_ADVISED {
+            tracing::warn!(
+                limit,
+                api_connections = self.api,
+                "the limit on open files is low: {HOW} to at least {LIMIT_ADVISED}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Sets the gauges of the budget and of its use. Reads a directory, so it may block.
+    pub fn publish(&self) {
+        metrics::gauge!("process_max_fds").set(self.limit as f64);
+        if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+            metrics::gauge!("process_open_fds").set(open.count() as f64);
+        }
+        for (share, files) in self.shares() {
+            metrics::gauge!("file_budget", "share" => share).set(files as f64);
+        }
+    }
+
+    fn shares(&self) -> [(&'static str, usize); 6] {
+        [
+            ("store", self.store),
+            ("storage_reserve", self.storage_reserve),
+            ("peer_reserve", self.peer_reserve),
+            ("internal", self.internal),
+            ("metrics", self.metrics),
+            ("api", self.api),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shares_fit_into_every_limit() {
+        for limit in (LIMIT_MIN..40_000).chain([1 << 20, usize::MAX]) {
+            let budget = FileBudget::of(limit);
+            let shares = budget.shares().map(|(_, files)| files);
+            assert!(BASE + shares.iter().sum::<usize>() <= limit, "{budget:?}");
+            assert!(shares.iter().all(|files| *files >= 16), "{budget:?}");
+        }
+    }
+
+    #[test]
+    fn the_shares_are_those_in_the_operations_guide() {
+        let shares = |limit| FileBudget::of(limit).shares().map(|(_, files)| files);
+        assert_eq!(shares(1_024), [256, 170, 64, 128, 64, 318]);
+        assert_eq!(shares(4_096), [512, 682, 256, 512, 64, 2_046]);
+        assert_eq!(shares(65_536), [512, 4_096, 2_048, 2_048, 64, 10_000]);
+    }
+
+    #[test]
+    fn a_limit_below_the_minimum_is_rejected() {
+        assert!(FileBudget::of(LIMIT_MIN).check().is_ok());
+        assert!(FileBudget::of(LIMIT_MIN - 1).check().is_err());
+        assert!(FileBudget::of(0).check().is_err());
+    }
+}

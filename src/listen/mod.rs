@@ -1,0 +1,30 @@
+//! What the API, internal and metrics ports share: the file descriptor budget and bounded connection pools.
+//!
+//! # Contract
+//! Each port has a [`Pool`] of its own, sized by the [`FileBudget`], so a flood on one port takes no descriptor from
+//! another port or from storage. An accept error never ends a listener.
+
+mod budget;
+mod pool;
+
+use std::io;
+
+use socket2::SockRef;
+use tokio::net::{TcpListener, ToSocketAddrs};
+
+pub use budget::FileBudget;
+pub use pool::{Pool, Slot, State, Usage};
+
+/// Connections that may wait to be accepted. The default of 128 overflows when all clients of a stopping node reconnect
+/// at once, and each dropped SYN costs a second. The kernel caps this at `net.core.somaxconn`.
+const BACKLOG: i32 = 4_096;
+
+/// Listens on `address`.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub async fn bind(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
+}

@@ -1,0 +1,299 @@
+//! The connections of one port: a limit, and eviction when it is reached.
+//!
+//! # Contract
+//! - A full pool makes room by evicting a connection that is not [`State::Busy`]. Connections that were never used go
+//!   first, so a flood of silent connections displaces only itself.
+//! - A new connection is admitted only after the evicted one has released its [`Slot`], so the limit also holds for
+//!   file descriptors.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Pause after the operating system failed to accept for lack of resources.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// A younger connection is not evicted: its request may be waiting to be read. This also paces a flood.
+const PROTECTED_AGE: Duration = Duration::from_millis(20);
+/// A connection that is still unused at this age is evicted before any other.
+const STALE_AGE: Duration = Duration::from_secs(1);
+/// Least time between two warnings of a pool.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The open connections of one port. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Pool(Arc<Shared>);
+
+/// A connection's place in a pool, released on drop.
+#[derive(Debug)]
+pub struct Slot {
+    pool: Pool,
+    usage: Usage,
+}
+
+/// Tells the pool how a connection is used. Does not keep the slot.
+#[derive(Debug, Clone)]
+pub struct Usage(Arc<Entry>);
+
+/// Decides which connection is evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// No complete request has arrived yet.
+    Unused,
+    /// Evictable; the longest idle goes first.
+    IdleSince(Instant),
+    /// Never evicted.
+    Busy,
+}
+
+#[derive(Debug)]
+struct Shared {
+    /// The label in metrics and logs.
+    port: &'static str,
+    limit: usize,
+    table: Mutex<Table>,
+    released: Notify,
+    warned: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    next_id: u64,
+    /// The oldest first.
+    open: BTreeMap<u64, Arc<Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    id: u64,
+    accepted: Instant,
+    state: Mutex<State>,
+    evict: Notify,
+}
+
+impl Pool {
+    /// A pool of at most `limit` connections; `port` labels it in metrics and logs.
+    pub fn new(port: &'static str, limit: usize) -> Self {
+        Self(Arc::new(Shared {
+            port,
+            limit,
+            table: Mutex::default(),
+            released: Notify::new(),
+            warned: Mutex::default(),
+        }))
+    }
+
+    /// Finds a slot for a connection that was just accepted, evicting another if necessary. `None` if all are busy: the
+    /// caller should close the new connection.
+    pub async fn admit(&self) -> Option<Slot> {
+        loop {
+            let released = self.0.released.notified();
+            if let Some(slot) = self.try_admit() {
+                return Some(slot);
+            }
+            if self.may_warn() {
+                tracing::warn!(
+                    port = self.0.port,
+                    limit = self.0.limit,
+                    "connection limit reached: evicting idle connections, or refusing new ones if none is idle"
+                );
+            }
+            let Some(victim) = self.victim() else {
+                self.count_closed("refused");
+                return None;
+            };
+            if victim.accepted.elapsed() < PROTECTED_AGE {
+                drop(timeout_at(victim.accepted + PROTECTED_AGE, released).await);
+            } else {
+                self.evict(&victim);
+                released.await;
+            }
+        }
+    }
+
+    /// Reports a failed accept, and waits until another attempt makes sense.
+    pub async fn accept_failed(&self, error: &io::Error) {
+        metrics::counter!("listener_accept_errors", "port" => self.0.port).increment(1);
+        if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
+            // Concerns one connection only.
+            return;
+        }
+        if self.may_warn() {
+            tracing::warn!(port = self.0.port, %error, "failed to accept a connection; will retry");
+        }
+        // Most likely the process is out of file descriptors, and storage needs them more than an idle client.
+        if let Some(victim) = self.victim().filter(|victim| victim.accepted.elapsed() >= PROTECTED_AGE) {
+            self.evict(&victim);
+        }
+        sleep(ACCEPT_PAUSE).await;
+    }
+
+    fn try_admit(&self) -> Option<Slot> {
+        let mut table = self.0.table.lock();
+        if table.open.len() >= self.0.limit {
+            return None;
+        }
+        let id = table.next_id;
+        table.next_id += 1;
+        let state = Mutex::new(State::Unused);
+        let entry = Arc::new(Entry { id, accepted: Instant::now(), state, evict: Notify::new() });
+        table.open.insert(id, Arc::clone(&entry));
+        self.publish(&table);
+        Some(Slot { pool: self.clone(), usage: Usage(entry) })
+    }
+
+    /// A few young unused connections are clients that are about to make their first request, so an idle connection goes
+    /// before them. Otherwise a flood of connections that make one request each would evict every new client.
+    fn victim(&self) -> Option<Arc<Entry>> {
+        let now = Instant::now();
+        let table = self.0.table.lock();
+        let (mut oldest_unused, mut unused) = (None, 0);
+        let mut longest_idle: Option<(Instant, &Arc<Entry>)> = None;
+        for entry in table.open.values() {
+            let state = *entry.state.lock();
+            match state {
+                State::Unused => {
+                    let oldest = *oldest_unused.get_or_insert(entry);
+                    unused += 1;
+                    if unused > self.0.limit / 4 || now - oldest.accepted >= STALE_AGE {
+                        return Some(Arc::clone(oldest));
+                    }
+                }
+                State::IdleSince(since) if longest_idle.is_none_or(|(longest, _)| since < longest) => {
+                    longest_idle = Some((since, entry));
+                }
+                State::IdleSince(_) | State::Busy => {}
+            }
+        }
+        longest_idle.map(|(_, entry)| entry).or(oldest_unused).cloned()
+    }
+
+    fn evict(&self, victim: &Entry) {
+        self.count_closed("evicted");
+        victim.evict.notify_one();
+    }
+
+    fn count_closed(&self, reason: &'static str) {
+        metrics::counter!("listener_connections_closed", "port" => self.0.port, "reason" => reason).increment(1);
+    }
+
+    fn publish(&self, table: &Table) {
+        metrics::gauge!("listener_connections", "port" => self.0.port).set(table.open.len() as f64);
+    }
+
+    fn may_warn(&self) -> bool {
+        let mut warned = self.0.warned.lock();
+        let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
+        if is_due {
+            *warned = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+impl Slot {
+    pub fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    /// Runs `connection`, which owns the socket, until it ends or is evicted (`None`).
+    pub async fn run<T>(&self, connection: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.usage.0.evict.notified() => None,
+            outcome = connection => Some(outcome),
+        }
+    }
+
+    /// Counts that the server closes this connection for `reason`.
+    pub fn count_closed(&self, reason: &'static str) {
+        self.pool.count_closed(reason);
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut table = self.pool.0.table.lock();
+        table.open.remove(&self.usage.0.id);
+        self.pool.publish(&table);
+        self.pool.0.released.notify_waiters();
+    }
+}
+
+impl Usage {
+    /// Unique within the pool.
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    pub fn set(&self, state: State) {
+        *self.0.state.lock() = state;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinHandle;
+
+    use super::*;
+
+    /// A connection that lasts until it is evicted.
+    async fn connect(pool: &Pool, state: State) -> JoinHandle<Option<()>> {
+        let slot = pool.admit().await.expect("admitted");
+        slot.usage().set(state);
+        tokio::spawn(async move { slot.run(std::future::pending()).await })
+    }
+
+    fn idle() -> State {
+        State::IdleSince(Instant::now())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_flood_evicts_only_itself_and_at_a_bounded_rate() {
+        let pool = Pool::new("test", 8);
+        let used = [connect(&pool, idle()).await, connect(&pool, State::Busy).await];
+        let start = Instant::now();
+        for _ in 0..66 {
+            connect(&pool, State::Unused).await;
+            assert!(pool.0.table.lock().open.len() <= 8);
+        }
+        assert!(start.elapsed() >= PROTECTED_AGE * 10);
+        assert!(!used.iter().any(JoinHandle::is_finished));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_idle_connections_leaves_a_new_client_time_for_its_first_request() {
+        let pool = Pool::new("test", 8);
+        let client = connect(&pool, State::Unused).await;
+        let start = Instant::now();
+        while !client.is_finished() {
+            connect(&pool, idle()).await;
+        }
+        assert!(start.elapsed() >= STALE_AGE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_connections_are_never_evicted() {
+        let pool = Pool::new("test", 1);
+        let slot = pool.admit().await.expect("empty");
+        slot.usage().set(State::Busy);
+        assert!(pool.admit().await.is_none());
+        drop(slot);
+        assert!(pool.admit().await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_out_of_descriptors_pauses_and_frees_one() {
+        let pool = Pool::new("test", 8);
+        let connection = connect(&pool, idle()).await;
+        sleep(PROTECTED_AGE).await;
+        let start = Instant::now();
+        pool.accept_failed(&rustix::io::Errno::MFILE.into()).await;
+        assert!(start.elapsed() >= ACCEPT_PAUSE);
+        assert!(connection.is_finished());
+    }
+}
