@@ -1,0 +1,107 @@
+"""Load for the rolling-restart test: restarts_load.py ADDRESS.
+
+Runs workflows until its standard input is closed. Exits with an error if a workflow failed or stalled, or if a gRPC
+attempt failed, even one that the SDK then retried.
+"""
+
+import asyncio
+import itertools
+import os
+import sys
+from collections import Counter
+from datetime import datetime, timedelta, timezone
+
+from temporalio import activity, workflow
+from temporalio.client import Client
+from temporalio.common import RetryPolicy
+from temporalio.runtime import MetricBuffer, Runtime, TelemetryConfig
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+QUEUE = "restarts-python"
+# Each has a connection of its own, so that the balancer has something to spread.
+WORKERS = 3
+STEPS = 3
+# A workflow that takes longer has stalled. A lost task is not retried within this time.
+STALL_TIME = timedelta(minutes=1)
+
+counts: Counter[str] = Counter()
+
+
+@activity.defn
+async def step(number: int) -> int:
+    await asyncio.sleep(0.1)
+    return number + 1
+
+
+@workflow.defn
+class Steps:
+    @workflow.run
+    async def run(self) -> int:
+        number = 0
+        for _ in range(STEPS):
+            number = await workflow.execute_activity(
+                step, number, start_to_close_timeout=timedelta(hours=1), retry_policy=RetryPolicy(maximum_attempts=1)
+            )
+        return number
+
+
+def fail(what: str) -> None:
+    counts["failures"] += 1
+    print(f"{datetime.now(timezone.utc):%T.%f} Python: {what}", file=sys.stderr)
+
+
+def count_attempts(metrics: MetricBuffer) -> None:
+    for update in metrics.retrieve_updates():
+        if update.metric.name in ("temporal_request", "temporal_long_request"):
+            counts["gRPC attempts"] += int(update.value)
+        elif update.metric.name in ("temporal_request_failure", "temporal_long_request_failure"):
+            # The SDK's HTTP/2 client notices a GOAWAY only with its next call, which it cancels without sending it.
+            # A call that is cut has another code.
+            if update.attributes["status_code"] == "CANCELLED":
+                counts["attempts not sent"] += int(update.value)
+            else:
+                fail(f"{update.attributes['operation']} failed: {update.attributes['status_code']}")
+
+
+async def run_workflows(client: Client, name: str, finishing: asyncio.Future[str]) -> None:
+    for count in itertools.takewhile(lambda _: not finishing.done(), itertools.count()):
+        workflow_id = f"{name}-{count}"
+        execution = client.execute_workflow(Steps.run, id=workflow_id, task_queue=QUEUE, task_timeout=2 * STALL_TIME)
+        try:
+            assert await asyncio.wait_for(execution, STALL_TIME.total_seconds()) == STEPS
+            counts["workflows"] += 1
+        except Exception as error:
+            fail(f"workflow {workflow_id} failed: {error!r}")
+
+
+async def main(address: str) -> None:
+    metrics = MetricBuffer(100_000)
+    runtime = Runtime(telemetry=TelemetryConfig(metrics=metrics))
+    finishing = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
+    workers, loads = [], []
+    for number in range(WORKERS):
+        name = f"python-{number}"
+        client = await Client.connect(address, runtime=runtime, identity=name)
+        worker = Worker(
+            client,
+            task_queue=QUEUE,
+            workflows=[Steps],
+            activities=[step],
+            workflow_runner=UnsandboxedWorkflowRunner(),
+            # Activities must go through polls, which a stopping node has to withdraw.
+            disable_eager_activity_execution=True,
+        )
+        workers.append(asyncio.create_task(worker.run()))
+        loads.append(asyncio.create_task(run_workflows(client, name, finishing)))
+    while not all(load.done() for load in loads):
+        await asyncio.wait(loads, timeout=0.2)
+        count_attempts(metrics)
+    if any(worker.done() for worker in workers) or not counts["gRPC attempts"]:
+        fail("a worker has ended, or the SDK reports no attempts")
+    print("Python:", ", ".join(f"{count} {name}" for name, count in counts.items()), flush=True)
+    # Without shutting the workers down, which would only add calls that are cancelled.
+    os._exit(1 if counts["failures"] else 0)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))
