@@ -68,6 +68,9 @@ pub struct NamePageToken {
     /// The last name that was shown.
     #[prost(string, tag = "1")]
     pub after: String,
+    /// The namespace whose listing this is; empty for a listing of the whole cluster.
+    #[prost(string, tag = "2")]
+    pub namespace_id: String,
 }
 
 impl Token for NamePageToken {

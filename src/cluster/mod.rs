@@ -347,6 +347,7 @@ impl Cluster {
         let Some(shard) = self.inner.shards.of_chain(&chain) else { return query_gone() };
         match shard.answer_query(chain, answer.query_id, answer.request.unwrap_or_default()).await {
             Ok(reply) => response::Kind::Reply(reply),
+            Err(CallError::OverBudget(exhausted)) => response::Kind::Failed(exhausted.into()),
             Err(error @ CallError::Busy) => response::Kind::Failed(overloaded(&error.to_string())),
             // Whoever led the shard when the query was asked does not any more: the query has failed.
             Err(_) => query_gone(),

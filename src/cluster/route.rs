@@ -336,9 +336,13 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
         Err(CallError::NotLeader { hint }) => Attempt::Elsewhere(hint),
         Err(CallError::WrongShard) => Attempt::Elsewhere(None),
         Err(error @ CallError::Unknown) => Attempt::Unknown(failure(&error)),
-        Err(error @ (CallError::Busy | CallError::Quarantined(_) | CallError::StaleMetadata)) => {
-            Attempt::Failed(failure(&error))
-        }
+        Err(
+            error @ (CallError::Busy
+            | CallError::OverBudget(_)
+            | CallError::StateTooLarge { .. }
+            | CallError::Quarantined(_)
+            | CallError::StaleMetadata),
+        ) => Attempt::Failed(failure(&error)),
     }
 }
 
@@ -347,7 +351,8 @@ fn failure(error: &CallError) -> Rejection {
         CallError::NotLeader { .. } | CallError::WrongShard | CallError::Unknown | CallError::StaleMetadata => {
             unavailable(&error.to_string())
         }
-        CallError::Busy => overloaded(&error.to_string()),
+        CallError::Busy | CallError::StateTooLarge { .. } => overloaded(&error.to_string()),
+        CallError::OverBudget(exhausted) => (*exhausted).into(),
         CallError::Quarantined(_) => reply::failed_precondition(format!("the workflow is quarantined: {error}")),
     }
 }

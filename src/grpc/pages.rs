@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Edge, Result, errors};
 use crate::shard::rows_in_page;
-use crate::token::{BadToken, NamePageToken};
+use crate::token::NamePageToken;
 
 impl Edge {
     /// The name that the page before ended with; empty for the first page.
@@ -15,8 +15,8 @@ impl Edge {
         if token.is_empty() {
             return Ok(String::new());
         }
-        let opened = self.cluster().tokens().open(token);
-        opened.map(|NamePageToken { after }| after).map_err(|BadToken| errors::bad_list_token())
+        let opened = self.cluster().tokens().open::<NamePageToken>(token).ok();
+        opened.filter(|token| token.namespace_id.is_empty()).map(|token| token.after).ok_or_else(errors::bad_list_token)
     }
 
     /// The first `size` of what is left, fewer if they are large, and the token for the page after them, if there is one.
@@ -32,7 +32,10 @@ impl Edge {
         let has_more = fitting < page.len() || rest.next().is_some();
         page.truncate(fitting);
         let token = match page.last() {
-            Some(last) if has_more => self.cluster().tokens().seal(&NamePageToken { after: name(last).to_owned() }),
+            Some(last) if has_more => self
+                .cluster()
+                .tokens()
+                .seal(&NamePageToken { after: name(last).to_owned(), namespace_id: String::new() }),
             _ => Bytes::new(),
         };
         (page, token)

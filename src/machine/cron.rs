@@ -42,12 +42,17 @@ struct Fields {
     any_day_star: bool,
 }
 
+/// Enough to list every value of every field.
+const TEXT_BYTES_MAX: usize = 1_000;
+
 /// Why a text is no schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Invalid {
     Syntax,
     /// No time within five years matches.
     Never,
+    /// More than [`TEXT_BYTES_MAX`].
+    TooLong,
 }
 
 impl Invalid {
@@ -55,6 +60,7 @@ impl Invalid {
         match self {
             Self::Syntax => "invalid CronSchedule.",
             Self::Never => "invalid CronSchedule, no time can be found to satisfy the schedule",
+            Self::TooLong => "invalid CronSchedule, it is longer than 1000 bytes",
         }
     }
 }
@@ -63,6 +69,9 @@ impl Invalid {
 pub(crate) fn validate(text: &str, now: UnixNanos) -> Result<(), Invalid> {
     if text.is_empty() {
         return Ok(());
+    }
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(Invalid::TooLong);
     }
     let cron = Cron::parse(text).ok_or(Invalid::Syntax)?;
     cron.next(now).map(|_| ()).ok_or(Invalid::Never)
@@ -383,6 +392,7 @@ mod tests {
         assert_eq!(validate("0 0 31 2 *", at("2026-01-01T00:00:00Z")), Err(Invalid::Never));
         assert_eq!(validate("x", 0), Err(Invalid::Syntax));
         assert_eq!(validate("", 0), Ok(()));
+        assert_eq!(validate(&["1,".repeat(500), "1 * * * *".into()].concat(), 0), Err(Invalid::TooLong));
     }
 
     #[test]

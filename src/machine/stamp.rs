@@ -22,6 +22,9 @@ pub struct Stamp<'a> {
     pub namespaces: &'a dyn NamespaceLookup,
     /// Milliseconds until the caller gives up (0: unknown).
     pub caller_timeout_ms: u64,
+    /// Workflow starts that a schedule may send in this step, by the memory that the node has for them. The others
+    /// stay buffered.
+    pub schedule_starts_max: usize,
 }
 
 /// Finds namespaces by name.

@@ -76,8 +76,8 @@ impl Pending {
     }
 
     pub fn reply(&mut self, mut respond: Answer, reply: Reply) {
-        if !respond.charge_reply(&reply) {
-            return drop(respond.send(Err(CallError::Busy)));
+        if let Err(exhausted) = respond.charge_reply(&reply) {
+            return drop(respond.send(Err(CallError::OverBudget(exhausted))));
         }
         self.release(Release::Reply { respond, reply: Box::new(reply) });
     }

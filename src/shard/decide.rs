@@ -225,6 +225,7 @@ impl Actor {
         };
         let lookup = Lookup::new(&meta);
         let settings = self.around.dynamic.of(&namespace.record.name);
+        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
         let stamp = Stamp {
             now,
             seed: self.around.entropy.next(),
@@ -232,8 +233,8 @@ impl Actor {
             namespace: &namespace.for_machine,
             namespaces: &lookup,
             caller_timeout_ms,
+            schedule_starts_max: memory::schedule_starts_max(&self.around.memory, &live.chain, input),
         };
-        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
         // Rows know the id only, and the name is another while the namespace is deleted.
         if live.chain.id.namespace != namespace.record.name {
             live.chain.id.namespace.clone_from(&namespace.record.name);

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::CallError;
 use super::mend::Mend;
-use crate::memory::{Budget, Charge, Priority, weigh};
+use crate::memory::{Budget, Charge, Exhausted, Priority, weigh};
 
 /// Messages that one lane holds.
 const LANE_MAX: usize = 8_192;
@@ -108,23 +108,26 @@ impl Answer {
         self.sender.is_closed()
     }
 
-    /// Charges a reply that waits for its batch in place of the request; whether there is room. Only descriptions are
-    /// charged: they copy an entity's state, hundreds can ride with one batch, and dropping one loses nothing.
-    pub fn charge_reply(&mut self, reply: &Reply) -> bool {
+    /// Charges a reply that waits for its batch in place of the request. Only descriptions are charged: they
+    /// copy an entity's state, hundreds can ride with one batch, and dropping one loses nothing.
+    ///
+    /// # Errors
+    /// The account for responses has no room.
+    pub fn charge_reply(&mut self, reply: &Reply) -> Result<(), Exhausted> {
         const SMALL_BYTES: usize = 4 << 10;
         use reply::Kind::{Describe, DescribeStandalone, Schedule};
         if !matches!(reply.kind, Some(Describe(_) | DescribeStandalone(_) | Schedule(_))) {
-            return true;
+            return Ok(());
         }
         let (account, tenant, length) = (&self.budget.responses, self.charge.tenant(), reply.encoded_len());
         if length <= SMALL_BYTES {
-            return true;
+            return Ok(());
         }
         // The length is known cheaply, the weight is not.
         let charge = account
             .check(tenant, length, Priority::Normal)
             .and_then(|()| account.try_charge(tenant, weigh(reply), Priority::Normal));
-        charge.map(|charge| self.charge = charge).is_ok()
+        charge.map(|charge| self.charge = charge)
     }
 }
 

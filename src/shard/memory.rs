@@ -16,10 +16,10 @@ use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
 use prost::{Message, Name};
 use tokio::time::Instant;
 
-use super::ChainKey;
 use super::actor::Actor;
 use super::live::Live;
 use super::mailbox::Mail;
+use super::{CallError, ChainKey};
 use crate::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
 
 /// Reserved for a reader task, which cannot know the size of an entity before it has read it.
@@ -32,6 +32,13 @@ const FORCED_LOAD_INTERVAL: Duration = Duration::from_millis(250);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Until an entity is weighed again, each byte that its steps write is assumed to take so many in memory.
 const GROWTH_FACTOR: usize = 32;
+/// No byte of a row takes more than so many in memory: four bytes can make a map allocate its first node.
+const AMPLIFICATION_MAX: usize = 256;
+/// Share of the `responses` account, in percent, that the payloads of one run may take. Its description must fit into
+/// one namespace's share of that account.
+const STATE_PERCENT: usize = 40;
+/// Memory that the starts which one step of a schedule sends may take, unless a single one is larger.
+const STEP_STARTS_BYTES: usize = 1 << 20;
 /// An entity's entry in the cache, and the empty tables of a run.
 const ENTITY_BYTES: usize = 1 << 10;
 const RUN_BYTES: usize = 2 << 10;
@@ -58,6 +65,8 @@ pub struct Weight {
     weighed: usize,
     /// Bytes of rows written since.
     written: usize,
+    /// An upper bound of [`weigh_payloads`], so that it is computed only for entities that may be near their limit.
+    payloads_bound: usize,
     /// Admitted updates with their weights, so that each is weighed once.
     admitted: Vec<(Arc<UpdateRequest>, usize)>,
     /// In the `pinned` account while there are admitted updates, otherwise in `entities`.
@@ -111,6 +120,7 @@ impl Actor {
     pub fn reweigh(&mut self, key: &ChainKey, loaded: usize, written: usize) {
         let Some(live) = self.chains.loaded(key) else { return };
         live.weight.weighed += loaded;
+        live.weight.payloads_bound += loaded;
         live.weight.written += written;
         reweigh(&self.around.memory, Tenant::numbered(self.group.id()), live);
     }
@@ -167,6 +177,44 @@ pub fn check_pinning(budget: &Budget, chain: &Chain, input: &Input, step: &Step)
     budget.pinned.check(Tenant::of(&chain.id.namespace_id), 1, Priority::of_input(input))
 }
 
+/// Checks the state that a step leaves, whose rows take `written` bytes. Temporal's size limits count encoded bytes,
+/// and many small payloads take far more than that in memory.
+///
+/// # Errors
+/// `StateTooLarge`: the step has to be dropped. One that does not add to the state always passes.
+pub fn check_growth(budget: &Budget, live: &mut Live, step: &Step, written: usize) -> Result<(), CallError> {
+    let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
+    let bound = &mut live.weight.payloads_bound;
+    *bound = bound.saturating_add(written.saturating_mul(AMPLIFICATION_MAX));
+    let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else { return Ok(()) };
+    let after = weigh_payloads(next);
+    if after > bytes_max && after > weigh_payloads(&live.chain) {
+        return Err(CallError::StateTooLarge { bytes_max });
+    }
+    *bound = after;
+    Ok(())
+}
+
+/// How many starts a step of a schedule may send: none while its namespace has used up its share of `pinned`.
+pub fn schedule_starts_max(budget: &Budget, chain: &Chain, input: &Input) -> usize {
+    let new_bytes = match &input.kind {
+        Some(input::Kind::CreateSchedule(_) | input::Kind::UpdateSchedule(_)) => weigh(input),
+        _ if chain.schedule.is_none() => return 0,
+        _ => 0,
+    };
+    if budget.pinned.check(Tenant::of(&chain.id.namespace_id), 1, Priority::Start).is_err() {
+        return 0;
+    }
+    let stored_bytes = chain.schedule.as_ref().map_or(0, |schedule| weigh(&*schedule.definition));
+    (STEP_STARTS_BYTES / new_bytes.max(stored_bytes).max(1)).max(1)
+}
+
+/// Bytes that the parts of an entity take whose size a client controls: a schedule's definition, or those of an open run.
+fn weigh_payloads(chain: &Chain) -> usize {
+    let open_runs = chain.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
+    open_runs.chain(chain.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
+}
+
 fn admitted(chain: &Chain) -> impl Iterator<Item = &Arc<UpdateRequest>> {
     chain.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
 }
@@ -207,7 +255,17 @@ pub fn weigh_chain(chain: &Chain) -> usize {
 /// Bytes that a run takes in memory, without admitted updates.
 pub fn weigh_run(run: &Run) -> usize {
     RUN_BYTES
-        + weigh(&*run.started)
+        + weigh_run_payloads(run)
+        + weigh_flat_rows(&run.timers)
+        + weigh_flat_rows(&run.external_signals)
+        + weigh_flat_rows(&run.external_cancels)
+        + weigh_flat_rows(&run.updates)
+        + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
+        + run.signal_requests.iter().map(|(id, ())| ROW_BYTES + id.len()).sum::<usize>()
+}
+
+fn weigh_run_payloads(run: &Run) -> usize {
+    weigh(&*run.started)
         + weigh(&*run.head)
         + weigh(&*run.fields)
         + run.links.iter().map(weigh).sum::<usize>()
@@ -215,12 +273,6 @@ pub fn weigh_run(run: &Run) -> usize {
         + weigh_rows(&run.activities)
         + weigh_rows(&run.children)
         + weigh_rows(&run.buffered)
-        + weigh_flat_rows(&run.timers)
-        + weigh_flat_rows(&run.external_signals)
-        + weigh_flat_rows(&run.external_cancels)
-        + weigh_flat_rows(&run.updates)
-        + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
-        + run.signal_requests.iter().map(|(id, ())| ROW_BYTES + id.len()).sum::<usize>()
 }
 
 fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> usize {

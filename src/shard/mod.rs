@@ -84,7 +84,7 @@ pub use tally::announce_counters;
 
 use crate::cluster::Cluster;
 use crate::dynamic::Dynamic;
-use crate::memory::{Budget, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
+use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::meta::MetaView;
 use crate::node::Clocks;
 use crate::queue::Queues;
@@ -128,6 +128,15 @@ pub enum CallError {
     /// Surely not carried out: the shard has too much to do.
     #[error("the shard is overloaded")]
     Busy,
+    /// Surely not carried out: the memory budget has no room for the message or its reply.
+    #[error(transparent)]
+    OverBudget(Exhausted),
+    /// Surely not carried out: the entity would grow too large for the memory budget.
+    #[error(
+        "the pending state would take more than {} MiB of memory; send fewer payloads, or raise --memory-limit",
+        .bytes_max >> 20
+    )]
+    StateTooLarge { bytes_max: usize },
     /// It may or may not have been carried out.
     #[error("the outcome is unknown")]
     Unknown,
@@ -254,7 +263,7 @@ impl Shard {
     fn answer(&self, chain: &ChainId, bytes: usize, priority: Priority) -> Result<(Answer, Answered), CallError> {
         let charge = self.memory.requests.try_charge(Tenant::of(&chain.namespace_id), MAIL_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
-        Ok((Answer::new(sender, charge.map_err(|_| CallError::Busy)?, Arc::clone(&self.memory)), answered))
+        Ok((Answer::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
     }
 
     fn tell(&self, chain: ChainId, input: input::Kind) {

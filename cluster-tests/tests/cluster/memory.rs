@@ -44,7 +44,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     cluster.wait_healthy().await;
     let hostile = &Hostile::register(&cluster).await;
     let honest = Honest::new(cluster.addresses());
-    let attacks: [(&str, LocalBoxFuture<'_, ()>); 13] = [
+    let attacks: [(&str, LocalBoxFuture<'_, ()>); _] = [
         ("millions of commands", attacks::many_commands(hostile).boxed_local()),
         ("sort keys", attacks::many_sort_keys(hostile).boxed_local()),
         ("worker heartbeats", attacks::worker_heartbeats(hostile).boxed_local()),
@@ -56,6 +56,8 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
         ("unfinished requests", attacks::unfinished_requests(hostile).boxed_local()),
         ("padded requests", attacks::padded_requests(hostile).boxed_local()),
         ("many small payloads", attacks::many_small_payloads(hostile).boxed_local()),
+        ("one heavy workflow", attacks::one_heavy_workflow(hostile).boxed_local()),
+        ("scheduled starts", attacks::scheduled_starts(hostile).boxed_local()),
         ("idle connections", attacks::idle_connections(hostile).boxed_local()),
         ("large names and metadata", attacks::large_names_and_metadata(hostile).boxed_local()),
     ];
@@ -78,6 +80,9 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
             })
             .await;
         }
+        let pinned = metric(port, "memory_budget_peak_bytes{account=\"pinned\"}").await;
+        let capacity = metric(port, "memory_budget_capacity_bytes{account=\"pinned\"}").await;
+        assert!(pinned < capacity.map(|bytes| 2.0 * bytes), "{pinned:?} bytes were pinned, of {capacity:?}");
         assert_eq!(metric(port, "memory_budget_limit_bytes").await, Some((LIMIT_MIB << 20) as f64));
         assert!(metric(port, "memory_budget_rejections{account=\"uploads\"}").await > Some(0.0));
     }

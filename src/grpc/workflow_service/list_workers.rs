@@ -8,7 +8,7 @@ use prost::Message;
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result, workers};
 use crate::shard::rows_in_page;
-use crate::token::{BadToken, NamePageToken};
+use crate::token::NamePageToken;
 
 pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
     let namespace = edge.namespace(&request.namespace)?;
@@ -16,9 +16,9 @@ pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<
     let after = if request.next_page_token.is_empty() {
         None
     } else {
-        let opened = tokens.open(&request.next_page_token);
-        let token: NamePageToken = opened.map_err(|BadToken| reply::invalid_argument("invalid next_page_token"))?;
-        Some(token.after)
+        let opened = tokens.open::<NamePageToken>(&request.next_page_token).ok();
+        let token = opened.filter(|token| token.namespace_id == namespace.record.id);
+        Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
     };
     let all = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
     let mut matching = workers::matching(&request.query, all)?;
@@ -33,7 +33,10 @@ pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<
     let has_more = matching.len() > size;
     matching.truncate(size);
     let next_page_token = match matching.last() {
-        Some(last) if has_more => tokens.seal(&NamePageToken { after: last.worker_instance_key.clone() }),
+        Some(last) if has_more => tokens.seal(&NamePageToken {
+            after: last.worker_instance_key.clone(),
+            namespace_id: namespace.record.id.clone(),
+        }),
         _ => Default::default(),
     };
     let summaries = matching.iter().map(workers::summary).collect();

@@ -33,6 +33,8 @@ const STARTS_MAX: usize = 100;
 const STARTS_BYTES_MAX: usize = 8 << 20;
 /// Bytes of the starts that one step sends; their answers send the next ones.
 const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
+/// Pause before a schedule tries again to send starts that the node had no memory for.
+const MEMORY_PAUSE: i64 = SECOND / 2;
 /// How long a schedule that has nothing to do any more stays.
 const RETENTION: i64 = 7 * 24 * 3_600 * SECOND;
 
@@ -67,8 +69,8 @@ pub(super) fn go_on(draft: &mut Draft<'_>) {
     let mut looks = STEP_LOOKS;
     let all_taken = take_times(draft, &mut looks);
     take_backfills(draft, &mut looks);
-    work_off(draft);
-    note_wake(draft, all_taken, looks);
+    let is_held = work_off(draft);
+    note_wake(draft, all_taken, is_held, looks);
 }
 
 /// Before the schedule is changed: what was due by now was due as the schedule was. After a failover a pause may come
@@ -192,11 +194,12 @@ fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
     }
 }
 
-/// Starts what the overlap policies let start, as far as it is known what runs.
-fn work_off(draft: &mut Draft<'_>) {
+/// Starts what the overlap policies let start, as far as it is known what runs. Returns whether the node's
+/// lack of memory holds back actions that no answer will release.
+fn work_off(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {
-        let Some(schedule) = &draft.chain().schedule else { return };
+        let Some(schedule) = &draft.chain().schedule else { return false };
         let definition = schedule.definition.clone();
         let Some(workflow) = start_workflow(definition.action.as_ref()) else {
             // Nothing is to be done: nothing waits.
@@ -204,17 +207,18 @@ fn work_off(draft: &mut Draft<'_>) {
                 schedule.head.buffered.clear();
                 schedule.head.backfills.clear();
             }
-            return;
+            return false;
         };
         ask_running(draft);
-        let Some(schedule) = &draft.chain().schedule else { return };
+        let Some(schedule) = &draft.chain().schedule else { return false };
         let head = &schedule.head;
         if head.buffered.is_empty() {
-            return;
+            return false;
         }
         let room = room_for_starts(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
+        let room = room.min(draft.at().schedule_starts_max);
         if room == 0 {
-            return;
+            return head.starting.is_empty();
         }
         let is_running = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
         let default = definition.policies.unwrap_or_default().overlap_policy();
@@ -248,7 +252,7 @@ fn work_off(draft: &mut Draft<'_>) {
             action::send_cancel(draft);
         }
         if !dropped {
-            return;
+            return false;
         }
     }
 }
@@ -301,7 +305,7 @@ fn take_one(draft: &mut Draft<'_>, manual: bool) -> bool {
     true
 }
 
-fn note_wake(draft: &mut Draft<'_>, all_taken: bool, looks: usize) {
+fn note_wake(draft: &mut Draft<'_>, all_taken: bool, is_held: bool, looks: usize) {
     let now = draft.now();
     let Some(schedule) = &draft.chain().schedule else { return };
     let next = if !all_taken || can_backfill(schedule) {
@@ -309,6 +313,8 @@ fn note_wake(draft: &mut Draft<'_>, all_taken: bool, looks: usize) {
     } else {
         next_time(draft, schedule, looks)
     };
+    let retry = is_held.then(|| now.saturating_add(MEMORY_PAUSE));
+    let next = next.into_iter().chain(retry).min();
     let wake = next.or_else(|| removal(schedule));
     if next.is_none() && wake.is_some_and(|wake| wake <= now) {
         draft.set_schedule(None);

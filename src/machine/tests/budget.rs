@@ -110,6 +110,7 @@ impl Entity {
             namespace: &namespace,
             namespaces: &NoNamespaces,
             caller_timeout_ms: 0,
+            schedule_starts_max: usize::MAX,
         };
         let mut step = step(&self.chain, &Input { kind: Some(kind), origin: None }, &at);
         if let Some(next) = step.next.take() {

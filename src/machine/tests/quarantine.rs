@@ -24,6 +24,7 @@ fn only_a_release_is_taken() {
         namespace: &namespace,
         namespaces: &NoNamespaces,
         caller_timeout_ms: 0,
+        schedule_starts_max: usize::MAX,
     };
     let mut chain = Chain::new(ChainId { workflow_id: "wf".into(), ..ChainId::default() });
     chain.record = Some(record::Chain {

@@ -12,6 +12,9 @@ use prost::Message;
 use super::json::{self, Value};
 use crate::stamp::{Limits, Stamp};
 
+/// The type of a value that is over its size limit is checked only up to this length; [`check_size`] rejects it anyway.
+const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
+
 /// Attributes that the server fills in itself.
 const SYSTEM: [&str; 16] = [
     "WorkflowId",
@@ -50,7 +53,7 @@ pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttr
         let keeps = match type_of(name, at) {
             _ if is_ours(name) => true,
             None => had.is_none(),
-            Some(value_type) => fits(payload, value_type) || had.is_none_or(|had| had.data != payload.data),
+            Some(value_type) => had.is_none_or(|had| had.data != payload.data) || fits(payload, value_type),
         };
         if !keeps {
             at.namespaces.note_missing();
@@ -59,7 +62,8 @@ pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttr
     });
 }
 
-/// Whether the attributes may be set: their names, how many they are, and their types.
+/// Whether the attributes may be set: their names, how many they are, and their types. [`check_size`] must
+/// follow.
 pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     // What a namespace does not know is said first, as by a server that stores attributes under other names.
@@ -76,7 +80,8 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Re
         let Some(value_type) = type_of(name, at).filter(|_| !is_ours(name)) else {
             return Err(format!("{name} attribute can't be set in SearchAttributes"));
         };
-        if !fits(payload, value_type) {
+        let is_parsed = payload.data.len() <= at.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
+        if is_parsed && !fits(payload, value_type) {
             // It may have been defined again with another type.
             at.namespaces.note_missing();
             let type_name = type_name(value_type);
@@ -290,6 +295,7 @@ mod tests {
             namespace: &namespace,
             namespaces: &NoNamespaces,
             caller_timeout_ms: 0,
+            schedule_starts_max: usize::MAX,
         };
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
         check(Some(&SearchAttributes { indexed_fields }), &at)
@@ -349,6 +355,7 @@ mod tests {
             namespace: &namespace,
             namespaces: &NoNamespaces,
             caller_timeout_ms: 0,
+            schedule_starts_max: usize::MAX,
         };
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
         let is_kept = |now: &str, had: &str| {
@@ -360,6 +367,13 @@ mod tests {
         assert!(is_kept("5", "5"));
         // A new value that is wrong is the worker's mistake.
         assert!(is_kept("\"6\"", "\"5\""));
+    }
+
+    #[test]
+    fn a_huge_value_is_left_to_the_size_check_unparsed() {
+        let nested = |count: usize| format!("[{}[0]]", "[0],".repeat(count));
+        assert!(check_one("Words", &nested(1_000)).is_err());
+        assert_eq!(check_one("Words", &nested(1_000_000)), Ok(()));
     }
 
     #[test]

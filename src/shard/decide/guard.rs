@@ -9,6 +9,7 @@ use bristlecone_storage::runtime::panic_message;
 use crate::shard::actor::Actor;
 use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
+use crate::shard::memory::check_growth;
 use crate::shard::rows::WrittenHistory;
 use crate::shard::{CallError, ChainKey};
 
@@ -53,7 +54,7 @@ impl Actor {
     /// Appends the step's rows to the batch. If the store would not take them, the step is replaced by a rejection.
     ///
     /// # Errors
-    /// `Quarantined`: the rows do not fit and the input cannot be rejected.
+    /// `Quarantined`: the rows do not fit and the input cannot be rejected. `StateTooLarge`: the step is dropped.
     pub(super) fn append_step(
         &mut self,
         key: &ChainKey,
@@ -65,8 +66,21 @@ impl Actor {
         }
         let limits = self.batch_limits();
         let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
-        let error = match limits.append(key.slot(), &live.chain, &step.rows, &mut self.pending.rows) {
-            Ok(written) => return Ok((step, written)),
+        let batch = &mut self.pending.rows;
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let error = match limits.append(key.slot(), &live.chain, &step.rows, batch) {
+            Ok(written) => {
+                // Clients and outboxes retry. The shard's own inputs bring no payloads.
+                let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
+                if let Err(error) = check_growth(&self.around.memory, live, &step, batch.bytes_len() - start)
+                    && is_retried
+                {
+                    batch.roll_back(savepoint);
+                    metrics::counter!("shard_steps_over_limit").increment(1);
+                    return Err(error);
+                }
+                return Ok((step, written));
+            }
             Err(error) => error,
         };
         metrics::counter!("shard_steps_over_limit").increment(1);

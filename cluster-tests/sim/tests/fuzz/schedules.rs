@@ -42,6 +42,7 @@ fn sent(chain: &Chain, kind: input::Kind) -> Result<(Chain, reply::Kind), Reject
         namespace: &namespace,
         namespaces: &NoOther,
         caller_timeout_ms: 0,
+        schedule_starts_max: usize::MAX,
     };
     let step = step(chain, &Input { kind: Some(kind), origin: None }, &at);
     match step.reply.kind.expect("an answer") {

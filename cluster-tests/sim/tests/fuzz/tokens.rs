@@ -28,7 +28,7 @@ fn own(tokens: &Tokens) -> Vec<Vec<u8>> {
             namespace_id: namespace_id.into(),
             query_hash: u64::MAX,
         }),
-        tokens.seal(&NamePageToken { after: "default".into() }),
+        tokens.seal(&NamePageToken { after: "default".into(), namespace_id: String::new() }),
         tokens.seal(&ActivityChangeToken { activity_id: "a".into(), transitions: 7, ..ActivityChangeToken::default() }),
     ];
     sealed.iter().map(|token| token.to_vec()).collect()

@@ -5,16 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_cluster_tests::api::execution;
+use bristlecone_cluster_tests::api::{NAMESPACE, execution};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::pass;
 use bristlecone_cluster_tests::{until, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
-use bristlecone_proto::temporal::api::common::v1::{ActivityType, Memo, Payload, Payloads};
-use bristlecone_proto::temporal::api::enums::v1::{CommandType, HistoryEventFilterType};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, Memo, Payload, Payloads, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, HistoryEventFilterType, ScheduleOverlapPolicy};
 use bristlecone_proto::temporal::api::namespace::v1::UpdateNamespaceInfo;
+use bristlecone_proto::temporal::api::schedule::v1::{
+    BackfillRequest, IntervalSpec, Schedule, ScheduleAction, SchedulePatch, ScheduleSpec, ScheduleState,
+    schedule_action,
+};
 use bristlecone_proto::temporal::api::update::v1 as update;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
+use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -84,6 +89,8 @@ pub async fn worker_heartbeats(hostile: &Hostile) {
     let list = ListWorkersRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
     let page: ListWorkersResponse = hostile.insist(1, &list).await;
     assert!(!page.workers.is_empty() && !page.next_page_token.is_empty(), "they take more than one page");
+    let foreign = ListWorkersRequest { namespace: NAMESPACE.to_owned(), next_page_token: page.next_page_token, ..list };
+    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &foreign, PATIENCE)).await;
 }
 
 /// Nine for each run; no worker takes them, and their callers leave.
@@ -110,29 +117,9 @@ pub async fn abandoned_updates(hostile: &Hostile) {
 /// All are taken. Then all their workflows are needed at once, and readers wait for each of them.
 pub async fn activity_heartbeats(hostile: &Hostile) {
     let ids = &hostile.ids("beating", size(200, 600));
-    let schedule = ScheduleActivityTaskCommandAttributes {
-        activity_id: "a".to_owned(),
-        activity_type: Some(ActivityType { name: "A".to_owned() }),
-        task_queue: queue("beating"),
-        start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
-        ..Default::default()
-    };
-    let command = &Command {
-        command_type: CommandType::ScheduleActivityTask.into(),
-        attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(schedule)),
-        ..Default::default()
-    };
     let namespace = || HOSTILE.to_owned();
     each(ids.len(), 4, |n| async move {
-        hostile.insist::<_, ()>(n, &start_request(&ids[n], "beating")).await;
-        let task: PollWorkflowTaskQueueResponse = hostile.insist(n, &poll_request(HOSTILE, "beating")).await;
-        let (task_token, commands) = (task.task_token, vec![command.clone()]);
-        let done =
-            RespondWorkflowTaskCompletedRequest { namespace: namespace(), task_token, commands, ..Default::default() };
-        hostile.insist::<_, ()>(n, &done).await;
-        let poll =
-            PollActivityTaskQueueRequest { namespace: namespace(), task_queue: queue("beating"), ..Default::default() };
-        let PollActivityTaskQueueResponse { task_token, .. } = hostile.insist(n, &poll).await;
+        let task_token = start_activities(hostile, n, &ids[n], "beating", 1).await.remove(0);
         let details = blobs();
         let heartbeat =
             RecordActivityTaskHeartbeatRequest { namespace: namespace(), task_token, details, ..Default::default() };
@@ -294,6 +281,108 @@ pub async fn many_small_payloads(hostile: &Hostile) {
         hostile.insist_encoded::<StartWorkflowExecutionRequest>(n, request.into()).await;
     })
     .await;
+}
+
+/// A run whose state is small when encoded, and would take far more than the limit in memory.
+pub async fn one_heavy_workflow(hostile: &Hostile) {
+    let id = &hostile.ids("heavy", 1)[0];
+    let mut rejections = Vec::new();
+    for task_token in start_activities(hostile, hostile.leader, id, "heavy", size(6, 60)).await {
+        let (namespace, details) = (HOSTILE.to_owned(), empty_payloads(60_000));
+        let heartbeat = RecordActivityTaskHeartbeatRequest { namespace, task_token, details, ..Default::default() };
+        rejections.extend(hostile.call(hostile.leader, &heartbeat, PATIENCE).await.err());
+    }
+    let is_explained =
+        |status: &tonic::Status| status.code() == ResourceExhausted && status.message().contains("pending state");
+    assert!(rejections.iter().any(is_explained), "{rejections:?}");
+    let describe =
+        DescribeWorkflowExecutionRequest { namespace: HOSTILE.to_owned(), execution: Some(execution(id, "")) };
+    for node in 0..3 {
+        let described: DescribeWorkflowExecutionResponse = hostile.insist(node, &describe).await;
+        assert!(described.pending_activities[0].heartbeat_details.is_some(), "what was accepted can be read");
+    }
+}
+
+/// Backfills whose starts would all be in the outbox at once. They are delayed, and none is lost.
+pub async fn scheduled_starts(hostile: &Hostile) {
+    const MINUTES: i64 = 12;
+    const EPOCH: i64 = 1_700_000_000;
+    let ids = &hostile.ids("scheduled", size(4, 40));
+    let time = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+    each(ids.len(), 4, |n| async move {
+        let workflow = NewWorkflowExecutionInfo {
+            workflow_id: ids[n].clone(),
+            workflow_type: Some(WorkflowType { name: "Scheduled".to_owned() }),
+            task_queue: queue("scheduled"),
+            input: empty_payloads(30_000),
+            ..Default::default()
+        };
+        let interval = IntervalSpec { interval: Some(prost_types::Duration { seconds: 60, nanos: 0 }), phase: None };
+        let schedule = Schedule {
+            spec: Some(ScheduleSpec { interval: vec![interval], ..Default::default() }),
+            action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+            state: Some(ScheduleState { paused: true, ..Default::default() }),
+            policies: None,
+        };
+        let backfill = BackfillRequest {
+            start_time: time(EPOCH),
+            end_time: time(EPOCH + 60 * MINUTES),
+            overlap_policy: ScheduleOverlapPolicy::AllowAll.into(),
+        };
+        let create = CreateScheduleRequest {
+            namespace: HOSTILE.to_owned(),
+            schedule_id: ids[n].clone(),
+            request_id: ids[n].clone(),
+            schedule: Some(schedule),
+            initial_patch: Some(SchedulePatch { backfill_request: vec![backfill], ..Default::default() }),
+            ..Default::default()
+        };
+        hostile.insist::<_, ()>(n, &create).await;
+    })
+    .await;
+    let query = "WorkflowType = 'Scheduled'".to_owned();
+    let count = &CountWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query };
+    until("every scheduled start", PATIENCE, || async {
+        let CountWorkflowExecutionsResponse { count, .. } = hostile.insist(0, count).await;
+        if count == MINUTES * ids.len() as i64 { Ok(()) } else { Err(count) }
+    })
+    .await;
+}
+
+/// Two bytes each on the wire.
+fn empty_payloads(count: usize) -> Option<Payloads> {
+    Some(Payloads { payloads: vec![Payload::default(); count] })
+}
+
+/// Starts a workflow with `count` running activities, and returns their task tokens.
+async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, count: usize) -> Vec<Bytes> {
+    let command = |number: usize| {
+        let schedule = ScheduleActivityTaskCommandAttributes {
+            activity_id: number.to_string(),
+            activity_type: Some(ActivityType { name: "A".to_owned() }),
+            task_queue: queue(kind),
+            start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
+            ..Default::default()
+        };
+        Command {
+            command_type: CommandType::ScheduleActivityTask.into(),
+            attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(schedule)),
+            ..Default::default()
+        }
+    };
+    let namespace = || HOSTILE.to_owned();
+    hostile.insist::<_, ()>(node, &start_request(id, kind)).await;
+    let task: PollWorkflowTaskQueueResponse = hostile.insist(node, &poll_request(HOSTILE, kind)).await;
+    let (task_token, commands) = (task.task_token, (0..count).map(command).collect());
+    let done =
+        RespondWorkflowTaskCompletedRequest { namespace: namespace(), task_token, commands, ..Default::default() };
+    hostile.insist::<_, ()>(node, &done).await;
+    let poll = PollActivityTaskQueueRequest { namespace: namespace(), task_queue: queue(kind), ..Default::default() };
+    let mut tokens = Vec::new();
+    for _ in 0..count {
+        tokens.push(hostile.insist::<_, PollActivityTaskQueueResponse>(node, &poll).await.task_token);
+    }
+    tokens
 }
 
 /// More than the node keeps; the honest operator still gets a new one.

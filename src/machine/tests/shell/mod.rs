@@ -119,6 +119,7 @@ impl Shell {
             namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },
             namespaces: &TwoNamespaces,
             caller_timeout_ms: self.caller_timeout_ms,
+            schedule_starts_max: usize::MAX,
         };
         let step = step(&held.chain, &input, &at);
         let changed = step.next.is_some();
