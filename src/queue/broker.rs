@@ -5,6 +5,7 @@
 //! Within a queue the most urgent task goes to the poll that has waited longest. A match takes both
 //! out; [`Brokers::settle`] puts back what was not used up.
 
+mod advice;
 mod capacity;
 mod describe;
 mod line;
@@ -28,6 +29,7 @@ use super::fair::{Fair, Next, WEIGHT_MIN};
 use super::pace::{Meter, Rate, Scaling};
 use crate::meta::QueueConfigs;
 use crate::shard::OFFERED_IN_ALL_MAX;
+use advice::Recall;
 use capacity::Capacity;
 use line::{Line, Waiting};
 
@@ -56,8 +58,10 @@ const LATELY: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub struct Brokers {
     queues: HashMap<QueueKey, Queue>,
-    /// Queues whose rate lets no task go for so long.
-    throttled: Vec<(QueueKey, Duration)>,
+    /// Queues to look at again after so long: their rate holds a task back, or polls are to be recalled then.
+    timers: Vec<(QueueKey, Duration)>,
+    /// Polls that are to end without a task: node id, poll id.
+    recalled: Vec<(u64, u64)>,
     undecided: Vec<Undecided>,
     /// What operators set.
     configs: QueueConfigs,
@@ -100,8 +104,9 @@ struct Queue {
     flows: BTreeMap<u32, Flow>,
     /// When a rate held a task back last.
     limited: Option<Instant>,
-    /// When somebody will look again whether the rate lets the next task go.
-    throttled: Option<Instant>,
+    /// When [`Brokers::wake`] will be called next.
+    timer: Option<Instant>,
+    recall: Option<Recall>,
     scaling: Scaling,
     /// Wall time at an instant, as the last poll told it.
     clock: (Instant, UnixNanos),
@@ -167,7 +172,7 @@ pub struct Match {
     /// Who offered it.
     pub node: u64,
     pub group_id: u64,
-    /// Tasks that wait in the queue.
+    /// Tasks that wait in the queue, as far as the worker is told; see `advice.rs`.
     pub backlog_count: i64,
     /// Polls that the worker should have more or fewer; 0: no opinion.
     pub poller_delta: i32,
@@ -225,9 +230,14 @@ impl Brokers {
         self.since = Some(now);
     }
 
-    /// Takes the queues whose rate holds tasks back, with the time for which it does.
-    pub fn take_throttled(&mut self) -> Vec<(QueueKey, Duration)> {
-        std::mem::take(&mut self.throttled)
+    /// Takes the queues that are to be given to [`Brokers::wake`], each with the pause before that.
+    pub fn take_timers(&mut self) -> Vec<(QueueKey, Duration)> {
+        std::mem::take(&mut self.timers)
+    }
+
+    /// Takes the polls that are to end without a task, as node id and poll id.
+    pub fn take_recalled(&mut self) -> Vec<(u64, u64)> {
+        std::mem::take(&mut self.recalled)
     }
 
     /// Takes the tasks whose claims were not decided; each is to be given to [`Brokers::retry`] after a while.
@@ -245,17 +255,18 @@ impl Brokers {
         self.matches(&key, now)
     }
 
-    /// The rate of a queue may let tasks go again.
-    pub fn unthrottle(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
+    /// A queue's timer has fired: its rate may let tasks go again, or a recall may be due.
+    pub fn wake(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
-        queue.throttled = queue.throttled.filter(|at| *at > now);
+        queue.timer = queue.timer.filter(|at| *at > now);
         self.matches(key, now)
     }
 
     fn matches(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
         let (matches, pause) = queue.matches(key, now);
-        self.throttled.extend(pause.map(|pause| (key.clone(), pause)));
+        let recall_pause = queue.recall_polls(&mut self.recalled, now);
+        self.timers.extend(pause.into_iter().chain(recall_pause).map(|pause| (key.clone(), pause)));
         matches
     }
 
@@ -317,8 +328,10 @@ impl Brokers {
 
     /// What became of a match.
     pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
-        let Match { queue: key, poll, task, node, group_id, claims, since, until, .. } = matched;
+        let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
+        // The hint leaves only now, which after a slow commit is long after the match.
+        queue.note_hint(task.sticky, backlog_count, now);
         let (order, priority) = (TaskOrder::of(&task), task.priority);
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
         let again = queue.claimed_tasks.remove(&order).flatten();
@@ -403,7 +416,8 @@ impl Queue {
             key_rates: HashMap::new(),
             flows: BTreeMap::new(),
             limited: None,
-            throttled: None,
+            timer: None,
+            recall: None,
             scaling: Scaling::new(now),
             clock: (now, 0),
             used: now,
@@ -507,13 +521,7 @@ impl Queue {
                 Next::Held(pause) => {
                     self.polls.push_front(waiting);
                     self.limited = Some(now);
-                    // A rate that was raised lets it go before somebody looks who waits for the former one.
-                    let at = now + pause;
-                    let told = self.throttled.is_some_and(|known| known <= at + SAME_TIME);
-                    if !told {
-                        self.throttled = Some(at);
-                    }
-                    return (matches, (!told).then_some(pause));
+                    return (matches, self.set_timer(pause, now));
                 }
                 Next::Nothing => {
                     self.polls.push_front(waiting);
@@ -527,7 +535,7 @@ impl Queue {
             }
             self.claimed_polls.insert((waiting.poll.node_id, waiting.poll.poll_id));
             self.claimed_tasks.insert(order, None);
-            let (backlog_count, poller_delta) = (self.backlog_left(), self.advice(waiting.since, now));
+            let (backlog_count, poller_delta) = self.advise(offered.task.sticky, waiting.since, now);
             matches.push(Match {
                 queue: key.clone(),
                 poll: waiting.poll,
@@ -544,6 +552,16 @@ impl Queue {
         (matches, None)
     }
 
+    /// Returns the pause if a new timer is needed for it, and `None` if one fires by then anyway.
+    fn set_timer(&mut self, pause: Duration, now: Instant) -> Option<Duration> {
+        let at = now + pause;
+        if self.timer.is_some_and(|known| known <= at + SAME_TIME) {
+            return None;
+        }
+        self.timer = Some(at);
+        Some(pause)
+    }
+
     fn hold(&mut self, order: TaskOrder, offered: Offered) {
         // The later offer knows better who leads the shard.
         let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
@@ -556,28 +574,6 @@ impl Queue {
     /// What waits in each shard, by priority.
     fn said(&self) -> impl Iterator<Item = (&u32, &LevelBacklog)> {
         self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
-    }
-
-    /// Tasks that wait besides those that are being matched, as far as is known. Polls that wait take theirs at once:
-    /// some SDKs poll no other queue while they believe that this one has a backlog.
-    fn backlog_left(&self) -> i64 {
-        let held = self.tasks.len() as u64;
-        let said: u64 = self.said().map(|(_, level)| level.count).sum();
-        let claimed = self.claimed_tasks.len() as u64;
-        let left = if held == 0 { 0 } else { held.max(said.saturating_sub(claimed)) };
-        i64::try_from(left.saturating_sub(self.polls.len() as u64)).unwrap_or(i64::MAX)
-    }
-
-    fn advice(&mut self, since: Instant, now: Instant) -> i32 {
-        let (at, wall) = self.clock;
-        let passed = i64::try_from(now.saturating_duration_since(at).as_nanos()).unwrap_or(i64::MAX);
-        let oldest = self.tasks.heads().map(|order| order.scheduled).min();
-        let age = oldest.map(|oldest| wall.saturating_add(passed) - oldest);
-        let age = age.map(|age| Duration::from_nanos(u64::try_from(age).unwrap_or(0)));
-        let count = |of: fn(&Flow) -> &Meter| self.flows.values().map(|flow| of(flow).lately(now)).sum::<u64>();
-        let gone = count(|flow| &flow.dispatched) + self.claimed_tasks.len() as u64;
-        let outpaced = count(|flow| &flow.added) * 5 > gone * 6;
-        self.scaling.advice(now.saturating_duration_since(since), age, outpaced, self.pollers.len(), now)
     }
 }
 

@@ -245,7 +245,9 @@ impl Queues {
     /// What never left reached no worker: activities, too, may be started again. Other notices are repeated anyway.
     fn take_back_unsent(&self, notices: Vec<Notice>) {
         for notice in notices {
-            if let Some(notice::Kind::Deliver(delivery)) = notice.kind {
+            if let Some(notice::Kind::Deliver(delivery)) = notice.kind
+                && delivery.task.is_some()
+            {
                 self.inner.shards.undelivered(polls::give_back(&delivery));
             }
         }
@@ -383,6 +385,9 @@ impl Queues {
     }
 
     fn take_delivery(&self, from: u64, delivery: Box<Deliver>) {
+        if delivery.task.is_none() {
+            return self.inner.polls.recall(delivery.poll_id);
+        }
         let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
         tracing::debug!(poll = delivery.poll_id, "the poll is gone, the start of its task is taken back");
         self.give_back(from, polls::give_back(&delivery));
@@ -394,12 +399,19 @@ impl Queues {
     }
 
     fn claim_all(&self, matches: Vec<broker::Match>) {
-        let throttled = self.inner.brokers.lock().take_throttled();
-        for (queue, pause) in throttled {
+        let (timers, recalled) = {
+            let mut brokers = self.inner.brokers.lock();
+            (brokers.take_timers(), brokers.take_recalled())
+        };
+        for (node, poll_id) in recalled {
+            metrics::counter!("task_queue_polls_recalled").increment(1);
+            self.tell(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
+        }
+        for (queue, pause) in timers {
             let queues = self.clone();
             self.inner.tasks.spawn(async move {
                 tokio::time::sleep(pause).await;
-                let matches = queues.inner.brokers.lock().unthrottle(&queue, Instant::now());
+                let matches = queues.inner.brokers.lock().wake(&queue, Instant::now());
                 queues.claim_all(matches);
             });
         }
@@ -530,6 +542,17 @@ mod tests {
         }
         let listed: Vec<String> = queues.describe(&key).pollers.into_iter().map(|poller| poller.identity).collect();
         assert_eq!(listed, ["alive"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delivery_without_a_task_ends_its_poll() {
+        let (queues, key) = queues();
+        let begun = Instant::now();
+        let parked = queues.park(key, Poll::default(), begun + REPEAT);
+        let recall = Deliver { poll_id: queues.polls().ids()[0], ..Deliver::default() };
+        queues.notice(2, notice::Kind::Deliver(Box::new(recall)));
+        assert!(matches!(parked.wait().await, Ok(None)));
+        assert_eq!(begun.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]

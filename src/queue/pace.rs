@@ -127,6 +127,24 @@ impl Meter {
     }
 }
 
+/// A backlog counts as one, not as a passing burst, once its oldest task is older than this.
+pub const BACKLOG_AGE_MIN: Duration = Duration::from_millis(200);
+
+/// The state of a queue at the moment when a poll gets a task.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Demand {
+    /// How long the poll has waited.
+    pub waited: Duration,
+    /// More tasks than polls are waiting.
+    pub has_backlog: bool,
+    /// The age of the oldest task that still waits.
+    pub backlog_age: Option<Duration>,
+    /// Clearly more tasks arrive than are dispatched.
+    pub outpaced: bool,
+    /// A rate limit held tasks back while the poll waited.
+    pub rate_limited: bool,
+}
+
 /// Advice on how many polls a worker should have, given sparingly.
 #[derive(Debug)]
 pub struct Scaling {
@@ -139,24 +157,17 @@ impl Scaling {
         Self { second: now, given: 0 }
     }
 
-    /// 1: more polls would help, −1: a poll had nothing to do, 0: no opinion. `backlog_age`: of the oldest
-    /// task that still waits, if any; `outpaced`: clearly more tasks come than go; `workers`: that polled lately.
-    pub fn advice(
-        &mut self,
-        waited: Duration,
-        backlog_age: Option<Duration>,
-        outpaced: bool,
-        workers: usize,
-        now: Instant,
-    ) -> i32 {
+    /// 1: more polls would help, −1: a poll had nothing to do, 0: no opinion. `workers`: those that polled lately.
+    pub fn advice(&mut self, demand: Demand, workers: usize, now: Instant) -> i32 {
         const IDLE: Duration = Duration::from_secs(1);
-        const OLD: Duration = Duration::from_millis(200);
         /// For each worker.
         const PER_SECOND_MAX: usize = 10;
-        if waited >= IDLE {
+        // Idle time says nothing once a burst has arrived: the worker would lose its pollers just when it needs them.
+        if demand.waited >= IDLE && (demand.rate_limited || !demand.has_backlog) {
             return -1;
         }
-        if !outpaced && backlog_age.is_none_or(|age| age <= OLD) {
+        let is_behind = demand.outpaced || demand.backlog_age.is_some_and(|age| age > BACKLOG_AGE_MIN);
+        if demand.rate_limited || !is_behind {
             return 0;
         }
         if now.duration_since(self.second) >= Duration::from_secs(1) {
@@ -209,16 +220,25 @@ mod tests {
         let now = Instant::now();
         let mut scaling = Scaling::new(now);
         let ms = Duration::from_millis;
-        assert_eq!(scaling.advice(ms(1_000), Some(ms(900)), true, 1, now), -1);
-        assert_eq!(scaling.advice(ms(10), Some(ms(201)), false, 1, now), 1);
-        assert_eq!(scaling.advice(ms(10), Some(ms(200)), false, 1, now), 0);
-        assert_eq!(scaling.advice(ms(10), Some(ms(200)), true, 1, now), 1);
-        assert_eq!(scaling.advice(ms(10), None, false, 1, now), 0);
-        let given: i32 = (0..20).map(|_| scaling.advice(ms(0), Some(ms(500)), false, 1, now)).sum();
+        let aged = |age| Demand { backlog_age: Some(ms(age)), has_backlog: true, ..Demand::default() };
+        let idle = Demand { waited: ms(1_000), ..Demand::default() };
+        for (demand, expected) in [
+            (Demand { outpaced: true, ..idle }, -1),
+            (aged(201), 1),
+            (aged(200), 0),
+            (Demand { outpaced: true, ..aged(200) }, 1),
+            (Demand::default(), 0),
+            (Demand { waited: ms(1_000), ..aged(10) }, 0),
+            (Demand { rate_limited: true, ..aged(900) }, 0),
+            (Demand { waited: ms(1_000), rate_limited: true, ..aged(900) }, -1),
+        ] {
+            assert_eq!(scaling.advice(demand, 1, now), expected, "{demand:?}");
+        }
+        let given: i32 = (0..20).map(|_| scaling.advice(aged(500), 1, now)).sum();
         assert_eq!(given, 8, "ten a second");
-        let given: i32 = (0..20).map(|_| scaling.advice(ms(0), Some(ms(500)), false, 2, now)).sum();
+        let given: i32 = (0..20).map(|_| scaling.advice(aged(500), 2, now)).sum();
         assert_eq!(given, 10, "and ten more for another worker");
-        assert_eq!(scaling.advice(ms(1_000), None, false, 1, now), -1, "that there are too many is always said");
-        assert_eq!(scaling.advice(ms(0), Some(ms(500)), false, 1, now + ms(1_000)), 1);
+        assert_eq!(scaling.advice(idle, 1, now), -1, "that there are too many is always said");
+        assert_eq!(scaling.advice(aged(500), 1, now + ms(1_000)), 1);
     }
 }

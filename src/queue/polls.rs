@@ -117,6 +117,13 @@ impl Polls {
         }
     }
 
+    /// Ends a poll without a task, at the request of its broker.
+    pub(super) fn recall(&self, id: u64) {
+        if let Some(waiting) = self.waiting.lock().remove(&id) {
+            drop(waiting.deliver.send(None));
+        }
+    }
+
     /// Hands a started task to its poll.
     ///
     /// # Errors

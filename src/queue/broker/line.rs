@@ -23,7 +23,7 @@ pub(super) struct Line {
 }
 
 impl Waiting {
-    fn id(&self) -> (u64, u64) {
+    pub fn id(&self) -> (u64, u64) {
         (self.poll.node_id, self.poll.poll_id)
     }
 }
@@ -50,6 +50,11 @@ impl Line {
     pub fn push_front(&mut self, waiting: Waiting) {
         self.ids.insert(waiting.id());
         self.waiting.push_front(waiting);
+    }
+
+    /// The poll that [`Line::pop`] would return.
+    pub fn first(&self) -> Option<&Waiting> {
+        self.waiting.iter().find(|waiting| self.ids.contains(&waiting.id()))
     }
 
     pub fn pop(&mut self) -> Option<Waiting> {

@@ -134,14 +134,14 @@ fn a_rate_holds_tasks_back_and_says_so_once() {
         register
     };
     assert_eq!(brokers.register(slow(1), now, 0).len(), 1);
-    assert!(brokers.take_throttled().is_empty());
+    assert!(brokers.take_timers().is_empty());
     assert!(brokers.register(slow(2), now, 0).is_empty());
     assert!(brokers.register(slow(3), now, 0).is_empty());
-    assert_eq!(brokers.take_throttled(), [(key(), Duration::from_secs(1))]);
+    assert_eq!(brokers.take_timers(), [(key(), Duration::from_secs(1))]);
     let later = now + Duration::from_secs(1);
-    let served = brokers.unthrottle(&key(), later);
+    let served = brokers.wake(&key(), later);
     assert_eq!(served.iter().map(|m| (m.poll.poll_id, m.task.run_id.as_str())).collect::<Vec<_>>(), [(2, "b")]);
-    assert_eq!(brokers.take_throttled().len(), 1, "the third waits for the next second");
+    assert_eq!(brokers.take_timers().len(), 1, "the third waits for the next second");
 }
 
 #[test]
@@ -151,12 +151,90 @@ fn a_worker_hears_whether_more_polls_would_help() {
     brokers.register(poll(1, 60_000), now, 0);
     let later = now + Duration::from_secs(2);
     let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1), task("b", 3, 2)]), later);
-    assert_eq!(matches.iter().map(|m| (m.poller_delta, m.backlog_count)).collect::<Vec<_>>(), [(-1, 1)]);
+    assert_eq!(matches.iter().map(|m| (m.poller_delta, m.backlog_count)).collect::<Vec<_>>(), [(1, 1)]);
     let matches = brokers.register(poll(2, 60_000), later, 10_000_000_000);
     assert_eq!(matches.iter().map(|m| (m.poller_delta, m.backlog_count)).collect::<Vec<_>>(), [(0, 0)]);
     brokers.offer(1, offer(vec![task("c", 3, 1), task("d", 3, 2)]), later);
     let matches = brokers.register(poll(3, 60_000), later, 10_000_000_000);
     assert_eq!(matches.iter().map(|m| m.poller_delta).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn an_idle_poll_that_leaves_no_backlog_is_one_too_many() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    brokers.register(poll(1, 60_000), now, 0);
+    assert_eq!(match_one(&mut brokers, now + Duration::from_secs(2)).poller_delta, -1);
+}
+
+#[test]
+fn more_pollers_are_not_advised_against_a_rate_limit() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    brokers.offer(1, offer((0..9).map(|n| task(&n.to_string(), 3, n)).collect()), now);
+    let mut deltas = Vec::new();
+    for id in 1..=3 {
+        let mut register = poll(id, 60_000);
+        register.poll.as_mut().expect("set").tasks_per_second_max = Some(2.0);
+        deltas.extend(brokers.register(register, now, 10_000_000_000).iter().map(|m| m.poller_delta));
+    }
+    deltas.extend(brokers.wake(&key(), now + Duration::from_millis(500)).iter().map(|m| m.poller_delta));
+    assert_eq!(deltas, [1, 1, 0]);
+}
+
+/// Drains three tasks of this age, whose claims take `claim_time`, and then leaves eight polls waiting. Returns the hints.
+fn drain(brokers: &mut Brokers, sticky: bool, age_ms: i64, now: Instant, claim_time: Duration) -> Vec<i64> {
+    brokers.offer(1, offer(["a", "b", "c"].map(|run| OfferedTask { sticky, ..task(run, 3, 0) }).into()), now);
+    let matches: Vec<_> = (1..=11).flat_map(|id| brokers.register(poll(id, 60_000), now, age_ms * 1_000_000)).collect();
+    let hints = matches.iter().map(|matched| matched.backlog_count).collect();
+    for matched in matches {
+        brokers.settle(matched, Outcome::Started, now + claim_time);
+    }
+    hints
+}
+
+/// Fires the timers until there is none, and replaces each recalled poll. Returns milliseconds and size of each recall.
+fn recalls(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
+    let (mut now, mut ids, mut recalls) = (start, 100.., Vec::new());
+    while let Some((queue, pause)) = brokers.take_timers().pop() {
+        now += pause;
+        brokers.wake(&queue, now);
+        let count = brokers.take_recalled().len();
+        for id in ids.by_ref().take(count) {
+            brokers.register(poll(id, 60_000), now, 0);
+        }
+        recalls.extend((count > 0).then(|| ((now - start).as_millis(), count)));
+    }
+    recalls
+}
+
+#[test]
+fn a_sticky_burst_is_not_reported_and_no_poll_is_recalled() {
+    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    assert_eq!(drain(&mut brokers, true, 200, now, Duration::ZERO), [0, 0, 0]);
+    assert_eq!(recalls(&mut brokers, now), []);
+}
+
+#[test]
+fn polls_of_a_normal_queue_are_not_recalled() {
+    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    assert_eq!(drain(&mut brokers, false, 201, now, Duration::ZERO), [2, 1, 0]);
+    assert_eq!(recalls(&mut brokers, now), []);
+}
+
+#[test]
+fn after_a_sticky_hint_half_of_the_idle_polls_are_recalled_at_growing_intervals() {
+    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    assert_eq!(drain(&mut brokers, true, 201, now, Duration::ZERO), [2, 1, 0]);
+    assert_eq!(recalls(&mut brokers, now), [250, 750, 1_750, 3_750, 7_750, 15_750].map(|at| (at, 4)));
+    assert_eq!(brokers.queues[&key()].polls.len(), 8);
+}
+
+#[test]
+fn recalls_count_from_the_end_of_a_slow_claim() {
+    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    drain(&mut brokers, true, 201, now, Duration::from_millis(200));
+    assert_eq!(recalls(&mut brokers, now).first(), Some(&(450, 4)));
 }
 
 #[test]
