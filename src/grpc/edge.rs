@@ -1,19 +1,26 @@
 //! What every handler has in hand: the cluster, and whether the node serves or is about to stop.
+//!
+//! # Contract
+//! A call counts against the rate limits once, when its namespace is known, and only if admission lets it in: a call
+//! that any limit here rejects uses up no other.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::Result;
-use super::rates::{Quota, Rates};
+use super::freshness::PacedBarriers;
+use super::rates::{Quota, Rates, Tokens};
 use super::waits::{Place, Waits};
 use crate::cluster::Cluster;
 use crate::memory::{self, Priority};
+use crate::meta::NamespaceEntry;
 
 /// The names under which health is asked for: the node as a whole, and its two services.
 const HEALTH_NAMES: [&str; 3] =
@@ -28,8 +35,17 @@ const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub struct Edge {
     inner: Arc<Inner>,
-    /// The RPC that is served, and its quota; `None` for what the server does of itself.
-    rpc: Option<(&'static str, Quota)>,
+    /// `None` for what the server does of itself.
+    call: Option<Admission>,
+}
+
+/// How a client's call is admitted.
+#[derive(Clone)]
+struct Admission {
+    rpc: &'static str,
+    quota: Quota,
+    /// What it took from the rate limits; `None` until it is admitted.
+    tokens: Arc<Mutex<Option<Tokens>>>,
 }
 
 struct Inner {
@@ -38,6 +54,7 @@ struct Inner {
     draining: watch::Sender<bool>,
     rates: Rates,
     waits: Waits,
+    barriers: PacedBarriers,
 }
 
 impl Edge {
@@ -45,37 +62,61 @@ impl Edge {
     pub fn new(cluster: Cluster) -> Self {
         let draining = watch::Sender::new(false);
         let health = HealthReporter::new();
-        let inner = Inner { cluster, health, draining, rates: Rates::default(), waits: Waits::default() };
-        Self { inner: Arc::new(inner), rpc: None }
+        let (rates, waits, barriers) = Default::default();
+        Self { inner: Arc::new(Inner { cluster, health, draining, rates, waits, barriers }), call: None }
     }
 
-    /// The edge as a client's call has it, unless the node takes no more of the kind.
-    pub(super) fn admit(&self, rpc: &'static str, quota: Quota) -> Result<Self> {
-        self.inner.rates.admit_to_node(quota, &self.cluster().settings().edge, || self.nodes())?;
-        Ok(Self { inner: Arc::clone(&self.inner), rpc: Some((rpc, quota)) })
+    /// The edge for a client's call, which is not admitted yet.
+    pub(super) fn for_call(&self, rpc: &'static str, quota: Quota) -> Self {
+        Self { inner: Arc::clone(&self.inner), call: Some(Admission { rpc, quota, tokens: Arc::default() }) }
     }
 
     /// The same for a call that waits for news, whatever its RPC is otherwise.
     pub(super) fn of_reader(self) -> Self {
-        Self { rpc: self.rpc.map(|(rpc, _)| (rpc, Quota::READER)), ..self }
+        Self { call: self.call.map(|call| Admission { quota: Quota::READER, ..call }), ..self }
     }
 
-    /// Counts a client's call as its namespace's.
-    pub(super) fn admit_to(&self, namespace: &str) -> Result<()> {
-        let Some((_, quota)) = self.rpc else { return Ok(()) };
-        let settings = self.cluster().settings_of(namespace);
-        self.inner.rates.admit(namespace, quota, &settings.edge, || self.nodes())?;
-        if let Some(namespace) = self.cluster().meta().namespace(namespace) {
-            memory::assign(&namespace.record.id, (quota == Quota::READER).then_some(Priority::Waiter))?;
+    /// Admits a client's call that belongs to no namespace.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED`: the node's rate limit.
+    pub(super) fn admit_to_node(&self) -> Result<()> {
+        self.take_tokens(None)
+    }
+
+    /// Admits a client's call to its namespace and the node. Does nothing if it is admitted already.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED`: the namespace's share of memory, its rate limit, or the node's.
+    pub(super) fn admit_to(&self, namespace: &NamespaceEntry) -> Result<()> {
+        let Some(call) = &self.call else { return Ok(()) };
+        memory::assign(&namespace.record.id, (call.quota == Quota::READER).then_some(Priority::Waiter))?;
+        self.take_tokens(Some(&namespace.record.name))
+    }
+
+    fn take_tokens(&self, namespace: Option<&str>) -> Result<()> {
+        let Some(call) = &self.call else { return Ok(()) };
+        let mut tokens = call.tokens.lock();
+        if tokens.is_none() {
+            // The node's limit cannot be set per namespace, so each namespace's settings have the same.
+            let settings = namespace.map_or_else(|| self.cluster().settings(), |name| self.cluster().settings_of(name));
+            *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.edge, || self.nodes())?);
         }
         Ok(())
     }
 
+    /// Gives the call's tokens back to the rate limits.
+    pub(super) fn refund(&self) {
+        if let Some(tokens) = self.call.as_ref().and_then(|call| call.tokens.lock().take()) {
+            tokens.refund();
+        }
+    }
+
     /// A place for a client's call that is about to wait, to be kept as long as it does.
     pub(super) fn wait_in(&self, namespace: &str) -> Result<Option<Place>> {
-        let Some((rpc, _)) = self.rpc else { return Ok(None) };
+        let Some(call) = &self.call else { return Ok(None) };
         let limit = self.cluster().settings_of(namespace).edge.waits.of_node(|| self.nodes());
-        self.inner.waits.take(rpc, namespace, limit).map(Some)
+        self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
     /// A place for a start, to be kept until it is answered. When the CPU is the bottleneck, work queues up in the
@@ -84,20 +125,26 @@ impl Edge {
     /// # Errors
     /// `RESOURCE_EXHAUSTED`: the namespace has many starts in flight, and the runtime is behind.
     pub(super) async fn admit_start(&self, namespace: &str) -> Result<Option<Place>> {
-        let Some((rpc, _)) = self.rpc else { return Ok(None) };
+        let Some(&Admission { rpc, .. }) = self.call.as_ref() else { return Ok(None) };
         let place = self.inner.waits.take(rpc, namespace, None)?;
         if place.count() <= STARTS_ASSURED {
             return Ok(Some(place));
         }
         // A start that is about to be rejected must not keep the next one out.
         drop(place);
+        self.refund();
         let yielded = Instant::now();
         tokio::task::yield_now().await;
         let limit = (yielded.elapsed() > SCHEDULING_DELAY_MAX).then_some(STARTS_ASSURED as f64);
-        self.inner.waits.take(rpc, namespace, limit).map(Some).map_err(|_| {
+        let place = self.inner.waits.take(rpc, namespace, limit).map_err(|_| {
             metrics::counter!("service_starts_shed").increment(1);
             super::errors::overloaded("the node's CPU is saturated")
-        })
+        })?;
+        self.take_tokens(Some(namespace)).map(|()| Some(place))
+    }
+
+    pub(super) fn paced_barriers(&self) -> &PacedBarriers {
+        &self.inner.barriers
     }
 
     /// Nodes among which what the cluster takes is shared.

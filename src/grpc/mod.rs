@@ -21,6 +21,7 @@ mod call;
 mod check;
 mod codec;
 mod connections;
+mod dispatch;
 mod edge;
 mod errors;
 mod freshness;

@@ -28,19 +28,23 @@ const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState:
 impl Edge {
     /// The namespace of this name, whose workflows may be worked with.
     pub(crate) fn namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
-        in_state(self.any_namespace(name)?, &USABLE)
+        self.admitted(in_state(self.find_namespace(name)?, &USABLE)?)
     }
 
     /// The namespace of this name, in which workflows may be started now.
     pub(super) fn open_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
-        let namespace = in_state(self.any_namespace(name)?, &OPEN)?;
+        let namespace = self.admitted(in_state(self.find_namespace(name)?, &OPEN)?)?;
         self.check_load().map(|()| namespace)
     }
 
     /// Whether the node takes new work at the moment.
     pub(super) fn check_load(&self) -> Result<()> {
         let health = &self.cluster().parts().health;
-        if health.refuses_starts() { Err(errors::overloaded(&health.shedding())) } else { Ok(()) }
+        if !health.refuses_starts() {
+            return Ok(());
+        }
+        self.refund();
+        Err(errors::overloaded(&health.shedding()))
     }
 
     /// The namespace of an operator's request, which may name none as far as the API's rules for all requests go.
@@ -50,9 +54,7 @@ impl Edge {
 
     /// The namespace of this name, whatever its state.
     pub(super) fn any_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
-        let namespace = self.find_namespace(name)?;
-        self.admit_to(name)?;
-        Ok(namespace)
+        self.admitted(self.find_namespace(name)?)
     }
 
     /// As [`Edge::any_namespace`], without counting the call against the namespace's rate limits.
@@ -63,6 +65,14 @@ impl Edge {
 
     /// The namespace with this id, whatever its state.
     pub(super) fn namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
+        self.admitted(self.find_namespace_by_id(id)?)
+    }
+
+    fn admitted(&self, namespace: Arc<NamespaceEntry>) -> Result<Arc<NamespaceEntry>> {
+        self.admit_to(&namespace).map(|()| namespace)
+    }
+
+    fn find_namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
         let meta = self.cluster().meta();
         meta.namespace_by_id(id).cloned().ok_or_else(|| self.unknown_namespace(id))
     }
@@ -81,12 +91,11 @@ impl Edge {
         if namespace_id.is_empty() {
             return Err(errors::namespace_not_set());
         }
-        let of_token = self.namespace_by_id(namespace_id)?;
+        let of_token = self.find_namespace_by_id(namespace_id)?;
         if !name.is_empty() && name != of_token.record.name {
             return Err(reply::invalid_argument("Operation requested with a token from a different namespace."));
         }
-        self.admit_to(&of_token.record.name)?;
-        in_state(of_token, &USABLE)
+        self.admitted(in_state(of_token, &USABLE)?)
     }
 
     /// What clients learn of a namespace; workers choose features by it.

@@ -12,13 +12,12 @@
 //! those of all less urgent levels too: a namespace at its limit has its polls refused before its completions.
 //! Urgency as in Temporal's server, service/frontend/configs/quotas.go. Health and reflection are never refused.
 //!
-//! # Used by
-//! `service.rs` (the node's limit), `namespaces.rs` (a namespace's).
+//! A call takes a token from its namespace and from the node, or from neither.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -28,6 +27,10 @@ use crate::dynamic::EdgeSettings;
 
 /// Levels of urgency, 0 the most urgent.
 const LEVELS: usize = 6;
+/// One for each level, one for visibility and one for metadata.
+const BUCKETS: usize = LEVELS + 2;
+/// The node's burst in seconds, as a namespace has it by default.
+const NODE_BURST: f64 = 2.0;
 /// Namespaces whose rates are kept; beyond, all begin anew.
 const NAMESPACES_MAX: usize = 10_000;
 
@@ -44,6 +47,15 @@ pub(super) enum Quota {
 impl Quota {
     /// Clients that wait for news: they are refused before the polls of workers.
     pub const READER: Self = Self::Execution(LEVELS - 1);
+
+    /// The buckets that a call takes from; the first one decides.
+    fn buckets(self) -> Range<usize> {
+        match self {
+            Self::Execution(level) => level..LEVELS,
+            Self::Visibility => LEVELS..LEVELS + 1,
+            Self::Metadata => LEVELS + 1..BUCKETS,
+        }
+    }
 
     /// Of an RPC by its name.
     pub fn of(rpc: &str) -> Self {
@@ -100,61 +112,79 @@ impl Quota {
 #[derive(Debug)]
 pub(super) struct Rates {
     begun: Instant,
-    node: Levels,
+    node: Arc<Buckets>,
     namespaces: RwLock<HashMap<String, Arc<Buckets>>>,
 }
 
+/// What an admitted call took from its namespace's limit and the node's. Dropping it keeps the tokens used.
+#[derive(Debug)]
+pub(super) struct Tokens([Option<Taken>; 2]);
+
 #[derive(Debug, Default)]
-struct Buckets {
-    execution: Levels,
-    visibility: Bucket,
-    metadata: Bucket,
+struct Buckets([Bucket; BUCKETS]);
+
+#[derive(Debug)]
+struct Taken {
+    buckets: Arc<Buckets>,
+    /// Which of them had a token.
+    from: [bool; BUCKETS],
+    token_nanos: u64,
 }
 
 impl Default for Rates {
     fn default() -> Self {
-        Self { begun: Instant::now(), node: Levels::default(), namespaces: RwLock::default() }
+        Self { begun: Instant::now(), node: Arc::default(), namespaces: RwLock::default() }
     }
 }
 
 impl Rates {
+    /// Counts a call against the limit of its namespace, if it has one, and against the node's.
+    ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED: the node takes no more at the moment.
-    pub fn admit_to_node(&self, quota: Quota, settings: &EdgeSettings, nodes: impl FnOnce() -> usize) -> Result<()> {
-        // Bursts of two seconds, as those of a namespace have by default.
-        const BURST: f64 = 2.0;
-        let Some(rate) = settings.rps.of_node(nodes) else { return Ok(()) };
-        let level = match quota {
-            Quota::Execution(level) => level,
-            Quota::Visibility | Quota::Metadata => 1,
-        };
-        let admitted = self.node.take(level, self.begun.elapsed(), rate, BURST);
-        if admitted { Ok(()) } else { Err(errors::service_rate_exceeded()) }
-    }
-
-    /// # Errors
-    /// RESOURCE_EXHAUSTED: no more is taken of this namespace at the moment.
+    /// RESOURCE_EXHAUSTED: one of them is reached, and nothing is counted. The namespace's is reported first.
     pub fn admit(
         &self,
-        namespace: &str,
+        namespace: Option<&str>,
         quota: Quota,
         settings: &EdgeSettings,
-        nodes: impl FnOnce() -> usize,
-    ) -> Result<()> {
-        let (rate, burst) = match quota {
-            Quota::Execution(_) => (settings.namespace_rps, settings.namespace_burst),
-            Quota::Visibility => (settings.visibility_rps, settings.visibility_burst),
-            Quota::Metadata => (settings.metadata_rps, settings.metadata_burst),
+        nodes: impl Fn() -> usize,
+    ) -> Result<Tokens> {
+        let (rate, burst, node_quota) = match quota {
+            Quota::Execution(_) => (settings.namespace_rps, settings.namespace_burst, quota),
+            Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
+            Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
         };
-        let Some(rate) = rate.of_node(nodes) else { return Ok(()) };
-        let buckets = self.buckets(namespace);
-        let now = self.begun.elapsed();
-        let admitted = match quota {
-            Quota::Execution(level) => buckets.execution.take(level, now, rate, burst),
-            Quota::Visibility => buckets.visibility.take(now, rate, burst),
-            Quota::Metadata => buckets.metadata.take(now, rate, burst),
+        let of_namespace = namespace.zip(rate.of_node(&nodes)).map(|(namespace, rate)| {
+            self.take(self.buckets(namespace), quota, rate, burst).ok_or_else(|| {
+                metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
+                errors::namespace_rate_exceeded()
+            })
+        });
+        let of_namespace = of_namespace.transpose()?;
+        let Some(rate) = settings.rps.of_node(&nodes) else { return Ok(Tokens([of_namespace, None])) };
+        let Some(of_node) = self.take(Arc::clone(&self.node), node_quota, rate, NODE_BURST) else {
+            Tokens([of_namespace, None]).refund();
+            metrics::counter!("service_rate_limited", "scope" => "node").increment(1);
+            return Err(errors::service_rate_exceeded());
         };
-        if admitted { Ok(()) } else { Err(errors::namespace_rate_exceeded()) }
+        Ok(Tokens([of_namespace, Some(of_node)]))
+    }
+
+    /// `rate` is per second; `burst` is what a bucket holds, in seconds of the rate, and one token at least.
+    fn take(&self, buckets: Arc<Buckets>, quota: Quota, rate: f64, burst: f64) -> Option<Taken> {
+        let now = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let token_nanos = (1e9 / rate) as u64;
+        let holds = ((burst * 1e9) as u64).max(token_nanos);
+        let mut from = [false; BUCKETS];
+        for index in quota.buckets() {
+            let took = buckets.0.get(index)?.take(now, token_nanos, holds);
+            // That less urgent levels have nothing left is no reason to reject this call.
+            if !took && index == quota.buckets().start {
+                return None;
+            }
+            *from.get_mut(index)? = took;
+        }
+        Some(Taken { buckets, from, token_nanos })
     }
 
     fn buckets(&self, namespace: &str) -> Arc<Buckets> {
@@ -169,20 +199,14 @@ impl Rates {
     }
 }
 
-#[derive(Debug, Default)]
-struct Levels([Bucket; LEVELS]);
-
-impl Levels {
-    fn take(&self, level: usize, now: Duration, rate: f64, burst: f64) -> bool {
-        let mut from = self.0.iter().skip(level);
-        if !from.next().is_some_and(|bucket| bucket.take(now, rate, burst)) {
-            return false;
+impl Tokens {
+    /// Puts the tokens back, for a call that another limit has rejected.
+    pub fn refund(self) {
+        for Taken { buckets, from, token_nanos } in self.0.into_iter().flatten() {
+            for (bucket, _) in buckets.0.iter().zip(from).filter(|(_, took)| *took) {
+                bucket.0.fetch_sub(token_nanos, Ordering::Relaxed);
+            }
         }
-        // What the less urgent have left is less now; that they have nothing is no reason to refuse this one.
-        for bucket in from {
-            let _ = bucket.take(now, rate, burst);
-        }
-        true
     }
 }
 
@@ -192,11 +216,8 @@ impl Levels {
 struct Bucket(AtomicU64);
 
 impl Bucket {
-    /// Takes one token if there is one; `burst` is what the bucket holds, in seconds of the rate, one token at least.
-    fn take(&self, now: Duration, rate: f64, burst: f64) -> bool {
-        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let (now, token) = (nanos(now), (1e9 / rate) as u64);
-        let holds = ((burst * 1e9) as u64).max(token);
+    /// Takes one token if there is one. All arguments are in nanoseconds.
+    fn take(&self, now: u64, token: u64, holds: u64) -> bool {
         let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
             let full_at = full_at.max(now).saturating_add(token);
             (full_at - now <= holds).then_some(full_at)
@@ -207,6 +228,8 @@ impl Bucket {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::dynamic::Allowance;
     use crate::grpc::rpcs::RPCS;
@@ -220,19 +243,19 @@ mod tests {
     }
 
     fn count(rates: &Rates, level: usize, settings: &EdgeSettings) -> usize {
-        (0..1_000).filter(|_| rates.admit("n", Quota::Execution(level), settings, || 3).is_ok()).count()
+        (0..1_000).filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok()).count()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_rate_holds_after_its_burst() {
         let (rates, settings) = (Rates::default(), settings());
         assert_eq!(count(&rates, 1, &settings), 20);
-        let refused = rates.admit("n", Quota::Execution(1), &settings, || 3).expect_err("none is left");
+        let refused = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
         assert_eq!(refused, errors::namespace_rate_exceeded());
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(count(&rates, 1, &settings), 5);
-        assert!(rates.admit("other", Quota::Execution(1), &settings, || 3).is_ok());
-        assert!(rates.admit("n", Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
+        assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
+        assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
         // Another rate holds at once.
         let more = EdgeSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 0.0 }, ..settings };
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -261,10 +284,44 @@ mod tests {
     async fn a_node_has_a_rate_for_all_namespaces() {
         let settings = EdgeSettings { rps: Allowance { node: 5.0, cluster: 0.0 }, ..EdgeSettings::default() };
         let rates = Rates::default();
-        let admitted = (0..100).filter(|_| rates.admit_to_node(Quota::Execution(1), &settings, || 3).is_ok()).count();
-        assert_eq!(admitted, 10);
-        assert_eq!(rates.admit_to_node(Quota::Visibility, &settings, || 3), Err(errors::service_rate_exceeded()));
-        assert_eq!(rates.admit_to_node(Quota::Execution(0), &settings, || 3), Ok(()));
+        assert_eq!(count(&rates, 1, &settings), 10);
+        let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
+        assert_eq!(rejection(Quota::Visibility), Some(errors::service_rate_exceeded()));
+        assert_eq!(rejection(Quota::Execution(0)), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_over_a_namespaces_limit_cost_the_node_nothing() {
+        let (node, cluster) = (Allowance { node: 30.0, cluster: 0.0 }, Allowance { node: 0.0, cluster: 90.0 });
+        let one = Allowance { node: 1.0, cluster: 0.0 };
+        for (rps, quota, admitted) in
+            [(node, Quota::Execution(1), 20), (cluster, Quota::Visibility, 1), (node, Quota::Metadata, 10)]
+        {
+            let rates = Rates::default();
+            let settings = EdgeSettings { rps, visibility_rps: one, metadata_rps: one, ..settings() };
+            let flood =
+                |namespace, quota| (0..1_000).flat_map(|_| rates.admit(namespace, quota, &settings, || 3)).count();
+            assert_eq!(flood(Some("n"), quota), admitted, "{quota:?}");
+            assert_eq!(flood(None, Quota::READER), 60 - admitted, "{quota:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_over_the_nodes_limit_cost_their_namespace_nothing() {
+        let rates = Rates::default();
+        assert_eq!(count(&rates, 1, &EdgeSettings { rps: Allowance { node: 2.0, cluster: 0.0 }, ..settings() }), 4);
+        assert_eq!(count(&rates, 4, &settings()), 16);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refund_returns_only_what_was_taken() {
+        let rates = Rates::default();
+        let settings = EdgeSettings { rps: Allowance { node: 10.0, cluster: 0.0 }, ..settings() };
+        assert_eq!(count(&rates, 4, &settings), 20);
+        for _ in 0..100 {
+            rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect("the last one was refunded").refund();
+        }
+        assert_eq!((count(&rates, 4, &settings), count(&rates, 1, &settings)), (0, 20));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 
 use super::call::Call;
-use super::freshness::Freshness;
+use super::dispatch::dispatch;
 use super::{Edge, codec, off, operator_service, workflow_service};
 
 /// Whether this server has an RPC of the API.
@@ -70,37 +70,37 @@ const OPERATOR_SERVICE: &str = "temporal.api.operatorservice.v1.OperatorService"
 
 macro_rules! rpcs {
     ($($service:ident in $handlers:ident {
-        $($name:ident: $handler:ident $(($missing:literal))? $([$off:ident])?,)*
+        $($name:ident: $handler:ident $(for $cluster:ident)? $(($missing:literal))? $([$off:ident])?,)*
     })*) => {
         &[$($(Rpc {
             service: $service,
             name: stringify!($name),
             status: rpcs!(@status $($missing)? $($off)?),
             serve: |edge, call, request| {
-                codec::serve(request, move |message| async move {
-                    let freshness = Freshness::before(stringify!($name), &edge).await?;
-                    match $handlers::$handler::handle(edge, call, message).await {
-                        Ok(response) => Ok(response),
-                        Err(rejection) => Err(freshness.confirm(rejection).await),
-                    }
+                codec::serve(request, move |message| {
+                    let handler = $handlers::$handler::handle;
+                    dispatch(stringify!($name), edge, call, message, handler, rpcs!(@namespace $($cluster)?))
                 })
             },
         },)*)*]
     };
+    (@namespace) => { |request| Some(request.namespace.as_str()) };
+    (@namespace cluster) => { |_| None };
     (@status) => { RpcStatus::Served };
     (@status off) => { RpcStatus::Off };
     (@status $missing:literal) => { RpcStatus::Partly($missing) };
 }
 
 /// Every RPC that has a handler: an async function `handle(Edge, Call, Request) -> Result<Response>`.
+/// `for cluster` marks those that belong to no existing namespace.
 pub(super) static RPCS: &[Rpc] = rpcs! {
     WORKFLOW_SERVICE in workflow_service {
-        GetSystemInfo: get_system_info,
-        GetClusterInfo: get_cluster_info,
-        GetSearchAttributes: get_search_attributes,
-        RegisterNamespace: register_namespace ("local namespaces only, no archival"),
+        GetSystemInfo: get_system_info for cluster,
+        GetClusterInfo: get_cluster_info for cluster,
+        GetSearchAttributes: get_search_attributes for cluster,
+        RegisterNamespace: register_namespace for cluster ("local namespaces only, no archival"),
         DescribeNamespace: describe_namespace,
-        ListNamespaces: list_namespaces,
+        ListNamespaces: list_namespaces for cluster,
         UpdateNamespace: update_namespace ("local namespaces only, no archival"),
         DeprecateNamespace: deprecate_namespace,
         StartWorkflowExecution: start_workflow_execution,
@@ -187,12 +187,12 @@ pub(super) static RPCS: &[Rpc] = rpcs! {
         RemoveSearchAttributes: remove_search_attributes,
         ListSearchAttributes: list_search_attributes,
         DeleteNamespace: delete_namespace,
-        ListClusters: list_clusters,
-        CreateNexusEndpoint: create_nexus_endpoint,
-        UpdateNexusEndpoint: update_nexus_endpoint,
-        DeleteNexusEndpoint: delete_nexus_endpoint,
-        GetNexusEndpoint: get_nexus_endpoint,
-        ListNexusEndpoints: list_nexus_endpoints,
+        ListClusters: list_clusters for cluster,
+        CreateNexusEndpoint: create_nexus_endpoint for cluster,
+        UpdateNexusEndpoint: update_nexus_endpoint for cluster,
+        DeleteNexusEndpoint: delete_nexus_endpoint for cluster,
+        GetNexusEndpoint: get_nexus_endpoint for cluster,
+        ListNexusEndpoints: list_nexus_endpoints for cluster,
     }
 };
 

@@ -173,7 +173,7 @@ impl ApiService {
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());
         }
-        Ok((rpc, self.edge.admit(rpc.name, method.quota)?))
+        Ok((rpc, self.edge.for_call(rpc.name, method.quota)))
     }
 }
 

@@ -14,6 +14,7 @@
 //! `raft`, `storage` (rows in the meta slot), `crate::filter` (the language of rules).
 
 pub mod decide;
+mod deletions;
 pub mod endpoints;
 pub mod placement;
 pub mod rules;

@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::decide::decide;
+use super::deletions::Deletions;
 use super::view::MetaView;
 use crate::peer::{PeerError, Peers};
 
@@ -85,6 +86,7 @@ pub struct Meta {
     peers: Peers,
     mailbox: mpsc::Sender<Change>,
     barriers: Arc<Barriers>,
+    deletions: Deletions,
 }
 
 /// Lets concurrent callers share read barriers, so that a node has at most one in flight.
@@ -116,6 +118,7 @@ pub struct MetaActor {
     view: watch::Receiver<Arc<MetaView>>,
     clock: Arc<dyn Clock>,
     mailbox: mpsc::Receiver<Change>,
+    deletions: Deletions,
 }
 
 impl Meta {
@@ -127,9 +130,10 @@ impl Meta {
         clock: Arc<dyn Clock>,
     ) -> (Self, MetaActor) {
         let (sender, mailbox) = mpsc::channel(WAITING_MAX);
-        let meta =
-            Self { me, view: view.clone(), group: group.clone(), peers, mailbox: sender, barriers: Arc::default() };
-        (meta, MetaActor { group, view, clock, mailbox })
+        let deletions = Deletions::new(view.clone());
+        let actor =
+            MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
+        (Self { me, view, group, peers, mailbox: sender, barriers: Arc::default(), deletions }, actor)
     }
 
     pub fn view(&self) -> Arc<MetaView> {
@@ -138,6 +142,11 @@ impl Meta {
 
     pub fn watch(&self) -> watch::Receiver<Arc<MetaView>> {
         self.view.clone()
+    }
+
+    /// Lets a call wait for the deletion of a namespace.
+    pub fn deletions(&self) -> &Deletions {
+        &self.deletions
     }
 
     pub fn group(&self) -> &Group {
@@ -267,7 +276,16 @@ impl Meta {
 
 impl MetaActor {
     /// Runs until the group stops.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        let deletions = self.deletions.clone();
+        tokio::select! {
+            biased;
+            () = deletions.announce() => {}
+            () = self.decide_changes() => {}
+        }
+    }
+
+    async fn decide_changes(mut self) {
         let mut leadership = self.group.leadership();
         loop {
             let leads = leadership.borrow_and_update().is_local;

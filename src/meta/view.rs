@@ -121,6 +121,11 @@ impl MetaView {
         all.into_iter()
     }
 
+    /// The ids of all namespaces, the deleted ones included.
+    pub(super) fn namespace_ids(&self) -> impl Iterator<Item = &str> {
+        self.namespaces.keys().map(String::as_str)
+    }
+
     pub fn queue_configs(&self) -> &QueueConfigs {
         &self.queue_configs
     }
@@ -201,6 +206,11 @@ impl MetaView {
 }
 
 impl NamespaceEntry {
+    /// Whether it has been deleted, even if that can still be undone.
+    pub fn is_deleted(&self) -> bool {
+        self.record.state() == NamespaceState::Deleted
+    }
+
     fn new(record: record::Namespace) -> Self {
         let why_bad = |(checksum, binary): (&String, &record::BadBinary)| (checksum.clone(), binary.reason.clone());
         let for_machine = machine::Namespace {

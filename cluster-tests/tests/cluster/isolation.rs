@@ -195,13 +195,15 @@ async fn set_up(api: &Api, workflow_id: String, activity_id: String) -> Owned {
 
 async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
     let token = poll_workflow(api, OWNER, QUEUE).await.task_token;
-    let cases = [
-        (INTRUDER, token.clone(), Code::InvalidArgument),
-        ("unknown", token.clone(), Code::NotFound),
-        ("unknown", Bytes::from_static(b"garbage"), Code::NotFound),
-        (OWNER, Bytes::from_static(b"garbage"), Code::InvalidArgument),
-    ];
-    for (namespace, token, code) in cases {
+    let cases = |token: Bytes| {
+        [
+            (INTRUDER, token.clone(), Code::InvalidArgument),
+            ("unknown", token, Code::NotFound),
+            ("unknown", Bytes::from_static(b"garbage"), Code::NotFound),
+            (OWNER, Bytes::from_static(b"garbage"), Code::InvalidArgument),
+        ]
+    };
+    for (namespace, token, code) in cases(token.clone()) {
         fails!(
             code,
             api,
@@ -226,7 +228,7 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
     complete(api, OWNER, token, vec![schedule_activity("a", QUEUE)]).await;
 
     let token = poll_activity(api, OWNER, QUEUE).await.task_token;
-    for (namespace, code) in [(INTRUDER, Code::InvalidArgument), ("unknown", Code::NotFound)] {
+    for (namespace, token, code) in cases(token) {
         macro_rules! by_token {
             ($($rpc:ident: $request:ident),*) => {
                 $(fails!(code, api, $rpc, $request { namespace: namespace.into(), task_token: token.clone() });)*
@@ -239,6 +241,19 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
             respond_activity_task_canceled: RespondActivityTaskCanceledRequest
         );
     }
+
+    macro_rules! by_page_token {
+        ($($rpc:ident: $request:ident),*) => {
+            $(fails!(Code::NotFound, api, $rpc, $request { namespace: "unknown".into(), next_page_token: "x".into() });)*
+        };
+    }
+    by_page_token!(
+        get_workflow_execution_history: GetWorkflowExecutionHistoryRequest,
+        get_workflow_execution_history_reverse: GetWorkflowExecutionHistoryReverseRequest,
+        list_workflow_executions: ListWorkflowExecutionsRequest,
+        list_activity_executions: ListActivityExecutionsRequest,
+        list_schedules: ListSchedulesRequest
+    );
 
     let run = || Some(execution(&owned.workflow_id, &owned.open_run));
     let page = call!(
@@ -635,7 +650,7 @@ fn request_id() -> String {
     format!("request-{}", COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-fn accepted() -> Option<update::v1::WaitPolicy> {
+pub fn accepted() -> Option<update::v1::WaitPolicy> {
     Some(update::v1::WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Accepted.into() })
 }
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
 
+mod admission;
 mod batch;
 mod bench;
 mod bootstrap;

@@ -1,0 +1,53 @@
+//! Tells waiting calls that their namespace has been deleted.
+//!
+//! # Contract
+//! A node may hold hundreds of thousands of such calls, so no other change of the metadata wakes them.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::view::MetaView;
+
+/// Follows a node's view of the metadata; clones share the signal.
+#[derive(Debug, Clone)]
+pub struct Deletions {
+    view: watch::Receiver<Arc<MetaView>>,
+    signal: watch::Sender<()>,
+}
+
+impl Deletions {
+    pub(super) fn new(view: watch::Receiver<Arc<MetaView>>) -> Self {
+        Self { view, signal: watch::Sender::new(()) }
+    }
+
+    /// Completes once the view shows the namespace with this id as deleted, or no longer has it.
+    pub async fn wait(&self, namespace_id: &str) {
+        let mut signal = self.signal.subscribe();
+        while is_live(&self.view.borrow(), namespace_id) {
+            // It cannot fail while `self` holds a sender.
+            let _ = signal.changed().await;
+        }
+    }
+
+    /// Signals each deletion, until the view is no longer updated.
+    pub(super) async fn announce(mut self) {
+        let mut before = self.view.borrow_and_update().clone();
+        // For a deletion before this task first ran.
+        self.signal.send_replace(());
+        while self.view.changed().await.is_ok() {
+            let now = self.view.borrow_and_update().clone();
+            // A namespace can be registered and deleted between two looks.
+            let mut ids = before.namespace_ids().chain(now.namespace_ids());
+            if ids.any(|id| !is_live(&now, id) && (is_live(&before, id) || before.namespace_by_id(id).is_none())) {
+                self.signal.send_replace(());
+            }
+            drop(ids);
+            before = now;
+        }
+    }
+}
+
+fn is_live(view: &MetaView, namespace_id: &str) -> bool {
+    view.namespace_by_id(namespace_id).is_some_and(|namespace| !namespace.is_deleted())
+}
