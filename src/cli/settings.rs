@@ -201,7 +201,10 @@ impl Settings {
 
 /// Resolves HOST:PORT to the address to listen on.
 pub(super) fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
-    let resolved = text.to_socket_addrs().with_context(|| format!("{flag} {text:?} is not HOST:PORT"))?;
+    let resolved = text.to_socket_addrs().map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidInput => anyhow::anyhow!("{flag} {text:?} is not HOST:PORT: {error}"),
+        _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),
+    })?;
     resolved.into_iter().next().with_context(|| format!("{flag} {text:?} has no address"))
 }
 

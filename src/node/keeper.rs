@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{MetaCall, Notice, Request, StatusRequest, meta_call, notice, request, response};
+use bristlecone_proto::node::{
+    MetaCall, Notice, Refusal, Request, StatusRequest, meta_call, notice, request, response,
+};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
@@ -21,6 +23,7 @@ use super::env::Env;
 use super::{clocks, deletion, pulse};
 use crate::cluster::{Cluster, Parts};
 use crate::meta::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
+use crate::peer::Found;
 
 /// Pause between two passes.
 const PASS: Duration = Duration::from_millis(500);
@@ -490,9 +493,8 @@ async fn notice_removal(cluster: Cluster, fatal: UnboundedSender<String>) {
 async fn is_refused_as_removed(parts: &Parts, view: &MetaView) -> bool {
     let answering = alive(parts, view);
     for member in view.present_members().filter(|member| !answering.contains(&member.node_id)) {
-        let status = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
-        let answer = parts.peers.call_address(&member.internal_address, status, PASS).await;
-        if answer.is_err_and(|error| error.removed(parts.me)) {
+        let found = parts.peers.probe(&member.internal_address, PASS).await;
+        if matches!(found, Found::Refused { code: Refusal::Removed, .. }) {
             return true;
         }
     }

@@ -6,6 +6,7 @@
 //! clocks.rs    how far its clock is off                disk.rs       room on the disk
 //! pulse.rs     does it get the processor?              deletion.rs   what deleted namespaces leave
 //! namespaces.rs  the namespaces that it creates
+//! copies.rs    is this directory a copy?
 //! ```
 //!
 //! # Contract
@@ -15,6 +16,7 @@
 
 mod clocks;
 pub mod config;
+mod copies;
 mod deletion;
 mod disk;
 mod env;
@@ -101,6 +103,15 @@ impl Policy for Who {
 }
 
 impl Who {
+    fn set_identity(&self, identity: &record::NodeIdentity) {
+        *self.identity.write() = Some(Identity {
+            cluster_id: identity.cluster_id.clone(),
+            node_id: identity.node_id,
+            incarnation: identity.incarnation,
+            boot: self.boot,
+        });
+    }
+
     /// Refuses to found a cluster in the place of a node whose disk is not mounted, or lost: what clients start in the
     /// new one would be gone as soon as the old data is back.
     async fn require_not_missed(&self) -> anyhow::Result<()> {
@@ -118,7 +129,7 @@ impl Who {
 ///
 /// # Errors
 /// Whatever keeps it from serving, in words for people: the data directory is damaged, in use or
-/// another cluster's; a port is taken; the cluster that it is to join refuses it.
+/// another cluster's, or a copy; a port is taken; the cluster that it is to join refuses it.
 pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
     let who = Arc::new(Who { boot, ..Who::default() });
@@ -152,6 +163,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         None => Dynamic::fixed(config.settings.clone()),
     });
     let server = Server::default();
+    peers.hold();
     peers.serve(internal, Arc::new(server.clone()));
 
     let me = record::Member {
@@ -162,6 +174,10 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         ..record::Member::default()
     };
     let mut known = founding::identify(&config, &env, &peers, &me).await?;
+    if !known.is_new {
+        // Opening the log takes time, during which a copy that probes this address must find the node.
+        who.set_identity(&record::NodeIdentity { incarnation: 0, ..known.identity.clone() });
+    }
     // Nobody can look for a port that is another one each time, nor for a node in memory.
     if known.founds && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
         who.require_not_missed().await?;
@@ -171,13 +187,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     founding::keep_identity(&config, &env, &log, &mut known).await?;
     let identity = known.identity.clone();
     // Not before it is durable: others count on whoever says that it is a member.
-    *who.identity.write() = Some(Identity {
-        cluster_id: identity.cluster_id.clone(),
-        node_id: identity.node_id,
-        incarnation: identity.incarnation,
-        boot,
-    });
-    founding::check_seeds(&config, &peers, &known).await?;
+    who.set_identity(&identity);
     for member in &known.members {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
@@ -186,6 +196,18 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let view = observer.watch();
     // Peers are judged by the members from now on.
     drop(who.meta.set(view.clone()));
+    let seeds = match &config.role {
+        Role::Join { seeds } => seeds.clone(),
+        Role::Restart | Role::Bootstrap { .. } => Vec::new(),
+    };
+    let registered = view.borrow().member(identity.node_id).map(|member| member.internal_address.clone());
+    let loaded = peers.load_history(&log, &internal_address, registered.as_deref());
+    loaded.with_context(|| format!("the record of runs in {} cannot be decoded", env.log_dir(&config).display()))?;
+    let mut copy_check = copies::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds.clone());
+    if !known.is_new {
+        copy_check.before_start().await?;
+    }
+    peers.open();
     let raft_config = env.tuning.as_ref().map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
     let groups = Groups::new(RaftEnv {
         node_id: identity.node_id,
@@ -220,10 +242,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         crate::metrics::serve(listener, cluster.clone(), &env.tasks)?;
     }
     env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
-    let seeds = match &config.role {
-        Role::Join { seeds } => seeds.clone(),
-        Role::Restart | Role::Bootstrap { .. } => Vec::new(),
-    };
+    env.tasks.spawn(copy_check.watch(Arc::clone(&cluster.parts().health), fatal_sender.clone()));
     keeper::spawn(&cluster, &env, me, seeds, &fatal_sender);
     let dynamic = Arc::clone(&cluster.parts().dynamic);
     env.tasks.spawn(dynamic.follow(env.tasks.clone()));
@@ -392,6 +411,7 @@ impl Node {
     pub async fn stop(self) {
         let parts = self.cluster.parts();
         parts.health.set_stopping();
+        parts.peers.tick_now();
         let handed = tokio::time::timeout(self.config.drain_time, keeper::hand_everything_over(&self.cluster)).await;
         if handed.is_err() {
             tracing::warn!("stops without having handed over all leaderships");

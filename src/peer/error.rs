@@ -6,7 +6,6 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::Kind;
-use super::hello::{ANOTHER_CLUSTER, REMOVED};
 
 /// See [`PeerError::outcome_unknown`] for the one question that decides about repeating a call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,16 +37,6 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Whether this node was removed. The one at the other end may be the one that was.
-    pub fn removed(&self, me: u64) -> bool {
-        matches!(self, Self::Refused(why) if why.starts_with(&format!("node {me} {REMOVED}")))
-    }
-
-    /// Whether the other node belongs to another cluster.
-    pub fn another_cluster(&self) -> bool {
-        matches!(self, Self::Refused(why) if why.contains(ANOTHER_CLUSTER))
-    }
-
     /// Whether the message may have been carried out. If not, it may be sent again or elsewhere.
     pub fn outcome_unknown(&self) -> bool {
         match self {

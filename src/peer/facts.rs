@@ -9,16 +9,18 @@
 //! lane never overtake each other.
 //!
 //! # Used by
-//! `peers.rs` (writes), `hello.rs` (admits), `link.rs` and `serve.rs` (watch).
+//! `peers.rs` (writes), `history.rs` (admits), `link.rs` and `serve.rs` (watch).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bristlecone_proto::node::Hello;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
 use super::lane::{Lane, PerLane};
+use super::stream::SILENCE_MAX;
 
 #[derive(Debug)]
 pub(super) struct Facts {
@@ -29,6 +31,10 @@ pub(super) struct Facts {
     heard: AtomicU64,
     /// The same for when no connection to it could be made.
     missed: AtomicU64,
+    /// The same for when it closed or reset a connection.
+    closed: AtomicU64,
+    /// Admitted connections, in both directions.
+    connections: AtomicUsize,
     standing: watch::Sender<Standing>,
     turns: PerLane<Turns>,
 }
@@ -51,7 +57,12 @@ pub(super) struct Turn {
 
 #[derive(Debug, Clone, Default)]
 struct Standing {
+    /// Where it is dialled.
     address: Option<Arc<str>>,
+    /// Its address in the metadata, which lags behind a move.
+    registered: Option<Arc<str>>,
+    /// Whether `address` is what the admitted process said itself.
+    is_announced: bool,
     process: Process,
     removed: bool,
 }
@@ -64,6 +75,35 @@ pub(super) struct Process {
     pub(super) boot: u64,
 }
 
+impl Process {
+    pub(super) fn of(hello: &Hello) -> Self {
+        Self { incarnation: hello.incarnation, boot: hello.boot }
+    }
+}
+
+/// Counts as a connection with the peer until it is dropped.
+#[derive(Debug)]
+pub(super) struct Attachment {
+    pub(super) facts: Arc<Facts>,
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.facts.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Standing {
+    /// Returns whether the address changed.
+    fn move_to(&mut self, address: &str) -> bool {
+        let moves = !address.is_empty() && self.address.as_deref() != Some(address);
+        if moves {
+            self.address = Some(address.into());
+        }
+        moves
+    }
+}
+
 impl Facts {
     pub(super) fn new(node_id: u64) -> Self {
         Self {
@@ -71,6 +111,8 @@ impl Facts {
             since: Instant::now(),
             heard: AtomicU64::new(0),
             missed: AtomicU64::new(0),
+            closed: AtomicU64::new(0),
+            connections: AtomicUsize::new(0),
             standing: watch::Sender::default(),
             turns: PerLane::new(|_| Turns::default()),
         }
@@ -80,45 +122,66 @@ impl Facts {
         self.standing.borrow().address.clone()
     }
 
-    /// Returns whether that is news.
+    /// Takes the address in the metadata, when that has changed and no connected process has announced its own. Returns
+    /// whether the peer is dialled elsewhere now.
     pub(super) fn set_address(&self, address: &str) -> bool {
+        let is_connected = self.is_connected();
         self.standing.send_if_modified(|standing| {
-            let news = standing.address.as_deref() != Some(address);
-            if news {
-                standing.address = Some(address.into());
+            if standing.registered.as_deref() == Some(address) {
+                return false;
             }
-            news
+            standing.registered = Some(address.into());
+            standing.is_announced &= is_connected;
+            !standing.is_announced && standing.move_to(address)
         })
+    }
+
+    /// Takes an address at which a probe found the peer, unless it is connected. Returns whether that changed it.
+    pub(super) fn suggest_address(&self, address: &str) -> bool {
+        !self.is_connected() && self.standing.send_if_modified(|standing| standing.move_to(address))
     }
 
     pub(super) fn remove(&self) {
         self.standing.send_modify(|standing| standing.removed = true);
     }
 
-    /// Takes note of a process that presents itself as this node; `Err`: why it cannot be that, in
-    /// words for people. Connections with an earlier process end.
-    pub(super) fn admit(&self, process: Process) -> Result<(), String> {
-        let node_id = self.node_id;
-        let mut answer = Ok(());
+    /// Registers a connection with an admitted process at `address` (empty: not told). Connections with another process
+    /// end.
+    pub(super) fn attach(self: &Arc<Self>, process: Process, address: &str) -> Attachment {
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        self.hear();
         self.standing.send_if_modified(|standing| {
-            let known = standing.process;
-            if process.incarnation < known.incarnation {
-                answer = Err(format!(
-                    "node {node_id} is already known in incarnation {}; incarnation {} has the data directory of \
-                     an earlier time",
-                    known.incarnation, process.incarnation
-                ));
-            } else if process.incarnation == known.incarnation && process.boot != known.boot && known.boot != 0 {
-                answer = Err(format!(
-                    "node {node_id} already runs as another process; this one has a copy of its data directory"
-                ));
-            } else if process != known {
-                standing.process = process;
-                return true;
-            }
-            false
+            standing.is_announced = !address.is_empty();
+            let moved = standing.move_to(address);
+            std::mem::replace(&mut standing.process, process) != process || moved
         });
-        answer
+        Attachment { facts: Arc::clone(self) }
+    }
+
+    /// Ends all connections with the peer, so that it has to pass the handshake again.
+    pub(super) fn disconnect(&self) {
+        self.standing.send_modify(|standing| standing.process = Process::default());
+    }
+
+    /// Whether the peer has an open connection on which it is still heard.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connections.load(Ordering::Relaxed) > 0 && self.last_heard().is_some_and(|at| at.elapsed() < SILENCE_MAX)
+    }
+
+    /// Whether another process than this one is connected as the peer.
+    pub(super) fn runs_other_than(&self, process: Process) -> bool {
+        let admitted = self.standing.borrow().process;
+        admitted != process && admitted != Process::default() && self.is_connected()
+    }
+
+    /// The peer closed or reset a connection just now.
+    pub(super) fn note_closed(&self) {
+        self.note(&self.closed);
+    }
+
+    /// Whether the peer's last act was to close its connections. A process that is paused or cut off falls silent instead.
+    pub(super) fn has_exited(&self) -> bool {
+        !self.is_connected() && self.noted(&self.closed).is_some_and(|closed| Some(closed) >= self.last_heard())
     }
 
     /// Something was received from the peer just now.
@@ -159,6 +222,9 @@ impl Facts {
                 let standing = standing.borrow_and_update();
                 if standing.removed {
                     return "the node was removed";
+                }
+                if standing.process == Process::default() {
+                    return "the node works with a copy of another node";
                 }
                 if standing.process != process {
                     return "the node was started anew";
@@ -208,28 +274,42 @@ mod tests {
         Process { incarnation, boot }
     }
 
-    #[test]
-    fn only_one_process_at_a_time_is_a_node() {
-        let facts = Facts::new(3);
-        assert_eq!(facts.admit(process(4, 40)), Ok(()));
-        assert_eq!(facts.admit(process(4, 40)), Ok(()));
-        assert!(facts.admit(process(4, 41)).expect_err("a twin").contains("copy of its data directory"));
-        assert_eq!(facts.admit(process(5, 50)), Ok(()));
-        assert!(facts.admit(process(4, 40)).expect_err("an older one").contains("incarnation 5"));
+    #[tokio::test(start_paused = true)]
+    async fn a_process_runs_until_it_closes_its_connections_or_falls_silent() {
+        let facts = Arc::new(Facts::new(3));
+        let connection = facts.attach(process(4, 40), "");
+        assert!(facts.runs_other_than(process(5, 50)) && !facts.runs_other_than(process(4, 40)));
+        tokio::time::advance(SILENCE_MAX).await;
+        assert!(!facts.runs_other_than(process(5, 50)) && !facts.has_exited());
+        facts.hear();
+        facts.note_closed();
+        drop(connection);
+        assert!(!facts.runs_other_than(process(5, 50)) && facts.has_exited());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lagging_metadata_does_not_undo_a_move() {
+        let facts = Arc::new(Facts::new(3));
+        let connection = facts.attach(process(4, 40), "new:1");
+        assert!(!facts.set_address("old:1") && !facts.suggest_address("copy:1"));
+        drop(connection);
+        assert!(!facts.set_address("old:1"));
+        assert_eq!(facts.address().as_deref(), Some("new:1"));
+        assert!(facts.set_address("newer:1"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_ends_when_the_facts_change() {
-        let facts = Facts::new(3);
+        let facts = Arc::new(Facts::new(3));
         facts.set_address("a:1");
-        facts.admit(process(1, 0)).expect("first");
+        facts.attach(process(1, 0), "");
         let mut watch = Box::pin(facts.superseded(process(1, 0), Some("a:1")));
         assert!(futures::poll!(&mut watch).is_pending());
         assert!(!facts.set_address("a:1"));
         assert!(futures::poll!(&mut watch).is_pending());
         assert!(facts.set_address("b:1"));
         assert_eq!(watch.await, "the node has another address now");
-        facts.admit(process(2, 0)).expect("newer");
+        facts.attach(process(2, 0), "");
         assert_eq!(facts.superseded(process(1, 0), None).await, "the node was started anew");
         facts.remove();
         assert_eq!(facts.superseded(process(2, 0), None).await, "the node was removed");

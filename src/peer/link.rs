@@ -33,6 +33,7 @@ use super::error::{Fault, PeerError};
 use super::facts::Facts;
 use super::frame::{Frame, Kind};
 use super::hello::{self, Connection, Policy, Wanted};
+use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
@@ -52,6 +53,7 @@ const YOUNG: Duration = BACKOFF_MAX;
 pub(super) struct Context {
     pub(super) network: Arc<dyn Network>,
     pub(super) policy: Arc<dyn Policy>,
+    pub(super) history: History,
     pub(super) tasks: Tasks,
     pub(super) reports: Reports,
     /// Charged for the requests of other nodes, and for responses and tasks that wait to be written.
@@ -230,10 +232,9 @@ impl Link {
     }
 
     async fn dial(&self, address: Option<&Arc<str>>) -> Result<Connection, PeerError> {
-        let Context { network, policy, .. } = &*self.context;
         let unknown = || PeerError::Unreachable(format!("no address of node {} is known", self.facts.node_id));
         let address = address.ok_or_else(unknown)?;
-        hello::dial(&**network, &**policy, address, Wanted::Node(&self.facts), self.lane).await
+        hello::dial(&self.context, address, Wanted::Node(&self.facts), self.lane).await
     }
 
     /// Writes and reads until the connection breaks.

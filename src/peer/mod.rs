@@ -7,7 +7,9 @@
 //! lane.rs       which connections there are, and their limits  frame.rs   the bytes of a frame
 //! facts.rs      what is known of a peer                        error.rs   why a message came to nothing
 //! network.rs    the seam below, and TCP                        model.rs   a network for tests and simulation
-//! long_polls.rs room for calls that wait long
+//! long_polls.rs room for calls that wait long                  resolve.rs name lookups
+//! history.rs    which process may act as a node                runs.rs    restart or copy?
+//! probe.rs      handshakes that only ask
 //! raft_transport.rs  the seam above: Raft's messages           report.rs  reasons in the log, rate-limited
 //! ```
 //!
@@ -18,7 +20,7 @@
 //! their connection and nobody anything else.
 //!
 //! # Depends on
-//! `proto` (Hello, Request, Response, Notice), `storage::runtime` (tasks); `raft` in
+//! `proto` (Hello, Request, Response, Notice), `storage::runtime` (tasks), `storage::log` (runs); `raft` in
 //! `raft_transport.rs` alone.
 //!
 //! # Used by
@@ -28,6 +30,7 @@ mod error;
 mod facts;
 pub mod frame;
 mod hello;
+mod history;
 mod lane;
 mod link;
 mod long_polls;
@@ -36,18 +39,23 @@ mod model;
 mod network;
 mod outbox;
 mod peers;
+mod probe;
 mod raft_transport;
 mod report;
+mod resolve;
+mod runs;
 mod serve;
 mod stream;
 
 pub use error::PeerError;
 pub use hello::{Identity, PeerIdentity, Policy};
+pub use history::Addresses;
 pub use lane::Lane;
 #[cfg(any(test, feature = "simulation"))]
 pub use model::{Model, ModelNetwork};
 pub use network::{ByteStream, Listener, Network, TcpNetwork};
 pub use peers::{Change, Peers};
+pub use probe::Found;
 pub use serve::Handler;
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::resolve;
+
 /// The kernel's own signs of life, for the time when nobody reads: `peer` sends better ones.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(10);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(3);
@@ -26,7 +28,15 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Port 0 asks for any free one; see [`Listener::local_address`].
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
-    /// May take very long when nothing answers: whoever dials sets the limit.
+    /// The addresses to dial for `address`, at least one. Waits at most `patience`.
+    ///
+    /// # Errors
+    /// `WouldBlock` while the lookup is still running: it goes on, and a later call gets its result.
+    fn resolve(&self, address: &str, _patience: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        std::future::ready(Ok(vec![address.to_owned()])).boxed()
+    }
+
+    /// Takes an address from [`Network::resolve`]. May take very long when nothing answers: whoever dials sets the limit.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>>;
 }
 
@@ -56,6 +66,12 @@ impl Network for TcpNetwork {
             Ok(Box::new(TcpAcceptor { listener, address }) as Box<dyn Listener>)
         }
         .boxed()
+    }
+
+    fn resolve(&self, address: &str, patience: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
+        let address = address.to_owned();
+        async move { Ok(resolve::SYSTEM.resolve(&address, patience).await?.iter().map(ToString::to_string).collect()) }
+            .boxed()
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {

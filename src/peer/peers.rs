@@ -29,6 +29,7 @@ use super::error::{Fault, PeerError};
 use super::facts::Facts;
 use super::frame::{Frame, Kind};
 use super::hello::{self, Policy, Wanted};
+use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
@@ -86,6 +87,7 @@ impl Peers {
         let context = Context {
             network,
             policy,
+            history: History::new(),
             tasks,
             reports: Reports::default(),
             memory: OnceLock::new(),
@@ -106,7 +108,8 @@ impl Peers {
         changes
     }
 
-    /// Says where a node is (`host:port`). Connections to its former address end.
+    /// Says where the metadata has a node (`host:port`). Connections to its former address end. The address that a
+    /// connected process has announced itself takes precedence.
     ///
     /// # Errors
     /// `Busy` when 256 nodes are known already.
@@ -136,6 +139,12 @@ impl Peers {
         if let Some(peer) = self.peers.write().remove(&node_id) {
             peer.facts.remove();
         }
+        self.context.history.forget(node_id);
+    }
+
+    /// The nodes with which there is a live connection.
+    pub(super) fn connected(&self) -> Vec<u64> {
+        self.peers.read().iter().filter(|(_, peer)| peer.facts.is_connected()).map(|(node_id, _)| *node_id).collect()
     }
 
     /// When something was last received from a node, on whatever connection, to the millisecond.
@@ -282,7 +291,7 @@ async fn call_once(
 ) -> Result<Bytes, PeerError> {
     let outbox = Outbox::new(Lane::Calls.limits(), false);
     let number = outbox.offer(Item::new(Kind::Request, payload)?)?;
-    let mut connection = hello::dial(&*context.network, &*context.policy, address, Wanted::Anyone, Lane::Calls).await?;
+    let mut connection = hello::dial(context, address, Wanted::Anyone, Lane::Calls).await?;
     *sent = true;
     let answer = tokio::select! {
         biased;

@@ -18,7 +18,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, Request, Response, request};
+use bristlecone_proto::node::{Notice, Request, Response, notice, request};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
@@ -28,7 +28,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};
-use super::facts::{Facts, Turn};
+use super::facts::{Facts, Process, Turn};
 use super::frame::{Frame, Kind};
 use super::hello::{self, Connection, PeerIdentity, Unserved};
 use super::lane::{Lane, LaneLimits};
@@ -93,8 +93,7 @@ async fn serve_connection(
     usage: &Usage,
 ) {
     let context = &*peers.context;
-    let facts_of = |node_id| peers.facts(node_id).map_err(|error| error.to_string());
-    let connection = match hello::accept(stream, Arc::clone(&address), &*context.policy, facts_of).await {
+    let connection = match hello::accept(peers, stream, Arc::clone(&address)).await {
         Ok(connection) => connection,
         Err(Unserved::Because(why)) => return context.reports.connection(&address, &why),
         Err(Unserved::Left) => return,
@@ -113,7 +112,7 @@ async fn serve_connection(
     };
     let outbox = Arc::new(Outbox::new(lane.limits(), false));
     let calls = Arc::new(Calls::default());
-    let serving = Serving { context, handler, peer, lane, restricted: facts.is_none(), outbox, calls };
+    let serving = Serving { context, handler, peer, process, facts: facts.as_deref(), lane, outbox, calls };
     let superseded = async {
         let Some(facts) = &facts else { return std::future::pending().await };
         tokio::select! {
@@ -147,8 +146,10 @@ struct Serving<'a> {
     context: &'a Context,
     handler: Arc<dyn Handler>,
     peer: PeerIdentity,
+    process: Process,
+    /// `None` on a restricted connection.
+    facts: Option<&'a Facts>,
     lane: Lane,
-    restricted: bool,
     outbox: Arc<Outbox>,
     calls: Arc<Calls>,
 }
@@ -174,13 +175,13 @@ impl Serving<'_> {
             match (kind, self.lane) {
                 (Kind::Request, Lane::Calls) => self.take_request(call, payload),
                 (Kind::Cancel, Lane::Calls) => self.calls.cancel(call),
-                (Kind::Notice, Lane::Calls) if !self.restricted => {
+                (Kind::Notice, Lane::Calls) if self.facts.is_some() => {
                     if let Err(broken) = self.take_notice(payload) {
                         return broken;
                     }
                 }
                 (Kind::RaftCall, Lane::Control | Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot)
-                    if !self.restricted =>
+                    if self.facts.is_some() =>
                 {
                     raft_answers.extend(self.take_raft(call, payload));
                 }
@@ -191,7 +192,17 @@ impl Serving<'_> {
 
     fn take_notice(&self, payload: Bytes) -> Result<(), Broken> {
         let notice = Notice::decode(payload).map_err(|error| Broken::Io(format!("notice not understood: {error}")))?;
-        self.handler.notice(&self.peer, notice);
+        match (&notice.kind, self.facts) {
+            (Some(notice::Kind::Runs(report)), Some(facts)) => {
+                if !hello::are_bounded(&report.peers) {
+                    return Err(Broken::Io("notice not understood: too many runs".into()));
+                }
+                if !self.context.history.hear(facts.node_id, self.process, report) {
+                    facts.disconnect();
+                }
+            }
+            _ => self.handler.notice(&self.peer, notice),
+        }
         Ok(())
     }
 
@@ -209,7 +220,7 @@ impl Serving<'_> {
     fn take_request(&self, call: u64, payload: Bytes) {
         let Some(taken) = self.enter(call, payload.len()) else { return };
         let Ok(memory) = self.charge(&payload) else { return taken.fail(Fault::Busy, "") };
-        let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.restricted);
+        let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.facts.is_none());
         let (abort, registration) = AbortHandle::new_pair();
         self.calls.enter_abort(call, abort);
         let task = async move {

@@ -11,7 +11,6 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -19,7 +18,7 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 
-use super::facts::Facts;
+use super::facts::Attachment;
 use super::frame::{self, Decoder, Frame, FrameError, HEADER_BYTES, Kind};
 use super::network::ByteStream;
 use super::outbox::{Item, Outbox, Payload};
@@ -69,7 +68,7 @@ pub(super) fn halves(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWriter) 
     let reader = FrameReader {
         half: read,
         decoder: Decoder::default(),
-        facts: None,
+        peer: None,
         heard: now,
         read_in_turn: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
@@ -82,7 +81,7 @@ pub(super) struct FrameReader {
     half: ReadHalf<Box<dyn ByteStream>>,
     decoder: Decoder,
     /// Whom to note as heard.
-    pub(super) facts: Option<Arc<Facts>>,
+    pub(super) peer: Option<Attachment>,
     heard: Instant,
     /// Bytes read since the reader last yielded.
     read_in_turn: usize,
@@ -110,6 +109,9 @@ impl FrameReader {
             tokio::select! {
                 biased;
                 read = self.half.read_buf(self.decoder.room()) => {
+                    if let (Ok(0) | Err(_), Some(peer)) = (&read, &self.peer) {
+                        peer.facts.note_closed();
+                    }
                     let read = read?;
                     self.read_in_turn += read;
                     if read == 0 {
@@ -117,8 +119,8 @@ impl FrameReader {
                         return Err(if whole { Broken::Closed } else { Broken::Io("the stream ends within a frame".into()) });
                     }
                     self.heard = Instant::now();
-                    if let Some(facts) = &self.facts {
-                        facts.hear();
+                    if let Some(peer) = &self.peer {
+                        peer.facts.hear();
                     }
                     return Ok(());
                 }

@@ -273,7 +273,10 @@ impl Queues {
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
             notice::Kind::Subscribe(subscribe) => self.inner.shards.reoffer_queue(&subscribe.queue.unwrap_or_default()),
-            notice::Kind::LeaderHint(_) | notice::Kind::WorkerHeartbeats(_) | notice::Kind::Clock(_) => {}
+            notice::Kind::LeaderHint(_)
+            | notice::Kind::WorkerHeartbeats(_)
+            | notice::Kind::Clock(_)
+            | notice::Kind::Runs(_) => {}
         }
     }
 

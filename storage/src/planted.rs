@@ -61,6 +61,8 @@ pub enum Bug {
     ReceiptsLost,
     /// The log ends wherever its segments seem to end: a lost tail is taken for one that was never written.
     LostTailAccepted,
+    /// The handshake admits whichever process claims a node id last.
+    CopyAdmitted,
 }
 
 #[cfg(feature = "simulation")]
@@ -91,6 +93,7 @@ impl Bug {
         Self::BrokerKept,
         Self::ReceiptsLost,
         Self::LostTailAccepted,
+        Self::CopyAdmitted,
     ];
 
     pub fn name(self) -> String {

@@ -19,6 +19,7 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
         Bug::RunOwnerUnchecked | Bug::StaleMetadataFinal => &["B-9"],
         Bug::StepNotMeasured => &["B-10"],
+        Bug::CopyAdmitted => &["B-11"],
         Bug::WallClock => &["B-6"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
         // Rows that no log can bring back.

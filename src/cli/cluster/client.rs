@@ -22,6 +22,8 @@ use crate::cli::say::say;
 
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7233";
 const CONNECT_TIME: Duration = Duration::from_secs(2);
+/// Longest wait for a connection together with its name lookup, which `CONNECT_TIME` does not cover.
+const LOOKUP_TIME: Duration = Duration::from_secs(30);
 /// How long a question takes at most; what changes the cluster has a flag of its own.
 pub(super) const ASK_TIME: Duration = Duration::from_secs(10);
 
@@ -77,9 +79,11 @@ impl Target {
         for address in self.addresses()? {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
             let endpoint = endpoint.with_context(|| format!("{address:?} is not HOST:PORT"))?;
-            match endpoint.connect_timeout(CONNECT_TIME).timeout(time).connect().await {
-                Ok(channel) => return Ok(AdminServiceClient::with_interceptor(channel, key)),
-                Err(error) => failures.push(format!("{address}: {}", root_cause(&error))),
+            let endpoint = endpoint.connect_timeout(CONNECT_TIME).timeout(time);
+            match tokio::time::timeout(LOOKUP_TIME, endpoint.connect()).await {
+                Ok(Ok(channel)) => return Ok(AdminServiceClient::with_interceptor(channel, key)),
+                Ok(Err(error)) => failures.push(format!("{address}: {}", root_cause(&error))),
+                Err(_) => failures.push(format!("{address}: the name lookup took more than {LOOKUP_TIME:?}")),
             }
         }
         bail!("no node answers ({})", failures.join("; "))

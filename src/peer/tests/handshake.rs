@@ -53,38 +53,38 @@ over_both!(an_older_incarnation_is_refused, |net: Net| async move {
     let newer = Identity { incarnation: 7, boot: 70, ..identity(1) };
     let newer = Node::start_as(&net, "n1", newer, None).await;
     assert!(newer.knows(&two).ask(2, "hello").await.is_ok());
-    let older = Identity { incarnation: 6, boot: 60, ..identity(1) };
-    let older = Node::start_as(&net, "copy", older, None).await;
-    let words = "node 1 is already known in incarnation 7; incarnation 6 has the data directory of an earlier time";
-    assert_eq!(older.knows(&two).ask(2, "hello").await, refused(words));
-    let twin = Identity { incarnation: 7, boot: 71, ..identity(1) };
-    let twin = Node::start_as(&net, "twin", twin, None).await;
-    let words = "node 1 already runs as another process; this one has a copy of its data directory";
-    assert_eq!(twin.knows(&two).ask(2, "hello").await, refused(words));
+    let words = "node 1 has since run at an unknown address, from another copy of its data directory";
+    for (incarnation, boot) in [(6, 60), (7, 71)] {
+        let copy = Node::start_as(&net, "copy", Identity { incarnation, boot, ..identity(1) }, None).await;
+        assert_eq!(copy.knows(&two).ask(2, "hello").await, refused(words));
+    }
     assert!(newer.ask(2, "hello").await.is_ok());
 });
 
 over_both!(the_dialler_checks_too, |net: Net| async move {
     let (one, two) = pair(&net).await;
     assert!(one.ask(2, "hello").await.is_ok());
-    let older = Identity { incarnation: 0, ..identity(2) };
-    let older = Node::start_as(&net, "copy", older, None).await;
-    one.knows(&older);
+    let newer = Identity { incarnation: 2, ..identity(2) };
+    let newer = Node::start_as(&net, "copy", newer, None).await;
+    // Keeps the first process connected, whichever address node 1 dials.
+    assert!(two.knows(&one).ask(1, "hello").await.is_ok());
+    one.knows(&newer);
     let answer = settled(&one, 2, "hello").await;
-    assert!(matches!(answer, Err(PeerError::Refused(why)) if why.contains("incarnation 1; incarnation 0")));
+    assert!(matches!(answer, Err(PeerError::Refused(why)) if why.contains("node 2 is running")));
     one.knows(&two);
     assert!(settled(&one, 2, "hello").await.is_ok());
 });
 
-over_both!(a_newer_process_ends_the_connections_of_the_older, |net: Net| async move {
+over_both!(a_newer_process_is_refused_until_the_running_one_has_gone, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    let call = tokio::spawn(one.peers.call(2, read("hold", 0), SOON));
-    until(&two.handler.begun, |begun| begun.len() == 1).await;
+    assert!(one.ask(2, "hello").await.is_ok());
     let newer = Identity { incarnation: 2, boot: 5, ..identity(1) };
     let newer = Node::start_as(&net, "n1 again", newer, None).await;
-    assert!(newer.knows(&two).ask(2, "hello").await.is_ok());
-    assert!(matches!(call.await.expect("no panic"), Err(PeerError::Lost(_))));
-    assert!(matches!(one.ask(2, "hello").await, Err(PeerError::NotSent(_) | PeerError::Refused(_))));
+    let answer = newer.knows(&two).ask(2, "hello").await;
+    assert!(matches!(answer, Err(PeerError::Refused(why)) if why.contains("node 1 is running")));
+    assert!(one.ask(2, "hello").await.is_ok());
+    one.tasks.stop();
+    eventually(&newer, 2, "hello").await;
 });
 
 over_both!(who_has_not_joined_may_only_ask_to, |net: Net| async move {

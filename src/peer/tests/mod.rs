@@ -2,6 +2,8 @@
 
 mod calls;
 mod chaos;
+mod copies;
+mod dialling;
 mod garbage;
 mod handshake;
 mod lifecycle;

@@ -1,0 +1,418 @@
+//! The runs of this node and of its peers, and the decision whether a process is the node that it claims to be.
+//!
+//! # Contract
+//! - A run, and each of its ticks, is durable before a peer may remember it, so no crash looks like a copy.
+//! - A run is stored only when it is about to meet a peer. Starts that are refused, or reach no peer, cannot push the
+//!   runs that peers know out of the bounded list.
+//! - A peer's run enters the log before anything that the peer sends, so it is durable with the first vote or entry.
+//! - A refusal changes nothing.
+//!
+//! Everything is kept in the log, as marks of pseudo-groups without entries, so it cannot be rolled back separately:
+//! ```text
+//! group             vote                          committed mark
+//! ADDRESSES         this node's settled address   the one before
+//! OWN_RUNS + slot   record.NodeRun
+//! PEERS + node id   record.NodeRuns               the peer's address
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bristlecone_proto::node::{Hello, Refusal, RunReport};
+use bristlecone_proto::record::{NodeRun, NodeRuns};
+use bristlecone_storage::log::Log;
+use bristlecone_storage::planted::{self, Bug};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Notify, OnceCell, oneshot};
+use tokio::time::Instant;
+
+use super::facts::{Attachment, Facts, Process};
+use super::hello::{Identity, Refused};
+use super::runs::{self, Break};
+
+/// Runs of this node that are kept, the current one included.
+pub(super) const OWN_RUNS_MAX: usize = 64;
+/// Runs that are kept of each peer. Together they fit into one mark of the log.
+pub(super) const PEER_RUNS_MAX: usize = 4;
+/// Peers whose runs are passed on in one message; they must fit into a Hello.
+pub(super) const PEERS_TOLD_MAX: usize = 100;
+
+/// Real groups are counted up from 1, and the tombstones of removed replicas from `1 << 63`.
+const ADDRESSES: u64 = 1 << 61;
+const OWN_RUNS: u64 = ADDRESSES + 1;
+const PEERS: u64 = 1 << 62;
+/// Node ids that have a pseudo-group.
+const NODE_IDS: Range<u64> = 0..PEERS;
+
+/// For this long after its start, a node defers a peer that waits at a new address since before that start: it may be a
+/// copy that was started while the cluster was down, and the original may be starting too.
+const GRACE: Duration = Duration::from_secs(3);
+/// The same once a copy of this node has shown itself, which suggests copies of the others.
+const GRACE_WITH_COPIES: Duration = Duration::from_secs(60);
+/// Processes whose starts are closer than this were started together.
+const STARTED_TOGETHER: Duration = Duration::from_secs(1);
+
+/// What this node remembers of its own runs and of its peers'.
+#[derive(Debug)]
+pub(super) struct History {
+    started: Instant,
+    /// The log, and the group in it that holds the current run. Without a log nothing outlasts the process.
+    log: OnceLock<(Log, u64)>,
+    published: OnceCell<()>,
+    /// Wakes the one task that calls [`History::tick`].
+    pub(super) tick_wanted: Notify,
+    state: Mutex<State>,
+}
+
+/// How far the node's start has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The history is not read yet.
+    Loading,
+    /// Probes are answered, but no peer is admitted: this process may yet turn out to be a copy.
+    Checking,
+    #[default]
+    Open,
+}
+
+/// Where this node is, and where it was.
+#[derive(Debug, Clone, Default)]
+pub struct Addresses {
+    /// The advertised internal address of this process.
+    pub current: String,
+    /// The last different address at which the cluster knew this node.
+    pub former: Option<String>,
+    /// Whether the cluster has yet to accept the move from `former`.
+    pub is_moving: bool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    phase: Phase,
+    addresses: Addresses,
+    /// This node's runs before the current one.
+    earlier: Vec<NodeRun>,
+    /// Durable ticks of the current run.
+    ticks: u64,
+    peers: BTreeMap<u64, Known>,
+    grace_until: Option<Instant>,
+    has_seen_own_copy: bool,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The ticks of the last run are those heard by this process.
+    runs: Vec<NodeRun>,
+    /// Ticks of the last run that an earlier process heard. They count only against a peer that has moved, and only
+    /// while this node has not: snapshots of a whole cluster are never simultaneous, and must still be restorable.
+    stored_ticks: u64,
+    address: String,
+    is_dirty: bool,
+}
+
+impl History {
+    pub(super) fn new() -> Self {
+        Self {
+            started: Instant::now(),
+            log: OnceLock::new(),
+            published: OnceCell::new(),
+            tick_wanted: Notify::new(),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn set_phase(&self, phase: Phase) {
+        let mut state = self.state.lock();
+        state.phase = phase;
+        state.grace_until = Some(Instant::now() + if state.has_seen_own_copy { GRACE_WITH_COPIES } else { GRACE });
+    }
+
+    /// Reads the history from `log` and keeps it there from now on. `registered` is this node's address in the metadata,
+    /// which serves for a directory that has no history yet.
+    pub(super) fn load(&self, log: &Log, current: &str, registered: Option<&str>) -> Result<(), prost::DecodeError> {
+        let text = |bytes: Option<Bytes>| bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let stored = log.state(ADDRESSES);
+        let settled = text(stored.vote).or_else(|| registered.map(str::to_string));
+        let is_moving = settled.as_deref().is_some_and(|settled| settled != current);
+        let former = if is_moving { settled } else { text(stored.committed) };
+
+        let mut slots = Vec::new();
+        for group in (OWN_RUNS..).take(OWN_RUNS_MAX) {
+            slots.push((log.state(group).vote.map(NodeRun::decode).transpose()?, group));
+        }
+        // An empty slot comes first, or else the oldest run, which gives way to the current one.
+        slots.sort_by_key(|(run, _)| run.map(|run| run.incarnation));
+        let slot = slots.first().map_or(OWN_RUNS, |(_, group)| *group);
+
+        let mut state = self.state.lock();
+        state.addresses = Addresses { current: current.to_string(), former, is_moving };
+        state.earlier = slots.into_iter().skip(1).filter_map(|(run, _)| run).collect();
+        for group in log.groups().into_iter().filter(|group| NODE_IDS.contains(&(group ^ PEERS))) {
+            let stored = log.state(group);
+            let Some(vote) = stored.vote else { continue };
+            let NodeRuns { node_id, mut runs } = NodeRuns::decode(vote)?;
+            let ticks = runs.last_mut().map_or(0, |run| std::mem::take(&mut run.ticks));
+            let (stored_ticks, address) =
+                (if is_moving { 0 } else { ticks }, text(stored.committed).unwrap_or_default());
+            state.peers.insert(node_id, Known { runs, stored_ticks, address, is_dirty: is_moving });
+        }
+        drop(state);
+        drop(self.log.set((log.clone(), slot)));
+        if !is_moving {
+            self.settle();
+        }
+        Ok(())
+    }
+
+    pub(super) fn addresses(&self) -> Addresses {
+        self.state.lock().addresses.clone()
+    }
+
+    /// The address at which each peer was last admitted.
+    pub(super) fn peer_addresses(&self) -> Vec<(u64, String)> {
+        self.state.lock().peers.iter().map(|(node_id, known)| (*node_id, known.address.clone())).collect()
+    }
+
+    pub(super) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Stores that the cluster knows this node at its current address.
+    pub(super) fn settle(&self) {
+        let mut state = self.state.lock();
+        state.addresses.is_moving = false;
+        let Some((log, _)) = self.log.get() else { return };
+        if log.state(ADDRESSES).vote.as_deref() == Some(state.addresses.current.as_bytes()) {
+            return;
+        }
+        state.save_peers(log);
+        if let Some(former) = &state.addresses.former {
+            log.save_committed(ADDRESSES, former.clone().into());
+        }
+        log.save_vote(ADDRESSES, state.addresses.current.clone().into(), Box::new(drop));
+    }
+
+    /// Makes the current run durable, once. Must precede every Hello that a peer may remember.
+    pub(super) async fn publish(&self, me: &Identity) -> io::Result<()> {
+        self.published.get_or_try_init(|| self.save_run(me, 0)).await.map(drop)
+    }
+
+    /// Durably counts one more tick, and returns what to tell the peers; `None` while no peer knows this run.
+    pub(super) async fn tick(&self, me: &Identity) -> io::Result<Option<RunReport>> {
+        let ticks = {
+            let mut state = self.state.lock();
+            if !self.published.initialized() || state.peers.is_empty() {
+                return Ok(None);
+            }
+            if let Some((log, _)) = self.log.get() {
+                state.save_peers(log);
+            }
+            state.ticks + 1
+        };
+        self.save_run(me, ticks).await?;
+        let mut state = self.state.lock();
+        state.ticks = ticks;
+        Ok(Some(RunReport { ticks, peers: state.peer_runs() }))
+    }
+
+    async fn save_run(&self, me: &Identity, ticks: u64) -> io::Result<()> {
+        let Some((log, slot)) = self.log.get() else { return Ok(()) };
+        let (done, saved) = oneshot::channel();
+        let run = NodeRun { incarnation: me.incarnation, boot: me.boot, ticks };
+        log.save_vote(*slot, run.encode_to_vec().into(), Box::new(move |result| drop(done.send(result))));
+        saved.await.map_err(io::Error::other)?.map_err(io::Error::other)
+    }
+
+    /// The part of this node's Hello that describes its history.
+    pub(super) fn introduction(&self, me: &Identity) -> Hello {
+        let state = self.state.lock();
+        Hello {
+            runs: state.own_runs(me),
+            peers: state.peer_runs(),
+            address: state.addresses.current.clone(),
+            uptime_ms: u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX),
+            ..Hello::default()
+        }
+    }
+
+    /// Decides whether the sender of `hello` may act as the node of `facts`, without changing anything.
+    pub(super) fn judge(&self, me: &Identity, hello: &Hello, facts: &Facts) -> Result<(), Refused> {
+        self.state.lock().judge(me, hello, facts, self.uptime())
+    }
+
+    /// As [`History::judge`]; on success the sender is that node from now on, and earlier processes are disconnected.
+    pub(super) fn admit(&self, me: &Identity, hello: &Hello, facts: &Arc<Facts>) -> Result<Attachment, Refused> {
+        let mut state = self.state.lock();
+        state.judge(me, hello, facts, self.uptime())?;
+        state.merge(&hello.peers);
+        // An earlier version sends no runs, and will not list this one after its upgrade.
+        if let Some(current) = hello.runs.last() {
+            let known = state.peers.entry(hello.node_id).or_default();
+            if !known.runs.last().is_some_and(|last| runs::is_same(last, current)) {
+                let runs = hello.runs.iter().skip(hello.runs.len().saturating_sub(PEER_RUNS_MAX)).copied().collect();
+                *known = Known { runs, stored_ticks: 0, address: hello.address.clone(), is_dirty: true };
+                if let Some((log, _)) = self.log.get() {
+                    log.save_committed(PEERS | hello.node_id, hello.address.clone().into());
+                    state.save_peers(log);
+                }
+            }
+        }
+        Ok(facts.attach(Process::of(hello), &hello.address))
+    }
+
+    /// Takes the periodic report of an admitted process. `false`: it follows another copy of some node than this one
+    /// does, and must be disconnected.
+    pub(super) fn hear(&self, node_id: u64, process: Process, report: &RunReport) -> bool {
+        let mut state = self.state.lock();
+        if state.disputed(&report.peers).is_some() {
+            return false;
+        }
+        let run = NodeRun { incarnation: process.incarnation, boot: process.boot, ticks: report.ticks };
+        state.merge(&[NodeRuns { node_id, runs: vec![run] }]);
+        state.merge(&report.peers);
+        true
+    }
+
+    /// Notes that another process with this node's id has made contact.
+    pub(super) fn saw_own_copy(&self) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if !std::mem::replace(&mut state.has_seen_own_copy, true) && state.grace_until.is_some_and(|until| now < until)
+        {
+            state.grace_until = Some(now + GRACE_WITH_COPIES);
+        }
+    }
+
+    /// Forgets a node that was removed from the cluster.
+    pub(super) fn forget(&self, node_id: u64) {
+        if self.state.lock().peers.remove(&node_id).is_some()
+            && let Some((log, _)) = self.log.get()
+        {
+            log.remove_group(PEERS | node_id, Box::new(drop));
+        }
+    }
+}
+
+impl State {
+    fn judge(&self, me: &Identity, hello: &Hello, facts: &Facts, uptime: Duration) -> Result<(), Refused> {
+        // `me` may have been read before this start was counted, and the phase after.
+        if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
+            return Err(Refused::new(Refusal::NotYet, format!("node {} is starting", me.node_id)));
+        }
+        if planted::has(Bug::CopyAdmitted) {
+            return Ok(());
+        }
+        let (node_id, here) = (hello.node_id, me.node_id);
+        if !NODE_IDS.contains(&node_id) {
+            return Err(Refused::other(format!("{node_id} is not a valid node id")));
+        }
+        let known_here = hello.peers.iter().find(|peer| peer.node_id == here);
+        let knows_other_me = known_here.is_some_and(|known| runs::continues(&known.runs, &self.own_runs(me)).is_err());
+        match (self.judge_sender(hello, facts, uptime), knows_other_me) {
+            (Ok(()), false) => {}
+            (Err(refused), false) => return Err(refused),
+            (Ok(()), true) => {
+                let why = format!("node {node_id} knows another copy of the data directory of node {here}");
+                return Err(Refused::other(why));
+            }
+            (Err(refused), true) => {
+                let why = format!("nodes {node_id} and {here} are in different copies of the cluster: {refused}");
+                return Err(Refused::new(Refusal::Fork, why));
+            }
+        }
+        match self.disputed(&hello.peers) {
+            Some(third) => Err(Refused::new(
+                Refusal::Fork,
+                format!("nodes {node_id} and {here} have worked with different copies of node {third}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Compares the sender of `hello` with what is known of its node.
+    fn judge_sender(&self, hello: &Hello, facts: &Facts, uptime: Duration) -> Result<(), Refused> {
+        let (node_id, process, never_met) = (hello.node_id, Process::of(hello), Known::default());
+        let known = self.peers.get(&node_id).unwrap_or(&never_met);
+        let only_run = [NodeRun { incarnation: process.incarnation, boot: process.boot, ticks: 0 }];
+        let presented = if hello.runs.is_empty() { only_run.as_slice() } else { hello.runs.as_slice() };
+        let was_at = if known.address.is_empty() { facts.address() } else { Some(known.address.as_str().into()) };
+        let only_it_moved = !self.addresses.is_moving
+            && !hello.address.is_empty()
+            && was_at.as_deref().is_some_and(|was_at| was_at != hello.address);
+        let was_at = was_at.as_deref().unwrap_or("an unknown address");
+
+        let stored = known.runs.last().map(|run| NodeRun { ticks: known.stored_ticks, ..*run });
+        let continues = match only_it_moved && runs::outran(stored.as_slice(), presented) {
+            true => Err(Break::OlderCopy),
+            false => runs::continues(&known.runs, presented),
+        };
+        let (code, why) = match continues {
+            Err(Break::OlderCopy) => (
+                Refusal::OlderCopy,
+                format!("the data directory is an older copy of node {node_id}, which went on running at {was_at}"),
+            ),
+            Err(Break::Superseded) => (
+                Refusal::Superseded,
+                format!("node {node_id} has since run at {was_at}, from another copy of its data directory"),
+            ),
+            Ok(()) if facts.runs_other_than(process) => (
+                Refusal::Running,
+                format!("node {node_id} is running at {was_at}, from another copy of its data directory"),
+            ),
+            Ok(())
+                if only_it_moved
+                    && self.grace_until.is_some_and(|until| Instant::now() < until)
+                    && Duration::from_millis(hello.uptime_ms) > uptime + STARTED_TOGETHER =>
+            {
+                (Refusal::NotYet, format!("node {node_id} is still expected at {was_at}"))
+            }
+            Ok(()) => return Ok(()),
+        };
+        Err(Refused::new(code, why))
+    }
+
+    /// A node of which `theirs` describes another copy than this node knows.
+    fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
+        let differs =
+            |peer: &&NodeRuns| self.peers.get(&peer.node_id).is_some_and(|known| !runs::agree(&known.runs, &peer.runs));
+        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted::has(Bug::CopyAdmitted))
+    }
+
+    /// Takes over later ticks of runs that are known here. A new run is accepted only from the process itself.
+    fn merge(&mut self, theirs: &[NodeRuns]) {
+        for peer in theirs {
+            let Some(known) = self.peers.get_mut(&peer.node_id) else { continue };
+            let Some(last) = known.runs.last_mut() else { continue };
+            if let Some(run) = peer.runs.iter().find(|run| runs::is_same(run, last) && run.ticks > last.ticks) {
+                last.ticks = run.ticks;
+                known.is_dirty = true;
+            }
+        }
+    }
+
+    fn own_runs(&self, me: &Identity) -> Vec<NodeRun> {
+        let current = NodeRun { incarnation: me.incarnation, boot: me.boot, ticks: self.ticks };
+        self.earlier.iter().copied().chain([current]).collect()
+    }
+
+    fn peer_runs(&self) -> Vec<NodeRuns> {
+        let told = self.peers.iter().take(PEERS_TOLD_MAX);
+        told.map(|(node_id, known)| NodeRuns { node_id: *node_id, runs: known.runs.clone() }).collect()
+    }
+
+    /// Queues the changed peers for the log. A failed write ends the node through the log's own hook.
+    fn save_peers(&mut self, log: &Log) {
+        for (node_id, known) in self.peers.iter_mut().filter(|(_, known)| known.is_dirty) {
+            known.is_dirty = false;
+            let mut record = NodeRuns { node_id: *node_id, runs: known.runs.clone() };
+            if let Some(last) = record.runs.last_mut() {
+                last.ticks = last.ticks.max(known.stored_ticks);
+            }
+            log.save_vote(PEERS | node_id, record.encode_to_vec().into(), Box::new(drop));
+        }
+    }
+}

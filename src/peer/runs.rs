@@ -1,0 +1,94 @@
+//! Compares lists of runs, to tell a restart of a node from a copy of its data directory.
+//!
+//! # Contract
+//! A *run* is one process of a node: its incarnation, a random boot id, and *ticks*, the seconds for which it is durably
+//! known to have run. A list holds a node's latest runs, oldest first, without omissions. The ticks of its last run are
+//! a lower bound; those of the others are final, because the next start read them from the disk. All lists that stem
+//! from one data directory agree. Lists from two copies that have both run since the copy do not.
+
+use bristlecone_proto::record::NodeRun;
+
+/// How a process fails to continue what is known of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Break {
+    /// Its disk lacks the end of one of its own runs. This proves that it is a copy; an original never does.
+    OlderCopy,
+    /// The node has had a run that it does not know. Either of the two may be the original.
+    Superseded,
+}
+
+/// Checks that `presented`, the list of a process itself, continues `known`. Runs before the start of either list
+/// cannot be checked, and pass.
+pub(super) fn continues(known: &[NodeRun], presented: &[NodeRun]) -> Result<(), Break> {
+    let newest = |runs: &[NodeRun]| runs.last().map_or(0, |run| run.incarnation);
+    if outran(known, presented) {
+        Err(Break::OlderCopy)
+    } else if newest(known) > newest(presented) || !agree(known, presented) {
+        Err(Break::Superseded)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether two lists can describe the same data directory, at whatever times.
+pub(super) fn agree(one: &[NodeRun], other: &[NodeRun]) -> bool {
+    !outran(one, other) && !outran(other, one) && !missing(one, other) && !missing(other, one)
+}
+
+pub(super) fn is_same(one: &NodeRun, other: &NodeRun) -> bool {
+    (one.incarnation, one.boot) == (other.incarnation, other.boot)
+}
+
+/// Whether a run in `one` lasted longer than its final ticks in `other` allow.
+pub(super) fn outran(one: &[NodeRun], other: &[NodeRun]) -> bool {
+    let Some((_, ended)) = other.split_last() else { return false };
+    one.iter().any(|run| ended.iter().any(|ended| is_same(run, ended) && run.ticks > ended.ticks))
+}
+
+/// Whether `other` lacks a run of `one` from the time that it covers.
+fn missing(one: &[NodeRun], other: &[NodeRun]) -> bool {
+    let (Some(first), Some(last)) = (other.first(), other.last()) else { return false };
+    let mut covered = one.iter().filter(|run| (first.incarnation..=last.incarnation).contains(&run.incarnation));
+    covered.any(|run| !other.iter().any(|listed| is_same(run, listed)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn runs(runs: &[(u64, u64, u64)]) -> Vec<NodeRun> {
+        runs.iter().map(|&(incarnation, boot, ticks)| NodeRun { incarnation, boot, ticks }).collect()
+    }
+
+    #[test]
+    fn restarts_continue_and_copies_do_not() {
+        let known = runs(&[(3, 30, 9), (5, 50, 7)]);
+        for (presented, verdict) in [
+            (&[(3, 30, 9), (5, 50, 8)][..], Ok(())),
+            (&[(3, 30, 9), (5, 50, 7), (9, 90, 0)], Ok(())),
+            (&[(1, 10, 1), (3, 30, 9), (5, 50, 99), (6, 60, 2), (7, 70, 0)], Ok(())),
+            // The list no longer reaches back to what is known.
+            (&[(80, 1, 1), (81, 2, 0)], Ok(())),
+            // Copied from a running node.
+            (&[(3, 30, 9), (5, 50, 6), (6, 61, 0)], Err(Break::OlderCopy)),
+            (&[(3, 30, 2), (99, 1, 0)], Err(Break::OlderCopy)),
+            // Copied from a stopped node, and started less often, as often, or more often than the original.
+            (&[(3, 30, 9), (4, 41, 0)], Err(Break::Superseded)),
+            (&[(3, 30, 9), (5, 51, 0)], Err(Break::Superseded)),
+            (&[(3, 30, 9), (999, 1, 0)], Err(Break::Superseded)),
+            // Copied before all that is known.
+            (&[(1, 10, 1), (2, 21, 0)], Err(Break::Superseded)),
+        ] {
+            assert_eq!(continues(&known, &runs(presented)), verdict, "{presented:?}");
+        }
+        assert_eq!(continues(&[], &known), Ok(()));
+    }
+
+    #[test]
+    fn an_original_is_never_called_an_older_copy() {
+        let (original, copy) = (runs(&[(5, 50, 70)]), runs(&[(5, 50, 7), (6, 61, 100)]));
+        assert_eq!(continues(&copy, &original), Err(Break::Superseded));
+        assert!(!agree(&copy, &original) && !agree(&original, &copy));
+        assert!(agree(&runs(&[(5, 50, 7)]), &copy), "a node that has not heard of either since the copy");
+    }
+}
