@@ -11,6 +11,7 @@
 //! schedules.rs  schedules, and what was asked of them
 //! tenants.rs  other namespaces: foreign run ids, inputs at the size limits
 //! damage.rs   files that are damaged at rest
+//! copies.rs   copies of disks that are started beside the originals
 //! ```
 //!
 //! # Contract
@@ -29,6 +30,7 @@
 pub mod campaign;
 mod clients;
 mod clock;
+mod copies;
 mod damage;
 pub mod fitting;
 pub mod invariants;

@@ -13,7 +13,7 @@ use bristlecone_proto::admin::{LeaveNodeRequest, RemoveNodeRequest, TransferLead
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::state::keys::slot_of;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::NAMESPACE;
 use super::node::{CAPACITY, Happening, SimNode};
@@ -43,7 +43,12 @@ pub async fn run(world: Arc<World>) {
         }
         tokio::spawn(bury(Arc::clone(&world)));
     }
+    let mut copies_at = world.options.copies_after.map(|after| Instant::now() + after);
     loop {
+        if copies_at.is_some_and(|at| at <= Instant::now()) && super::copies::inflict(&world, &mut rng).await {
+            world.tally.count("fault Copies");
+            copies_at = None;
+        }
         let pause = rng.millis(200..=world.options.fault_pause_ms);
         sleep(pause).await;
         // By chance a fault would hardly ever come between the effect of a message and its answer.
@@ -150,7 +155,7 @@ fn is_passing(why: &str) -> bool {
     why.contains("could not be joined") || why.contains("cannot found the cluster")
 }
 
-fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
+pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
     let world = Arc::clone(world);
     tokio::spawn(async move {
         sleep(after).await;

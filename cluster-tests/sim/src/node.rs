@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::clock::SimClock;
+use super::invariants::b11_copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
 
@@ -47,6 +48,8 @@ pub struct SimNode {
     pub clock: Arc<SimClock>,
     /// A bit of its disk was flipped: it may end for that, and is to be replaced.
     pub damaged: AtomicBool,
+    /// Present on a machine whose disk is a copy.
+    wiretap: Option<Wiretap>,
     store: Mutex<Arc<ModelStore>>,
     state: Mutex<State>,
 }
@@ -89,7 +92,19 @@ impl SimNode {
         let store = Mutex::new(Arc::new(Self::fresh_store(&disk)));
         let host = host(number);
         let (damaged, state) = (AtomicBool::new(false), Mutex::default());
-        Self { number, host, disk, clock: Arc::new(clock), damaged, store, state }
+        Self { number, host, disk, clock: Arc::new(clock), damaged, wiretap: None, store, state }
+    }
+
+    /// Another machine, with a snapshot of this one's disk and none of its faults.
+    pub fn copy(&self, number: u64, begun: tokio::time::Instant, wiretap: Wiretap) -> Self {
+        let disk = self.disk.fork(number);
+        disk.crash();
+        disk.cut_power_at(None);
+        disk.set_capacity(CAPACITY);
+        let store = self.store().durable_copy_on(Arc::new(disk.clone()));
+        store.set_full(false);
+        let store = Mutex::new(Arc::new(store));
+        Self { disk, store, wiretap: Some(wiretap), ..Self::new(number, 0, SimClock::new(begun)) }
     }
 
     pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
@@ -167,8 +182,12 @@ impl SimNode {
             *self.store.lock() = Arc::new(Self::fresh_store(&self.disk));
         }
         let entropy = Rng::of(options.seed, &format!("node {} start {starts}", self.number));
+        let network = network.host(&self.host);
         let mut env = Env::new(
-            Arc::new(network.host(&self.host)),
+            match &self.wiretap {
+                Some(wiretap) => wiretap.on(network),
+                None => Arc::new(network),
+            },
             Arc::new(self.disk.clone()),
             self.store(),
             Arc::clone(&self.clock) as Arc<_>,

@@ -96,6 +96,8 @@ pub struct Options {
     pub ringing: bool,
     /// The power also goes where it hardly ever would by chance; see `nemesis.rs`.
     pub rare_cuts: bool,
+    /// How long after the first fault disks are copied, if they are; see `copies.rs`.
+    pub copies_after: Option<Duration>,
     /// Nodes differ in what they are told to limit, as versions do.
     pub mixed: bool,
     pub segment_kib: u64,
@@ -141,6 +143,7 @@ impl Options {
             // In these words no seed draws it that is known for what it finds without it.
             ringing: Rng::of(seed, "a ringer sounds").per_mille(400),
             rare_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
+            copies_after: (seed % 8 == 3).then(|| Rng::of(seed, "copies").millis(0..=8_000)),
             mixed: more.per_mille(300),
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),

@@ -17,7 +17,7 @@ use super::options::Options;
 use super::rng::Rng;
 use super::worker::{Kind, Poller};
 use super::world::World;
-use super::{clients, nemesis, schedules, tenants, updates};
+use super::{clients, copies, nemesis, schedules, tenants, updates};
 
 /// How long a healthy cluster may take to form, to agree, to come back.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -110,6 +110,9 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     if !world.ledger.has_failed() {
         settle(world).await;
+    }
+    if !world.ledger.has_failed() {
+        copies::finish(world).await;
     }
     if !world.ledger.has_failed() {
         endure(world).await;

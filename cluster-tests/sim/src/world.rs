@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bristlecone::peer::Model;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -12,6 +12,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 use super::clock::SimClock;
+use super::copies::DiskCopy;
 use super::ledger::Ledger;
 use super::linear::Calls;
 use super::node::{Happening, SimNode};
@@ -37,6 +38,8 @@ pub struct World {
     pub happenings: mpsc::UnboundedSender<Happening>,
     /// A workflow is about to signal another.
     pub rings: Notify,
+    /// Machines with copied disks; they are not among [`World::nodes`].
+    pub copies: OnceLock<Vec<DiskCopy>>,
     nodes: Mutex<BTreeMap<u64, Arc<SimNode>>>,
     /// Machines that there ever were: a number is never used again.
     machines: AtomicU64,
@@ -64,6 +67,7 @@ impl World {
             tally,
             happenings,
             rings: Notify::new(),
+            copies: OnceLock::new(),
             nodes: Mutex::default(),
             machines: AtomicU64::new(0),
             options,

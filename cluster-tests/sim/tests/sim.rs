@@ -62,7 +62,7 @@ fn planted_bugs_are_found() {
 fn usual_finder(bug: Bug) -> u64 {
     match bug {
         Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
-        Bug::LostTailAccepted => 3,
+        Bug::LostTailAccepted | Bug::CopyAdmitted => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
         Bug::SnapshotCutShort => 5,
         Bug::OutboxForgotten

@@ -103,6 +103,11 @@ impl ModelStore {
         Self { files: self.files.clone(), options: self.options, state: RwLock::new(reopened) }
     }
 
+    /// As [`ModelStore::durable_copy`], on another machine, whose file system is `files`.
+    pub fn durable_copy_on(&self, files: Arc<dyn Vfs>) -> Self {
+        Self { files, ..self.durable_copy() }
+    }
+
     /// Makes the first of the writes that wait for a flush durable, as a store does by itself.
     pub fn flush_some(&self, writes: usize) -> Result<()> {
         let mut state = self.state.write();
