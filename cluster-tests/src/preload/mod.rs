@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::node::Node;
 
@@ -67,6 +68,24 @@ impl TornWrite {
     /// The next batch of several sectors loses this one of [`TornWrite::PARTS`], and the process dies before its sync.
     pub fn tear_next(&self, part: &str) {
         symlink(part, &self.0).expect("the last one was torn");
+    }
+}
+
+/// The name lookups of one node.
+#[derive(Debug)]
+pub struct Names(PathBuf);
+
+impl Names {
+    /// From the node's next start on.
+    pub fn install(node: &mut Node) -> Self {
+        Self(preload(node, include_str!("names.c"), "NAMES_FILE"))
+    }
+
+    /// From now on a lookup of each of these names takes so long, and gives this IP address or fails.
+    pub fn set(&self, names: &[(&str, Duration, Option<&str>)]) {
+        let lines = names.iter().map(|(name, time, ip)| format!("{name} {} {}\n", time.as_millis(), ip.unwrap_or("-")));
+        let new = self.0.with_extension("new");
+        fs::write(&new, lines.collect::<String>()).and_then(|()| fs::rename(new, &self.0)).expect("a file of ours");
     }
 }
 
