@@ -100,6 +100,13 @@ async fn foreign_files_survive_every_start() {
     assert_intact(&markers);
     assert!(!leftovers.iter().any(|path| path.exists()));
 
+    for name in ["state/2024.log", "state/20240131.log", "state/1.sst"] {
+        let mistakable = plant(&data, &[name]);
+        assert_fails(node, node.dev_command(), &mistakable[0], "move it away").await;
+        assert_intact(&mistakable);
+        fs::remove_file(&mistakable[0]).expect("removed");
+    }
+
     // As a first start leaves it if it dies just before it writes its identity.
     for name in ["identity", "join"] {
         fs::remove_file(data.join(name)).expect("removed");

@@ -72,7 +72,8 @@ fn make_fifo(path: &Path) {
 async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
     let (_reader, writer) = full_pipe();
     let blocked = || Stdio::from(writer.try_clone().expect("cloned"));
-    let outputs: [(&dyn Fn() -> Stdio, bool); 3] = [(&full_device, true), (&broken_pipe, true), (&blocked, false)];
+    type Output<'a> = &'a dyn Fn() -> Stdio;
+    let outputs: [(Output<'_>, bool); 3] = [(&full_device, true), (&broken_pipe, true), (&blocked, false)];
     join_all(outputs.map(|(output, fails)| async move {
         let redirect = |command: &mut Command| {
             command.stdout(output()).stderr(output());
@@ -143,7 +144,8 @@ async fn a_stranger_cannot_flood_the_log_and_the_last_line_is_written() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
     let limit = |bytes: u32| format!("limit.maxIDLength: [{{value: {bytes}}}]\n");
-    let replacements: [(fn(&Path), &str); 4] = [
+    type Replace = fn(&Path);
+    let replacements: [(Replace, &str); 4] = [
         (make_fifo, "not a regular file"),
         (|path| fs::create_dir(path).expect("created"), "Is a directory"),
         (|path| File::create(path).and_then(|file| file.set_len(1 << 30)).expect("created"), "is larger than"),

@@ -76,6 +76,7 @@ impl RocksStore {
     pub fn open(directory: &Path, options: RocksOptions) -> Result<Self> {
         // RocksDB makes the names in its directory durable, not the directory's own.
         RealVfs.create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
+        integrity::check_foreign_files(directory)?;
         integrity::check(directory)?;
         let store =
             Self::open_in(directory, Mode::ReadWrite, options).map_err(|error| integrity::blame(directory, error))?;

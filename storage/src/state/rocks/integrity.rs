@@ -32,6 +32,28 @@ pub fn is_store_file(name: &str) -> bool {
     }
 }
 
+/// Refuses a foreign file that RocksDB would take for its own: it would delete it, or fail with a misleading error.
+pub(super) fn check_foreign_files(directory: &Path) -> Result<()> {
+    let mut suspects =
+        ["sst", "ldb", "blob", "log", "dbtmp"].into_iter().flat_map(|extension| files(directory, extension));
+    let is_foreign = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let Some((number, extension)) = name.split_once('.') else { return false };
+        // The store writes nothing to its write-ahead logs, so `20240131.log` with content is not one.
+        let is_dated_log =
+            || extension == "log" && number.len() >= 8 && path.metadata().is_ok_and(|file| file.len() > 0);
+        let is_claimed = number.parse::<u64>().is_ok() && !extension.contains('.');
+        is_claimed && (!is_store_file(&name) || is_dated_log())
+    };
+    match suspects.find(is_foreign) {
+        Some(path) => Err(Error::Io(format!(
+            "{} was not created by a node, and RocksDB would mistake it for its own: move it away",
+            path.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// The first bytes of a `MANIFEST`, which is append-only.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Prefix {
