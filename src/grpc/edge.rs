@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::Result;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
+use super::starts::{Start, Starts};
 use super::waits::{Place, Waits};
+use super::{Call, Result, errors};
 use crate::cluster::Cluster;
 use crate::memory::{self, Priority};
 use crate::meta::NamespaceEntry;
@@ -26,8 +27,6 @@ use crate::meta::NamespaceEntry;
 const HEALTH_NAMES: [&str; 3] =
     ["", "temporal.api.workflowservice.v1.WorkflowService", "temporal.api.operatorservice.v1.OperatorService"];
 
-/// Starts of one namespace that a node works on at once however busy its CPU is: enough to fill the shards' batches.
-const STARTS_ASSURED: u64 = 48;
 /// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
 
@@ -54,6 +53,7 @@ struct Inner {
     draining: watch::Sender<bool>,
     rates: Rates,
     waits: Waits,
+    starts: Starts,
     barriers: PacedBarriers,
 }
 
@@ -62,8 +62,8 @@ impl Edge {
     pub fn new(cluster: Cluster) -> Self {
         let draining = watch::Sender::new(false);
         let health = HealthReporter::new();
-        let (rates, waits, barriers) = Default::default();
-        Self { inner: Arc::new(Inner { cluster, health, draining, rates, waits, barriers }), call: None }
+        let (rates, waits, starts, barriers) = Default::default();
+        Self { inner: Arc::new(Inner { cluster, health, draining, rates, waits, starts, barriers }), call: None }
     }
 
     /// The edge for a client's call, which is not admitted yet.
@@ -119,28 +119,31 @@ impl Edge {
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
-    /// A place for a start, to be kept until it is answered. When the CPU is the bottleneck, work queues up in the
-    /// runtime and not in a mailbox, so it has to be shed here.
+    /// Counts a client's start as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work queues up in
+    /// the runtime and not in a mailbox, so it has to be shed here.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: the namespace has many starts in flight, and the runtime is behind.
-    pub(super) async fn admit_start(&self, namespace: &str) -> Result<Option<Place>> {
-        let Some(&Admission { rpc, .. }) = self.call.as_ref() else { return Ok(None) };
-        let place = self.inner.waits.take(rpc, namespace, None)?;
-        if place.count() <= STARTS_ASSURED {
-            return Ok(Some(place));
+    /// `RESOURCE_EXHAUSTED`: the namespace has many starts in flight, and the runtime is behind or this one would wait
+    /// for more than half of its time.
+    pub(super) async fn admit_start(&self, namespace: &str, call: &Call) -> Result<Option<Start>> {
+        if self.call.is_none() {
+            return Ok(None);
         }
-        // A start that is about to be rejected must not keep the next one out.
-        drop(place);
+        if let Some(start) = self.inner.starts.begin(namespace, None) {
+            return Ok(Some(start));
+        }
+        // A start that is about to be rejected must not keep other calls out.
         self.refund();
         let yielded = Instant::now();
         tokio::task::yield_now().await;
-        let limit = (yielded.elapsed() > SCHEDULING_DELAY_MAX).then_some(STARTS_ASSURED as f64);
-        let place = self.inner.waits.take(rpc, namespace, limit).map_err(|_| {
+        let is_saturated = yielded.elapsed() > SCHEDULING_DELAY_MAX;
+        let wait_max = (!is_saturated).then(|| call.answer_by().saturating_duration_since(yielded) / 2);
+        let Some(start) = self.inner.starts.begin(namespace, wait_max) else {
             metrics::counter!("service_starts_shed").increment(1);
-            super::errors::overloaded("the node's CPU is saturated")
-        })?;
-        self.take_tokens(Some(namespace)).map(|()| Some(place))
+            let reason = if is_saturated { "the node's CPU is saturated" } else { "too many starts are waiting" };
+            return Err(errors::overloaded(reason));
+        };
+        self.take_tokens(Some(namespace)).map(|()| Some(start))
     }
 
     pub(super) fn paced_barriers(&self) -> &PacedBarriers {

@@ -41,6 +41,7 @@ mod search_attributes;
 mod serve;
 mod service;
 mod shape;
+mod starts;
 pub mod status;
 mod switches;
 mod task;

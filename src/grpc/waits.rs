@@ -49,13 +49,6 @@ impl Waits {
     }
 }
 
-impl Place {
-    /// Calls of its RPC and namespace that hold a place, itself included.
-    pub fn count(&self) -> u64 {
-        self.counts.lock().get(&self.kind).copied().unwrap_or(0)
-    }
-}
-
 impl Drop for Place {
     fn drop(&mut self) {
         if let Entry::Occupied(mut count) = self.counts.lock().entry(std::mem::take(&mut self.kind)) {

@@ -13,6 +13,7 @@
 //! brokers at once are safe, because a match is only a claim, and the shard that owns the task decides.
 //! Polls are registered again, and shards offer again, on every change of the live members and every
 //! ten seconds, so that whatever is lost comes back.
+//! A `Deliver` without a task comes from a broker, and ends its poll with an empty response (`broker/advice.rs`).
 //!
 //! # Depends on
 //! `peer` (notices, claims), `shard` (local claims).

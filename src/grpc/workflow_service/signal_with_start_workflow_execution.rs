@@ -7,6 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
+use crate::grpc::starts::Start;
 use crate::grpc::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -15,7 +16,7 @@ pub async fn handle(
     mut request: SignalWithStartWorkflowExecutionRequest,
 ) -> Result<SignalWithStartWorkflowExecutionResponse> {
     let namespace = edge.open_namespace(&request.namespace)?;
-    let _place = edge.admit_start(&request.namespace).await?;
+    let start = edge.admit_start(&request.namespace, &call).await?;
     check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
     if request.request_id.is_empty() {
@@ -24,7 +25,7 @@ pub async fn handle(
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let chain = chain_id(&namespace.record, &request.workflow_id);
     let input = input::Kind::SignalWithStart(request.into());
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match Start::finish(start, edge.cluster().call(&chain, input, call.answer_by()).await)? {
         reply::Kind::SignalWithStart(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

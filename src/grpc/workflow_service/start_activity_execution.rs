@@ -7,6 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::grpc::call::Call;
+use crate::grpc::starts::Start;
 use crate::grpc::{Edge, Result, activities, errors};
 
 pub async fn handle(
@@ -17,7 +18,7 @@ pub async fn handle(
     edge.check_standalone_activities(&request.namespace)?;
     let namespace = edge.namespace(&request.namespace)?;
     edge.check_load()?;
-    let _place = edge.admit_start(&request.namespace).await?;
+    let start = edge.admit_start(&request.namespace, &call).await?;
     if !request.completion_callbacks.is_empty() {
         return Err(reply::invalid_argument("completion callbacks of standalone activities are not supported"));
     }
@@ -25,7 +26,10 @@ pub async fn handle(
         request.request_id = edge.cluster().new_id();
     }
     let chain = activities::chain(&namespace.record, &request.activity_id);
-    match edge.cluster().call(&chain, input::Kind::StartStandalone(request.into()), call.answer_by()).await? {
+    match Start::finish(
+        start,
+        edge.cluster().call(&chain, input::Kind::StartStandalone(request.into()), call.answer_by()).await,
+    )? {
         Kind::StartStandalone(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,6 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
+use crate::grpc::starts::Start;
 use crate::grpc::{Edge, Result, check};
 
 pub async fn handle(
@@ -14,7 +15,7 @@ pub async fn handle(
     mut request: StartWorkflowExecutionRequest,
 ) -> Result<StartWorkflowExecutionResponse> {
     let namespace = edge.open_namespace(&request.namespace)?;
-    let _place = edge.admit_start(&request.namespace).await?;
+    let start = edge.admit_start(&request.namespace, &call).await?;
     check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
     if !edge.cluster().settings_of(&request.namespace).edge.eager_start {
@@ -25,5 +26,5 @@ pub async fn handle(
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let chain = chain_id(&namespace.record, &request.workflow_id);
-    edge.cluster().start_workflow(&chain, request, call.answer_by()).await
+    Start::finish(start, edge.cluster().start_workflow(&chain, request, call.answer_by()).await)
 }
