@@ -9,6 +9,8 @@
 //! | `Begin` of epoch e | e > cursor's epoch | (e, 0, same time, next hash) |
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
 //!
+//! The cursor also keeps the highest meta index of all entries that were taken.
+//!
 //! A decision made on memory that was lost belongs to an older epoch or leaves a gap, so it is never
 //! taken, whatever the log did with it.
 //!
@@ -85,7 +87,8 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
         }
     };
     let chain = xxh3_64_with_seed(raw, cursor.chain);
-    Ok(record::Cursor { term: entry.epoch.term, restart: entry.epoch.restart, number, time, chain })
+    let meta_index = cursor.meta_index.max(entry.meta_index);
+    Ok(record::Cursor { term: entry.epoch.term, restart: entry.epoch.restart, number, time, chain, meta_index })
 }
 
 #[cfg(test)]
@@ -107,7 +110,7 @@ mod tests {
     }
 
     fn at(term: u64, restart: u64, number: u64, time: i64) -> record::Cursor {
-        record::Cursor { term, restart, number, time, chain: 7 }
+        record::Cursor { term, restart, number, time, chain: 7, meta_index: 0 }
     }
 
     #[test]

@@ -101,7 +101,7 @@ pub struct Decision {
     pub number: u64,
     /// Shard time in Unix nanoseconds; never below the previous decision's.
     pub time: i64,
-    /// Applied index of the meta group that it was decided with.
+    /// Entry of the meta group that later leaders must have applied; 0 for no new requirement.
     pub meta_index: u64,
     /// Feature level that its rows are written in.
     pub feature_level: u16,

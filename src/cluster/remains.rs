@@ -2,18 +2,50 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
+use bristlecone_machine::reply::code;
+use bristlecone_proto::chain::{ChainId, Fence, input};
 use bristlecone_proto::node::{ListPage, ListShards, list_page};
-use bristlecone_proto::record::Visibility;
+use bristlecone_proto::record::{Shard, Visibility};
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::route::unavailable;
 use super::{Cluster, Result};
 use crate::shard::load;
 
+/// How long a fence waits for its shard: long enough for a failover.
+const FENCE_TIME: Duration = Duration::from_secs(8);
+const FENCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
 impl Cluster {
+    /// Makes sure that no shard decides with metadata from before this call again (`src/shard/freshness.rs`). The calls
+    /// count against `namespace_id`.
+    ///
+    /// # Errors
+    /// A shard is unavailable, or its leader cannot catch up with the metadata.
+    pub async fn fence_shards(&self, namespace_id: &str, deadline: Instant) -> Result<()> {
+        let (view, deadline) = (self.meta(), deadline.min(Instant::now() + FENCE_TIME));
+        let fences = view.shards().map(|shard| self.fence_shard(shard, namespace_id, deadline));
+        futures::future::try_join_all(fences).await.map(drop)
+    }
+
+    async fn fence_shard(&self, shard: &Shard, namespace_id: &str, deadline: Instant) -> Result<()> {
+        let workflow_id = some_workflow_of(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
+        let chain = ChainId { namespace_id: namespace_id.to_string(), workflow_id, namespace: String::new() };
+        loop {
+            let Err(rejection) = self.call(&chain, input::Kind::Fence(Fence {}), deadline).await else { return Ok(()) };
+            if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
+                let (group, reason) = (shard.group_id, rejection.message);
+                return Err(unavailable(&format!("shard {group} has not confirmed the deletion ({reason}); retry")));
+            }
+            tokio::time::sleep(FENCE_RETRY_PAUSE).await;
+        }
+    }
+
     /// What is stored of a namespace: runs, then chains without runs, at most so many of each shard; how many rows
     /// chains have, and whether all that they sent was answered.
     pub async fn remains(&self, namespace_id: &str, most: u32, deadline: Instant) -> Result<ListPage> {

@@ -105,6 +105,7 @@ fn is_repeatable(kind: &input::Kind) -> bool {
         | input::Kind::Purge(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)
+        | input::Kind::Fence(_)
         | input::Kind::Harden(_)
         | input::Kind::Wake(_) => true,
         input::Kind::Terminate(_)

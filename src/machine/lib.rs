@@ -227,6 +227,7 @@ fn decide(draft: Draft<'_>, kind: &Kind) -> Step {
         Kind::Release(_) => release(draft),
         Kind::Quarantine(_) => draft.reject(reply::invalid_argument("only the shard quarantines a workflow")),
 
+        Kind::Fence(_) => draft.reject(reply::invalid_argument("only the shard handles a fence")),
         Kind::Raze(_) => delete::raze(draft),
         Kind::PauseWorkflow(input) => pause::pause(draft, input),
         Kind::UnpauseWorkflow(input) => pause::unpause(draft, input),

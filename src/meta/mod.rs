@@ -27,5 +27,8 @@ pub use view::{MetaView, NamespaceEntry, QueueConfigs};
 
 /// The namespace that Temporal's servers keep for themselves: clients expect to find it among the others.
 pub const SYSTEM_NAMESPACE: &str = "temporal-system";
+/// A deleted namespace is renamed to its name, this, and the start of its id.
+pub const DELETED_INFIX: &str = "-deleted-";
+
 /// Voters of the meta group at most.
 pub const META_VOTERS_MAX: usize = 5;

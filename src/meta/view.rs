@@ -20,7 +20,7 @@ use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, Direction, Op, Read};
 use prost::Message;
 
-use super::rules;
+use super::{DELETED_INFIX, rules};
 
 #[derive(Debug, Clone, Default)]
 pub struct MetaView {
@@ -209,6 +209,13 @@ impl NamespaceEntry {
     /// Whether it has been deleted, even if that can still be undone.
     pub fn is_deleted(&self) -> bool {
         self.record.state() == NamespaceState::Deleted
+    }
+
+    /// Whether the namespace is deleted but still has its original name.
+    pub fn awaits_rename(&self) -> bool {
+        let record::Namespace { id, name, deleted, .. } = &self.record;
+        let has_suffix = || name.rsplit_once(DELETED_INFIX).is_some_and(|(_, part)| id.starts_with(part));
+        deleted.is_some() && !has_suffix()
     }
 
     fn new(record: record::Namespace) -> Self {

@@ -8,11 +8,12 @@
 //! | order | why |
 //! | --- | --- |
 //! | nothing until the delay is over; then the way back is closed, by an entry | an undelete comes before that entry and finds all, or is refused |
+//! | a fence on every shard | no leader with older metadata adds rows that would never be removed |
 //! | runs, open ones are terminated first | workflows of other namespaces hear that their children ended |
 //! | chains without runs, once their last messages were answered | whoever waits for those goes on |
 //! | the namespace | its id is needed until the last row is gone |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::stamp::{duration_nanos, nanos};
@@ -42,6 +43,7 @@ pub async fn delete_namespaces(cluster: Cluster) {
     let mut every = interval(PASS);
     // Since when there are no runs, by namespace id.
     let mut without_runs: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut fenced: BTreeSet<String> = BTreeSet::new();
     loop {
         every.tick().await;
         if !cluster.parts().meta.group().leadership().borrow().is_local {
@@ -52,10 +54,23 @@ pub async fn delete_namespaces(cluster: Cluster) {
         let deleted: Vec<record::Namespace> =
             meta.namespaces().filter(|entry| is_to_go(&entry.record)).map(|entry| entry.record.clone()).collect();
         without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
+        fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
         for namespace in deleted {
             if namespace.former.is_some() {
                 close_window(&cluster, namespace).await;
                 continue;
+            }
+            if !fenced.contains(&namespace.id) {
+                if let Err(rejection) = cluster.fence_shards(&namespace.id, Instant::now() + CALL_TIME).await {
+                    tracing::info!(
+                        namespace = namespace.name,
+                        reason = rejection.message,
+                        "namespace removal postponed"
+                    );
+                    // The other namespaces need the same shards.
+                    break;
+                }
+                fenced.insert(namespace.id.clone());
             }
             while let Ok(true) = delete_some(&cluster, &namespace, &mut without_runs).await {}
         }
@@ -118,7 +133,8 @@ async fn remove(cluster: &Cluster, namespace: &record::Namespace, found: Vec<Wor
         let chain = ChainId {
             namespace_id: namespace.id.clone(),
             workflow_id: execution.workflow_id.clone(),
-            namespace: namespace.name.clone(),
+            // Shards reject the original name, which the namespace keeps if its rename failed.
+            namespace: String::new(),
         };
         let removal = if execution.run_id.is_empty() {
             input::Kind::Raze(Raze {})

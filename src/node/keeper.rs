@@ -24,6 +24,7 @@ use super::{clocks, deletion, pulse};
 use crate::cluster::{Cluster, Parts};
 use crate::meta::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
 use crate::peer::Found;
+use crate::shard::freshness::is_behind_fence;
 
 /// Pause between two passes.
 const PASS: Duration = Duration::from_millis(500);
@@ -273,7 +274,7 @@ async fn keep_shard(
     }
     let status = group.status();
     let fit = |node: &u64| status.voters.contains(node) && takes_leaderships(parts, answering, *node);
-    let must_go = must_not_lead(parts, view) || !wanted.contains(&parts.me);
+    let must_go = must_not_lead(parts, view) || !wanted.contains(&parts.me) || is_behind_fence(group, &parts.meta);
     let preferred = Some(shard.preferred_leader).filter(|node| fit(node));
     let target = match preferred {
         Some(preferred) if is_near(&status, preferred) && (must_go || tenure >= TENURE_MIN) => Some(preferred),

@@ -561,7 +561,11 @@ impl Actor {
         if self.sweep_at.is_some_and(|at| at <= now) {
             self.sweep_at = None;
             // The retention may have been raised, and a purge cannot be undone.
-            self.after_barrier(Event::SweepBarrier);
+            if planted::has(Bug::StaleRetention) {
+                self.sweep();
+            } else {
+                self.after_barrier(Event::SweepBarrier);
+            }
         }
         let expired = self.queries.expire(now);
         for id in expired.off_sticky {

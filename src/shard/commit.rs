@@ -41,6 +41,8 @@ pub struct Pending {
     /// Outbox rows that were removed: sender, sequence, receiver.
     pub forgets: Vec<(ChainId, u64, ChainId)>,
     pub tally: Tally,
+    /// The meta index that a fence commits; 0 if the batch has none.
+    pub meta_index: u64,
 }
 
 /// Something that must not leave before the batch is applied.
@@ -87,7 +89,7 @@ impl Pending {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.releases.is_empty()
+        self.rows.is_empty() && self.releases.is_empty() && self.meta_index == 0
     }
 }
 
@@ -98,9 +100,9 @@ impl Actor {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let Pending { rows, releases, touched, grown, forgets, tally } = std::mem::take(&mut self.pending);
+        let Pending { rows, releases, touched, grown, forgets, tally, meta_index } = std::mem::take(&mut self.pending);
         let asked_at = self.around.clocks.wall();
-        let confirmed = if rows.is_empty() {
+        let confirmed = if rows.is_empty() && meta_index == 0 {
             let (group, epoch) = (self.group.clone(), self.epoch);
             self.meanwhile(async move { group.confirm(&epoch).await.map_err(|_| Over::Unknown) }).await
         } else {
@@ -109,7 +111,7 @@ impl Actor {
                 Over::Unknown
             });
             match mutations {
-                Ok(mutations) => self.propose(mutations).await,
+                Ok(mutations) => self.propose(mutations, meta_index).await,
                 Err(over) => Err(over),
             }
         };
@@ -134,12 +136,12 @@ impl Actor {
         }
     }
 
-    async fn propose(&mut self, mutations: bristlecone_storage::state::Batch) -> Result<(), Over> {
+    async fn propose(&mut self, mutations: bristlecone_storage::state::Batch, meta_index: u64) -> Result<(), Over> {
         self.number += 1;
         let decision = Decision {
             number: self.number,
             time: self.time.last(),
-            meta_index: self.around.meta.borrow().index,
+            meta_index,
             feature_level: FEATURE_LEVEL,
             mutations,
         };

@@ -61,6 +61,10 @@ impl Actor {
         if self.fetch_missing_runs(&key, &mail) {
             return self.admit(mail);
         }
+        if matches!(&mail.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
+            return self.fence(&key, mail);
+        }
+        self.passed_barrier |= planted::has(Bug::StaleShardFinal);
         if !self.passed_barrier && !self.namespace_takes(&mail) {
             return self.await_barrier(&key, mail);
         }
@@ -425,9 +429,10 @@ fn takes(namespace: &NamespaceEntry, id: &ChainId, input: &Input) -> bool {
     }
 }
 
-/// Whether a message names the namespace by another name than it has, which happens when it is deleted or undeleted.
+/// Whether a message names the namespace by a name that it does not have, or is about to lose, which happens when it is
+/// deleted or undeleted. A fenced leader knows of the deletion, but perhaps not of the rename that follows it.
 fn is_renamed(namespace: &NamespaceEntry, id: &ChainId) -> bool {
-    !id.namespace.is_empty() && id.namespace != namespace.record.name
+    !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
 }
 
 /// Whether the input may begin a run.

@@ -4,17 +4,24 @@
 //! A step that rejects or drops something because the metadata lacks it (a namespace, a search attribute) is discarded,
 //! unless its message has waited for a metadata read barrier. The message then waits for one, with the entity's later
 //! messages behind it, and is decided again. If the barrier fails, it gets a retryable error. Other entities go on.
+//!
+//! A stale leader would still accept writes for a namespace that was deleted. So a deletion *fences* every shard before
+//! it frees the name or removes anything: the leader passes a barrier and commits its meta index to the shard's cursor,
+//! and no later epoch starts on a node that has not applied that index.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bristlecone_machine::reply;
 use bristlecone_machine::stamp::{Namespace, NamespaceLookup};
+use bristlecone_raft::Group;
+use bristlecone_storage::planted::{self, Bug};
 
 use super::actor::{Actor, Event, is_wake};
-use super::mailbox::Mail;
+use super::mailbox::{Body, Mail, Respond};
 use super::{CallError, ChainKey};
-use crate::meta::MetaView;
+use crate::meta::{Meta, MetaView};
 
 /// The metadata for one step. Records whether the step relied on something being absent.
 #[derive(Debug)]
@@ -51,7 +58,23 @@ impl NamespaceLookup for Lookup<'_> {
     }
 }
 
+/// Whether this node's metadata is older than the shard's last fence, so that it must not decide for the shard.
+pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
+    meta.group().applied() < shard.cursor().meta_index && !planted::has(Bug::FenceForgotten)
+}
+
 impl Actor {
+    /// Handles a `Fence` input; its reply leaves with the batch that commits the meta index.
+    pub fn fence(&mut self, key: &ChainKey, mail: Mail) {
+        let Some(cluster) = self.around.cluster.get().filter(|_| self.passed_barrier) else {
+            return self.await_barrier(key, mail);
+        };
+        self.pending.meta_index = cluster.parts().meta.group().applied();
+        if let Body::Input { respond: Respond::To(respond), .. } = mail.body {
+            self.pending.reply(respond, reply::done());
+        }
+    }
+
     /// Holds a message, and its entity's later ones, until a metadata read barrier has passed.
     pub fn await_barrier(&mut self, key: &ChainKey, mail: Mail) {
         let Some(entry) = self.chains.get(key) else { return self.admit(mail) };

@@ -19,6 +19,7 @@ use super::actor::{Actor, HEARD_FIRST, Over, ShardTime, refuse};
 use super::backlog::Backlog;
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
+use super::freshness::is_behind_fence;
 use super::live::Chains;
 use super::load::report_undecodable;
 use super::mailbox::{Mail, Mailbox};
@@ -70,7 +71,7 @@ impl Host {
         loop {
             let leads = leadership.borrow_and_update().is_local;
             // With a wrong clock it would fire timers early: then it waits until the leadership has gone elsewhere.
-            if leads && !*self.stop.borrow() && self.around.clock_is_good() {
+            if leads && !*self.stop.borrow() && self.around.clock_is_good() && self.has_fenced_metadata() {
                 self.epoch().await;
             }
             // Whoever saw it lead a moment ago may still write.
@@ -95,6 +96,10 @@ impl Host {
         }
     }
 
+    fn has_fenced_metadata(&self) -> bool {
+        self.around.cluster.get().is_some_and(|cluster| !is_behind_fence(&self.group, &cluster.parts().meta))
+    }
+
     async fn epoch(&mut self) {
         let epoch = match self.group.begin().await {
             Ok(epoch) => epoch,
@@ -103,6 +108,10 @@ impl Host {
                 return;
             }
         };
+        // The cursor is certain to be current only now.
+        if !self.has_fenced_metadata() {
+            return;
+        }
         let started = Instant::now();
         let Some(mut actor) = self.recover(epoch).await else { return };
         self.monitor.epoch_began();

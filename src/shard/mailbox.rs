@@ -409,6 +409,7 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::Purge(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)
+        | input::Kind::Fence(_)
         | input::Kind::Raze(_)
         | input::Kind::PauseWorkflow(_)
         | input::Kind::UnpauseWorkflow(_)

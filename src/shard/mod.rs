@@ -34,7 +34,7 @@ mod commit;
 mod deadlines;
 mod decide;
 mod erase;
-mod freshness;
+pub(crate) mod freshness;
 pub mod history;
 mod host;
 mod limits;

@@ -23,6 +23,14 @@ pub enum Bug {
     StepNotMeasured,
     /// A node answers that a namespace does not exist without catching up with the metadata first.
     StaleMetadataFinal,
+    /// A shard rejects a message for a namespace that it does not know without catching up with the metadata first.
+    StaleShardFinal,
+    /// A retention sweep starts without catching up with the metadata first.
+    StaleRetention,
+    /// The name of a deleted namespace is freed while a shard's leader may not know of the deletion.
+    NameFreedEarly,
+    /// A new leader decides although its metadata is older than the shard's last fence.
+    FenceForgotten,
     /// Request ids are not looked at.
     DedupOff,
     /// A new leader does not look for deadlines.
@@ -74,6 +82,10 @@ impl Bug {
         Self::RunOwnerUnchecked,
         Self::StepNotMeasured,
         Self::StaleMetadataFinal,
+        Self::StaleShardFinal,
+        Self::StaleRetention,
+        Self::NameFreedEarly,
+        Self::FenceForgotten,
         Self::DedupOff,
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,

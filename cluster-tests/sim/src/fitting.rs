@@ -17,7 +17,12 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],
         // Half of the slots are without rows.
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
-        Bug::RunOwnerUnchecked | Bug::StaleMetadataFinal => &["B-9"],
+        Bug::RunOwnerUnchecked
+        | Bug::StaleMetadataFinal
+        | Bug::StaleShardFinal
+        | Bug::StaleRetention
+        | Bug::NameFreedEarly
+        | Bug::FenceForgotten => &["B-9"],
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::WallClock => &["B-6"],

@@ -12,6 +12,7 @@
 //! tenants.rs  other namespaces: foreign run ids, inputs at the size limits
 //! damage.rs   files that are damaged at rest
 //! copies.rs   copies of disks that are started beside the originals
+//! scenarios   scripted runs without random faults
 //! ```
 //!
 //! # Contract
@@ -41,6 +42,7 @@ mod node;
 pub mod options;
 pub mod rng;
 pub mod run;
+pub mod scenarios;
 mod schedules;
 mod script;
 mod tally;

@@ -10,10 +10,11 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, bail};
 use bristlecone_sim::campaign::Campaign;
 use bristlecone_sim::options::Options;
-use bristlecone_sim::{notice_panics, run};
+use bristlecone_sim::{notice_panics, run, scenarios};
 
 const USAGE: &str = "usage: sim run --seed S [--trace FILE] [--plant BUG] [--log FILTER] [--json]
        sim campaign --seeds N [--from S] [--jobs J] [--plant BUG] [--twice-every K]
+       sim scenario --name NAME [--seed S] [--plant BUG] [--log FILTER]
        sim bugs";
 /// Where `seeded.c` finds its seed.
 const SEED: &str = "BRISTLECONE_SIM_SEED";
@@ -35,12 +36,14 @@ fn main() -> anyhow::Result<ExitCode> {
             "--twice-every" => flags.twice_every = value.parse()?,
             "--trace" => flags.trace = Some(value.into()),
             "--plant" => flags.plant = Some(value),
+            "--name" => flags.name = value,
             "--log" => flags.log = Some(value),
             _ => bail!("{flag} is unknown\n{USAGE}"),
         }
     }
     match command.as_str() {
         "run" => one(&flags),
+        "scenario" => scenario(flags),
         "campaign" => many(flags),
         "bugs" => {
             for bug in bristlecone_storage::planted::Bug::ALL {
@@ -60,17 +63,29 @@ struct Flags {
     trace: Option<PathBuf>,
     plant: Option<String>,
     log: Option<String>,
+    name: String,
     json: bool,
 }
 
 impl Default for Flags {
     fn default() -> Self {
         let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        Self { seed: 1, seeds: 100, jobs, twice_every: 20, trace: None, plant: None, log: None, json: false }
+        Self {
+            seed: 1,
+            seeds: 100,
+            jobs,
+            twice_every: 20,
+            trace: None,
+            plant: None,
+            log: None,
+            name: String::new(),
+            json: false,
+        }
     }
 }
 
-fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
+/// Seeds the process, and sets up logging and the planted bug.
+fn prepare(flags: &Flags) -> anyhow::Result<()> {
     if std::env::var_os(SEED).is_none() {
         // Again, with all randomness of the process from the seed.
         let failed = Command::new(std::env::current_exe()?)
@@ -88,6 +103,18 @@ fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
         let bug = bristlecone_storage::planted::Bug::named(name);
         bristlecone_storage::planted::plant(bug.with_context(|| format!("there is no bug {name}"))?);
     }
+    Ok(())
+}
+
+fn scenario(flags: Flags) -> anyhow::Result<ExitCode> {
+    prepare(&flags)?;
+    let running = std::thread::spawn(move || scenarios::run(&flags.name, flags.seed));
+    running.join().map_err(|_| anyhow::anyhow!("the scenario panicked"))??;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
+    prepare(flags)?;
     notice_panics();
     let options = Options::draw(flags.seed);
     if !flags.json {

@@ -255,7 +255,7 @@ async fn in_the_end<T>(mut ask: impl AsyncFnMut() -> Result<T, Status>) -> Resul
     }
 }
 
-fn is_formed(world: &World) -> bool {
+pub(crate) fn is_formed(world: &World) -> bool {
     let ready = |node: &Arc<super::node::SimNode>| node.up().is_some_and(|up| up.cluster.parts().health.is_ready());
     let named =
         world.nodes().iter().all(|node| node.up().is_some_and(|up| up.cluster.meta().namespace("default").is_some()));

@@ -291,7 +291,7 @@ fn signal(name: &str) -> Command {
     command(CommandType::SignalExternalWorkflowExecution, attributes)
 }
 
-fn child(id: &str) -> Command {
+pub fn child(id: &str) -> Command {
     let attributes = StartChildWorkflowExecutionCommandAttributes {
         workflow_id: id.to_string(),
         workflow_type: Some(WorkflowType { name: "sim".into() }),

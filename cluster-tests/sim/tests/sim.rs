@@ -8,10 +8,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::process::Command;
 
 use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::b5_linear::{Runs, find_order};
 use bristlecone_sim::linear::{Answer, Ask, Op};
+use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;
 
 fn campaign(first: u64, seeds: u64) -> Campaign {
@@ -39,11 +41,29 @@ fn one_seed_has_one_trace() {
 }
 
 #[test]
+fn scenarios_pass_and_detect_their_planted_bugs() {
+    for (name, bug) in scenarios::ALL {
+        let run = |plant: &[&str]| {
+            let output =
+                Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", name]).args(plant).output();
+            let output = output.expect("the program runs");
+            (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+        };
+        let (passed, errors) = run(&[]);
+        assert!(passed, "{name}: {errors}");
+        if let Some(bug) = bug {
+            let (_, errors) = run(&["--plant", &bug.name()]);
+            assert!(errors.contains("violated"), "{name} does not detect {bug:?}: {errors}");
+        }
+    }
+}
+
+#[test]
 fn planted_bugs_are_found() {
     let from_one = std::env::var_os("BRISTLECONE_SIM_BUG_SEEDS").is_some();
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();
-    for &bug in Bug::ALL {
+    for &bug in Bug::ALL.iter().filter(|bug| scenarios::ALL.iter().all(|(_, detected)| *detected != Some(**bug))) {
         let search = |first, seeds| {
             let campaign = Campaign { plant: Some(bug.name()), twice_every: 0, quiet: true, ..campaign(first, seeds) };
             campaign.run().expect("runs").found

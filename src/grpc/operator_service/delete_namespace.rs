@@ -7,10 +7,11 @@ use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, DeleteNamespaceResponse};
+use bristlecone_storage::planted::{self, Bug};
 
 use crate::grpc::call::Call;
 use crate::grpc::{Edge, Result, errors};
-use crate::meta::SYSTEM_NAMESPACE;
+use crate::meta::{DELETED_INFIX, SYSTEM_NAMESPACE};
 
 pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> Result<DeleteNamespaceResponse> {
     let mut namespace = match (request.namespace.as_str(), request.namespace_id.as_str()) {
@@ -44,6 +45,10 @@ pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> 
     let meta = cluster.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
+        // Otherwise a stale leader could acknowledge writes that are meant for the name's next owner.
+        if !planted::has(Bug::NameFreedEarly) {
+            cluster.fence_shards(&namespace.id, call.answer_by()).await?;
+        }
         let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
         match cluster.meta_call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
             // An empty namespace can be removed completely before it is renamed.
@@ -58,7 +63,7 @@ pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> 
 fn deleted_name(namespace: &record::Namespace, is_taken: impl Fn(&str) -> bool) -> Result<String> {
     const SHORTEST: usize = 5;
     for length in SHORTEST..=namespace.id.len() {
-        let suffix = format!("-deleted-{}", namespace.id.get(..length).unwrap_or_default());
+        let suffix = format!("{DELETED_INFIX}{}", namespace.id.get(..length).unwrap_or_default());
         if namespace.name.ends_with(&suffix) {
             return Ok(namespace.name.clone());
         }

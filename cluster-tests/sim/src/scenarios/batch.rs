@@ -1,0 +1,82 @@
+//! A batch job whose node is killed.
+
+use anyhow::{Context, ensure};
+use bristlecone::batch::TASK_QUEUE;
+use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
+use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, ResetType};
+use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    CountWorkflowExecutionsRequest, DescribeBatchOperationRequest, DescribeWorkflowExecutionRequest,
+    StartBatchOperationRequest,
+};
+
+use super::{Stage, cluster, complete_task, until};
+use crate::tenants::{Tenant, execution};
+
+/// Several pages of a job.
+const WORKFLOWS: i64 = 130;
+const NAMESPACE: &str = "default";
+
+/// Another node finishes the job, and each workflow is reset once although the job repeats what it had not recorded.
+#[allow(deprecated, reason = "tools still send the reset type")]
+pub(super) async fn runner_killed(stage: &Stage) -> anyhow::Result<()> {
+    let any = cluster(&*stage.other(&[])?)?;
+    let id = any.meta().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
+    let queue = QueueKey { namespace_id: id.clone(), name: TASK_QUEUE.into(), kind: TaskKind::Activity.into() };
+    let brokers = [TaskKind::Activity, TaskKind::Workflow]
+        .map(|kind| any.parts().queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
+    // The brokers of the job's queues poll them, so one of these runs it.
+    let survivor = stage.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
+    let api = stage.api(&survivor.context("all nodes are brokers")?);
+
+    let tenant = Tenant { name: NAMESPACE.into(), id };
+    for number in 0..WORKFLOWS {
+        api.clone().start_workflow_execution(tenant.start(&format!("w-{number}"))).await?;
+        complete_task(&api, NAMESPACE, Vec::new()).await?;
+    }
+    let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
+    let job = StartBatchOperationRequest {
+        namespace: NAMESPACE.into(),
+        job_id: "job".into(),
+        reason: "a test".into(),
+        visibility_query: "WorkflowType = 'idle'".into(),
+        operation: Some(Operation::ResetOperation(reset)),
+        max_operations_per_second: 10.0,
+        ..Default::default()
+    };
+    api.clone().start_batch_operation(job).await?;
+
+    let count = async |status: &str| {
+        let query = format!("WorkflowType = 'idle' AND ExecutionStatus = '{status}'");
+        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query };
+        api.clone().count_workflow_executions(request).await.map_or(0, |counted| counted.into_inner().count)
+    };
+    let describe = async || {
+        let request = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: "job".into() };
+        api.clone().describe_batch_operation(request).await.map(tonic::Response::into_inner).unwrap_or_default()
+    };
+    let attempt = async || {
+        let request = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution("job", "") };
+        let described = api.clone().describe_workflow_execution(request).await.ok()?.into_inner();
+        described.pending_activities.first().map(|activity| activity.attempt)
+    };
+    let is_ahead = async || count("Terminated").await > describe().await.complete_operation_count.max(20) + 3;
+    until("resets that the job has not recorded", is_ahead).await?;
+    let killed: Vec<_> =
+        stage.world.nodes().into_iter().filter(|node| node.id().is_some_and(|id| brokers.contains(&id))).collect();
+    for node in &killed {
+        stage.world.crash(node, false);
+    }
+    // A quorum needs two nodes.
+    for node in killed.iter().skip(1) {
+        stage.world.start(node);
+    }
+    until("the job's second attempt", async || attempt().await > Some(1)).await?;
+    until("the end of the job", async || describe().await.state() == BatchOperationState::Completed).await?;
+
+    let job = describe().await;
+    let counts = [job.complete_operation_count, count("Terminated").await, count("Running").await];
+    ensure!(counts == [WORKFLOWS; 3] && job.failure_operation_count == 0, "violated: not one reset each: {counts:?}");
+    Ok(())
+}

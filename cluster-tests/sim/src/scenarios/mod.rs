@@ -1,0 +1,179 @@
+//! Scripted runs on three nodes, for situations that random faults reach too rarely or cannot judge.
+//!
+//! # Contract
+//! A scenario has no random faults and no workload but its own. Like a seed, it does the same in every process of one
+//! build. `sim scenario --name NAME` runs one.
+
+mod batch;
+mod metadata;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bristlecone::cluster::Cluster;
+use bristlecone::meta::META_GROUP;
+use bristlecone_proto::temporal::api::command::v1::Command;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
+};
+use bristlecone_storage::planted::Bug;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::node::{Happening, SimNode};
+use super::options::Options;
+use super::run::is_formed;
+use super::script;
+use super::tenants::timed;
+use super::wire::Service;
+use super::world::World;
+
+/// Every scenario, and the planted bug that it must detect.
+pub const ALL: [(&str, Option<Bug>); 6] = [
+    ("stale-receiver", Some(Bug::StaleShardFinal)),
+    ("stale-retention", Some(Bug::StaleRetention)),
+    ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
+    ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
+    ("batch-runner-killed", None),
+    ("task-dies", None),
+];
+
+/// Simulated time that a condition may take to hold.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Runs a scenario. The process does nothing else meanwhile.
+///
+/// # Errors
+/// There is no such scenario, or it failed. The text of a broken guarantee starts with `violated`.
+pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    runtime.block_on(async {
+        match name {
+            "stale-receiver" => metadata::stale_receiver(&Stage::new(seed, 3).await?).await,
+            "stale-retention" => metadata::stale_retention(&Stage::new(seed, 1).await?).await,
+            "deletion-with-stale-leader" => metadata::deletion_with_stale_leader(&Stage::new(seed, 1).await?).await,
+            "deletion-before-stale-leader" => metadata::deletion_before_stale_leader(&Stage::new(seed, 1).await?).await,
+            "batch-runner-killed" => batch::runner_killed(&Stage::new(seed, 3).await?).await,
+            "task-dies" => task_dies(Stage::new(seed, 1).await?).await,
+            _ => bail!("there is no scenario {name}"),
+        }
+    })
+}
+
+/// A formed cluster on a network that loses nothing.
+struct Stage {
+    world: Arc<World>,
+    happened: UnboundedReceiver<Happening>,
+}
+
+impl Stage {
+    async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
+        let options = Options { nodes: 3, shards, faults: Vec::new(), call_ms_max: 3, ..Options::draw(seed) };
+        let (world, happened) = World::new(options, None)?;
+        world.weather.calm();
+        for _ in 0..world.options.nodes {
+            world.add_node();
+        }
+        until("a formed cluster", async || is_formed(&world)).await?;
+        // Leaders move to their preferred nodes.
+        sleep(Duration::from_secs(15)).await;
+        Ok(Self { world, happened })
+    }
+
+    fn api(&self, node: &Arc<SimNode>) -> Service {
+        self.world.service_of(Arc::clone(node))
+    }
+
+    fn leader(&self, group: u64) -> anyhow::Result<Arc<SimNode>> {
+        self.world.nodes().into_iter().find(|node| leads(node, group)).context("the group has no leader")
+    }
+
+    /// A node that is none of these.
+    fn other(&self, than: &[&Arc<SimNode>]) -> anyhow::Result<Arc<SimNode>> {
+        let is_other = |node: &Arc<SimNode>| than.iter().all(|known| known.number != node.number);
+        self.world.nodes().into_iter().find(is_other).context("there is no other node")
+    }
+
+    /// The first shard, its leader, the metadata's leader and the third node. The nodes differ.
+    async fn roles(&self) -> anyhow::Result<(u64, [Arc<SimNode>; 3])> {
+        let meta_leader = self.leader(META_GROUP)?;
+        let shard = cluster(&meta_leader)?.meta().shards().next().context("there is no shard")?.group_id;
+        let leader = self.leader(shard)?;
+        if leader.number == meta_leader.number {
+            self.transfer(META_GROUP, &self.other(&[&leader])?).await?;
+        }
+        let meta_leader = self.leader(META_GROUP)?;
+        let third = self.other(&[&leader, &meta_leader])?;
+        Ok((shard, [leader, meta_leader, third]))
+    }
+
+    async fn transfer(&self, group: u64, to: &Arc<SimNode>) -> anyhow::Result<()> {
+        let (from, id) = (cluster(&*self.leader(group)?)?, to.id().context("the node has no id")?);
+        from.hand_over(group, id).await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+        until("the new leader", async || leads(to, group)).await
+    }
+}
+
+fn cluster(node: &SimNode) -> anyhow::Result<Cluster> {
+    Ok(node.up().context("the node is down")?.cluster)
+}
+
+fn leads(node: &SimNode, group: u64) -> bool {
+    let group = node.up().and_then(|up| up.cluster.parts().groups.0.group(group));
+    group.is_some_and(|group| group.leadership().borrow().is_local)
+}
+
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
+    let end = Instant::now() + PATIENCE;
+    while !holds().await {
+        ensure!(Instant::now() < end, "timed out waiting for {what}");
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+async fn poll(api: &Service, namespace: &str) -> anyhow::Result<PollWorkflowTaskQueueResponse> {
+    let task_queue = Some(script::queue());
+    let request = PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue, ..Default::default() };
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let task = api.clone().poll_workflow_task_queue(timed(request.clone())).await?.into_inner();
+        if !task.task_token.is_empty() {
+            return Ok(task);
+        }
+        ensure!(Instant::now() < end, "timed out waiting for a workflow task");
+    }
+}
+
+async fn complete_task(api: &Service, namespace: &str, commands: Vec<Command>) -> anyhow::Result<()> {
+    let task_token = poll(api, namespace).await?.task_token;
+    let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    api.clone().respond_workflow_task_completed(request).await?;
+    Ok(())
+}
+
+/// A node exits when one of its tasks panics or one of its services ends, and another node takes over its shard.
+async fn task_dies(mut stage: Stage) -> anyhow::Result<()> {
+    for expected in ["panicked: injected", "the injected task ended unexpectedly"] {
+        let (shard, [leader, ..]) = stage.roles().await?;
+        while stage.happened.try_recv().is_ok() {}
+        let tasks = leader.up().context("the node is down")?.tasks;
+        if expected.starts_with("panicked") {
+            // Shard actors are spawned like this.
+            tasks.spawn(async { std::panic::resume_unwind(Box::new("injected")) });
+        } else {
+            tasks.spawn_service("injected", async {});
+        }
+        match timeout(PATIENCE, stage.happened.recv()).await {
+            Ok(Some(Happening::Ended(number, why))) if number == leader.number && why.contains(expected) => {}
+            other => bail!("violated: the node did not exit with `{expected}`: {other:?}"),
+        }
+        stage.world.crash(&leader, false);
+        until("another leader", async || stage.leader(shard).is_ok()).await?;
+        stage.world.start(&leader);
+        until("the restarted node", async || is_formed(&stage.world)).await?;
+        sleep(Duration::from_secs(15)).await;
+    }
+    Ok(())
+}
