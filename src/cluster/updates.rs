@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest,
     UpdateWorkflowExecutionResponse, execute_multi_operation_response,
 };
+use bristlecone_storage::runtime::compute;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
@@ -173,14 +174,14 @@ impl Cluster {
             let end = self.history_end(chain, head, None, deadline).await?;
             let mut batches = self.whole_history(chain, &end.run_id, end.next_event_id, deadline).await?;
             if !runs.is_empty() {
-                keep_what_was_said(&mut batches);
+                compute(|| keep_what_was_said(&mut batches));
             }
             bytes += batches.iter().map(Bytes::len).sum::<usize>();
             if bytes > HISTORIES_BYTES_MAX {
                 let said = "The histories of the workflow's runs are too large for a reset.";
                 return Err(reply::invalid_argument(said));
             }
-            let next = batches.last().and_then(continued_as);
+            let next = compute(|| batches.last().and_then(continued_as));
             runs.push(RunHistory { run_id: end.run_id, batches });
             match next {
                 Some(run_id) => execution.run_id = run_id,

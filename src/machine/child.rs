@@ -23,6 +23,7 @@ mod after_reset;
 
 pub(crate) use after_reset::{await_child, await_children, awaited};
 
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use bristlecone_proto::chain::{
@@ -342,14 +343,14 @@ fn after_reset(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Opti
     outbox::start_child_of(draft, &run.id, initiated_event_id).is_none().then(|| run.id.clone())
 }
 
-/// Whether the start of this child is under way in the name of a run that was reset since, perhaps more than once: the
-/// answer goes to the run that waits now.
-pub(crate) fn is_asked_for(draft: &Draft<'_>, initiated_event_id: i64) -> bool {
-    draft.chain().sends.iter().any(|(_, send)| {
-        let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
-        let asks = matches!(kind, Some(input::Kind::StartChild(m)) if m.initiated_event_id == initiated_event_id);
-        asks && was_reset(draft, &send.run_id)
-    })
+/// Initiated event ids of the children whose start is in flight for a run that was reset since, perhaps more than once.
+/// Their replies go to the run that waits now.
+pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
+    let starts = draft.chain().sends.iter().filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+        input::Kind::StartChild(start) if was_reset(draft, &send.run_id) => Some(start.initiated_event_id),
+        _ => None,
+    });
+    starts.collect()
 }
 
 /// A run that is gone may have been.

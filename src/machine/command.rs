@@ -56,8 +56,8 @@ pub(crate) struct CommandContext {
     pub children: BTreeSet<String>,
     /// Scheduled event ids of activities that the worker wants to have at once.
     pub eager_activities: Vec<i64>,
-    /// What the worker says of updates, as far as no command has named it yet.
-    pub messages: Vec<ProtocolMessage>,
+    /// What the worker says of updates, as far as no command has named it yet; by id and position.
+    pub messages: BTreeMap<(String, usize), ProtocolMessage>,
     pub cache: CommandCache,
 }
 

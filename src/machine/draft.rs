@@ -80,6 +80,8 @@ struct Writing {
     batch: Vec<HistoryEvent>,
     /// Started event ids by scheduled (or initiated) event id, of start events numbered in this step.
     started_ids: BTreeMap<i64, i64>,
+    /// What buffered events have left to do; finished with the next numbered event, or with the step.
+    deferred: fold::Deferred,
 }
 
 impl<'a> Draft<'a> {
@@ -282,7 +284,8 @@ impl<'a> Draft<'a> {
         event.event_id = id;
         event.task_id = run.task_id(id);
         let batch_id = writing.batch.first().map_or(id, |first| first.event_id);
-        fold::apply(run, &event, batch_id, limits);
+        fold::apply(run, &event, batch_id, limits, &mut writing.deferred);
+        writing.deferred.finish(run);
         writing.batch.push(event);
         id
     }
@@ -503,7 +506,9 @@ impl<'a> Draft<'a> {
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
-            fold::activity::note_changed_pauses(self.raw_run_mut(&run_id));
+            let (run, writing) = self.parts(&run_id);
+            writing.deferred.finish(run);
+            fold::activity::note_changed_pauses(run);
         }
         self.record_search_types();
         self.weigh();

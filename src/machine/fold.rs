@@ -14,6 +14,7 @@ pub(crate) mod activity;
 mod builds;
 mod child;
 mod close;
+mod deferred;
 mod external;
 mod fields;
 mod options;
@@ -28,19 +29,22 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use crate::chain::Run;
 use crate::stamp::Limits;
 
+pub(crate) use deferred::Deferred;
 pub(crate) use fields::{is_nil, merge};
 
 /// Marks the id of something whose event waits in the buffer.
 pub const BUFFERED_EVENT_ID: i64 = -123;
 
 /// Folds an event of a run that has started. `batch_id` is the id of the first event of its batch.
-pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits) {
+pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits, deferred: &mut Deferred) {
     let Some(attributes) = &event.attributes else { return };
     match attributes {
         A::WorkflowExecutionStartedEventAttributes(_) => {}
         A::WorkflowTaskScheduledEventAttributes(a) => workflow_task::scheduled(run, event, a),
         A::WorkflowTaskStartedEventAttributes(a) => workflow_task::started(run, event, a),
-        A::WorkflowTaskCompletedEventAttributes(a) => workflow_task::completed(run, event, a, limits),
+        A::WorkflowTaskCompletedEventAttributes(a) => {
+            workflow_task::completed(run, event, a, limits, &mut deferred.builds)
+        }
         A::WorkflowTaskFailedEventAttributes(a) => workflow_task::failed_event(run, a, limits),
         A::WorkflowTaskTimedOutEventAttributes(a) => workflow_task::timed_out_event(run, a, limits),
 
@@ -80,11 +84,14 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
 
         A::WorkflowExecutionSignaledEventAttributes(a) => fields::signaled(run, a),
         A::WorkflowExecutionCancelRequestedEventAttributes(_) => run.head.cancel_requested = true,
-        A::UpsertWorkflowSearchAttributesEventAttributes(a) => fields::search_attributes(run, a),
+        A::UpsertWorkflowSearchAttributesEventAttributes(a) => {
+            deferred.builds.forget_upserted(a.search_attributes.as_ref());
+            fields::search_attributes(run, a);
+        }
         A::WorkflowPropertiesModifiedEventAttributes(a) => fields::memo(run, a),
-        A::WorkflowExecutionOptionsUpdatedEventAttributes(a) => options::updated(run, event, a, limits),
-        A::WorkflowExecutionPausedEventAttributes(a) => pause::paused(run, event, a),
-        A::WorkflowExecutionUnpausedEventAttributes(_) => pause::unpaused(run),
+        A::WorkflowExecutionOptionsUpdatedEventAttributes(a) => options::updated(run, event, a, limits, deferred),
+        A::WorkflowExecutionPausedEventAttributes(a) => pause::paused(run, event, a, deferred),
+        A::WorkflowExecutionUnpausedEventAttributes(_) => pause::unpaused(run, deferred),
         A::MarkerRecordedEventAttributes(_) => {}
 
         A::WorkflowExecutionCompletedEventAttributes(a) => close::completed(run, event, a),

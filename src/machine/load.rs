@@ -66,7 +66,7 @@ fn named(kind: &Kind) -> Named<'_> {
         | Kind::ScheduledStart(_)
         | Kind::ScheduledClosed(_) => Named::Nothing,
         Kind::ScheduledWatch(_) => Named::Run(""),
-        Kind::Forget(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) => Named::Nothing,
+        Kind::Forget(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => Named::Nothing,
         Kind::Signal(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::RequestCancel(r) => of_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
         Kind::Terminate(r) => of_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),

@@ -107,12 +107,12 @@ pub(crate) fn answer(mut draft: Draft<'_>, input: &Answer) -> Step {
 
 /// Takes back what the run asked of other workflows in this very step: it closes, and nobody would hear
 /// the answer. Returns the initiated event ids of the children that will not be started.
-pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> Vec<i64> {
-    let mut children = Vec::new();
+pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
+    let mut children = BTreeSet::new();
     let new: Vec<u64> = draft.new_sends(run_id).collect();
     for sequence in new {
         match draft.chain().sends.get(&sequence).and_then(|send| send.input.as_ref()?.kind.as_ref()) {
-            Some(input::Kind::StartChild(message)) => children.push(message.initiated_event_id),
+            Some(input::Kind::StartChild(message)) => children.extend([message.initiated_event_id]),
             Some(input::Kind::SignalExternal(_) | input::Kind::CancelExternal(_)) => {}
             _ => continue,
         }

@@ -42,6 +42,11 @@ pub(crate) fn keyword_list(words: &[&str]) -> Payload {
     payload
 }
 
+/// Bytes that a word takes in the JSON of a [`keyword_list`], with the comma or bracket after it.
+pub(crate) fn list_entry_len(word: &str) -> usize {
+    quoted(word).len() + 1
+}
+
 /// The words of a search attribute; none where it has another type.
 pub(crate) fn words(payload: &Payload) -> Vec<String> {
     let word = |value| if let Value::String(word) = value { Some(word) } else { None };

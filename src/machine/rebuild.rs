@@ -5,7 +5,7 @@
 //! heartbeats, sticky queues, request ids.
 //!
 //! # Used by
-//! The tests' replay check.
+//! Resets, and the tests' replay check.
 
 use alloc::vec::Vec;
 
@@ -20,10 +20,11 @@ use crate::{external_payloads, fold};
 /// when the first event is no first event.
 pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryEvent], limits: &Limits) -> Option<Run> {
     let mut run = fold::start::run(run_id, batches.first()?.first()?, limits)?;
+    let mut deferred = fold::Deferred::default();
     for batch in batches {
         let batch_id = batch.first()?.event_id;
         for event in batch {
-            fold::apply(&mut run, event, batch_id, limits);
+            fold::apply(&mut run, event, batch_id, limits, &mut deferred);
             run.head.next_event_id = event.event_id + 1;
             run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
             external_payloads::count(&mut run.head, event);
@@ -31,7 +32,8 @@ pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryE
         run.head.last_batch_id = batch_id;
     }
     for event in buffered {
-        fold::apply(&mut run, event, 0, limits);
+        fold::apply(&mut run, event, 0, limits, &mut deferred);
     }
+    deferred.finish(&mut run);
     Some(run)
 }

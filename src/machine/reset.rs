@@ -37,6 +37,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost::Message;
 
+use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
 use crate::chain::Run;
 use crate::draft::Draft;
 use crate::stamp::timestamp;
@@ -90,11 +91,12 @@ fn carry_out(
     end_current(draft, request, &base_id, &new_run_id, &mut histories);
 
     let (before, after) = split(histories, finish);
-    create(draft, &base_id, &new_run_id, &before, &request.request_id)?;
+    draft.spend(before.iter().map(Vec::len).sum::<usize>() * EVENT_WORK);
+    create(draft, &base_id, &new_run_id, before, &request.request_id)?;
     fail_workflow_task(draft, &base_id, &new_run_id, finish, &request.reason)?;
-    fail_started_activities(draft, &new_run_id, &before, &request.reason);
-    reapply::reapply(draft, &new_run_id, &after, request);
-    resend::resend(draft, &new_run_id, &before);
+    fail_started_activities(draft, &new_run_id, &request.reason);
+    reapply::reapply(draft, &new_run_id, after, request)?;
+    resend::resend(draft, &new_run_id);
     // In both cases the new run may have missed the end of a child.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
@@ -107,6 +109,11 @@ fn carry_out(
 }
 
 fn operations(request: &ResetWorkflowExecutionRequest) -> Result<Vec<&UpdateWorkflowOptions>, Rejection> {
+    let count = request.post_reset_operations.len();
+    if count > RESET_OPERATIONS_MAX {
+        let message = format!("the reset has {count} post-reset operations; the limit is {RESET_OPERATIONS_MAX}");
+        return Err(reply::invalid_argument(message));
+    }
     let of = |operation: &'_ Option<Variant>| match operation {
         Some(Variant::UpdateWorkflowOptions(_)) => Ok(()),
         Some(Variant::SignalWorkflow(_)) => Err("*workflow.PostResetOperation_SignalWorkflow_"),
@@ -273,11 +280,11 @@ fn create(
     draft: &mut Draft<'_>,
     base_id: &str,
     new_run_id: &str,
-    before: &[Vec<HistoryEvent>],
+    before: Vec<Vec<HistoryEvent>>,
     request_id: &str,
 ) -> Result<(), Rejection> {
     let now = draft.now();
-    let mut run = rebuild(new_run_id, before, &[], draft.at().limits)
+    let mut run = rebuild(new_run_id, &before, &[], draft.at().limits)
         .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
     let mut request_ids: BTreeMap<String, record::RequestIdInfo> = draft.run(base_id).head.request_ids.clone();
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);
@@ -296,7 +303,7 @@ fn create(
     run.head.transitions = 1;
     run.head.task_id_base = draft.last_task_id().max(draft.run(base_id).last_task_id());
     if run.is_running() {
-        draft.adopt_run(run, before.to_vec());
+        draft.adopt_run(run, before);
         return Ok(());
     }
     Err(reply::invalid_argument("Cannot reset a workflow to a point after its end."))
@@ -339,10 +346,15 @@ fn fail_workflow_task(
 }
 
 /// An attempt that a worker had begun belongs to the run that was reset. What waited is offered anew.
-fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<HistoryEvent>], reason: &str) {
+fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
     let now = timestamp(draft.now());
     let pending: Vec<(i64, record::Activity)> =
         draft.run(run_id).activities.iter().map(|(id, pending)| (*id, pending.clone())).collect();
+    let started = |event: &HistoryEvent| match &event.attributes {
+        Some(Attributes::ActivityTaskStartedEventAttributes(a)) => Some((a.scheduled_event_id, event.event_id)),
+        _ => None,
+    };
+    let started_ids: BTreeMap<i64, i64> = draft.new_events(run_id).filter_map(started).collect();
     for (scheduled_event_id, pending) in pending {
         if !activity::is_started(&pending) {
             if let Some(pending) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) {
@@ -351,14 +363,10 @@ fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<Hi
             }
             continue;
         }
-        let started = before.iter().flatten().rev().find(|event| match &event.attributes {
-            Some(Attributes::ActivityTaskStartedEventAttributes(a)) => a.scheduled_event_id == scheduled_event_id,
-            _ => false,
-        });
         let attributes = ActivityTaskFailedEventAttributes {
             failure: Some(failure(reason, pending.heartbeat_details.clone())),
             scheduled_event_id,
-            started_event_id: started.map_or(0, |event| event.event_id),
+            started_event_id: started_ids.get(&scheduled_event_id).copied().unwrap_or(0),
             identity: pending.identity,
             retry_state: RetryState::NonRetryableFailure.into(),
             ..ActivityTaskFailedEventAttributes::default()

@@ -18,7 +18,6 @@ use bristlecone_proto::record;
 
 use crate::activity::is_started;
 use crate::chain::Run;
-use crate::command::camel;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos};
 use crate::{stamp, standalone};
@@ -90,7 +89,6 @@ pub enum Compare {
 #[derive(Debug, Clone, PartialEq)]
 enum Value<'a> {
     Text(&'a str),
-    Name(String),
     Number(i64),
     /// It has none: no test of it holds.
     Missing,
@@ -135,6 +133,14 @@ pub(crate) fn paused(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i6
 }
 
 impl Condition {
+    /// The number of comparisons, which is what evaluating it costs.
+    pub fn comparisons(&self) -> usize {
+        match self {
+            Self::And(parts) | Self::Or(parts) => parts.iter().map(Self::comparisons).sum(),
+            Self::Test(..) | Self::Senseless => 1,
+        }
+    }
+
     /// `None`: what was reached of it makes no sense.
     fn holds(&self, run: &Run, activity: &record::Activity) -> Option<bool> {
         match self {
@@ -165,10 +171,8 @@ impl Field {
         match self {
             Self::WorkflowId => Value::Text(&run.started.workflow_id),
             Self::WorkflowType => Value::Text(run.started.workflow_type.as_ref().map_or("", |t| &t.name)),
-            Self::ExecutionStatus => {
-                let name = run.head.status().as_str_name().trim_start_matches("WORKFLOW_EXECUTION_STATUS_");
-                Value::Name(camel(name))
-            }
+            // Only an open run has activities that are about to start.
+            Self::ExecutionStatus => Value::Text(if run.is_paused() { "Paused" } else { "Running" }),
             Self::StartTime => Value::Number(run.start_time),
             Self::ActivityId => Value::Text(&activity.activity_id),
             Self::ActivityType => Value::Text(&activity.activity_type),
@@ -207,7 +211,6 @@ impl Is {
                 };
             }
             Value::Text(text) => *text,
-            Value::Name(name) => name,
         };
         match self {
             Self::Text(compare, wanted) => compare.texts(text, wanted),

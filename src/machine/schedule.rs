@@ -369,6 +369,7 @@ fn completed_action(draft: &Draft<'_>, asked: &ApiSchedule) -> Result<ScheduleAc
         WorkflowIdReusePolicy::Unspecified | WorkflowIdReusePolicy::AllowDuplicate => {}
         _ => return Err(reply::invalid_argument("Scheduled workflow must not contain WorkflowIDReusePolicy")),
     }
+    validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
     let attributes = workflow.search_attributes.as_ref();
     validate::search_attributes::check(attributes, draft.at()).map_err(invalid)?;
     validate::search_attributes::check_size(attributes, limits).map_err(invalid)?;

@@ -25,6 +25,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionOptionsUpdatedEventAttributes, WorkflowExecutionStartedEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
+use prost::Message;
 
 use crate::draft::Draft;
 use crate::new_run::{self, NewRun};
@@ -185,6 +186,19 @@ fn callbacks_fit(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecuti
     Err(reply::failed_precondition(text))
 }
 
+/// Attached request ids and callbacks are stored in the run's head, which every later step writes.
+fn head_has_room(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
+    let callbacks: usize = request.completion_callbacks.iter().map(Message::encoded_len).sum();
+    let bytes = draft.run(run_id).head.encoded_len() + request.request_id.len() + callbacks;
+    let limit = draft.at().limits.state_bytes_max;
+    if i64::try_from(bytes).is_ok_and(|bytes| bytes <= limit) {
+        return Ok(());
+    }
+    Err(reply::failed_precondition(format!(
+        "the request ids and callbacks attached to the workflow would exceed the mutable state size limit of {limit}"
+    )))
+}
+
 /// The run that is open already takes what the request wants to attach to it.
 fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, run_id: &str) -> Step {
     let Some(options) = &request.on_conflict_options else {
@@ -193,6 +207,11 @@ fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, r
     };
     if options.attach_completion_callbacks
         && let Err(rejection) = callbacks_fit(&draft, run_id, request)
+    {
+        return draft.reject(rejection);
+    }
+    if options.attach_request_id
+        && let Err(rejection) = head_has_room(&draft, run_id, request)
     {
         return draft.reject(rejection);
     }

@@ -20,6 +20,7 @@ use bristlecone_proto::temporal::api::enums::v1::{EventType, TaskQueueKind};
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::Request;
+use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
 use prost::Message;
 use prost_types::Duration;
 
@@ -140,6 +141,16 @@ pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) ->
         if bytes > most {
             return Err(format!("user_metadata.{name} exceeds size limit. Length={bytes} Limit={most}"));
         }
+    }
+    Ok(())
+}
+
+/// An override stays in the run's head, and every workflow task reads it.
+pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &Limits) -> Result<(), String> {
+    // SDKs send a version in several spellings at once.
+    let (bytes, limit) = (encoded_len(wanted), limits.id_bytes_max.saturating_mul(4));
+    if bytes > limit {
+        return Err(format!("VersioningOverride exceeds size limit. Length={bytes} Limit={limit}"));
     }
     Ok(())
 }

@@ -100,7 +100,9 @@ impl Schema {
 
 impl Shape {
     pub fn field(&self, number: u32) -> Option<&Field> {
-        self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?)
+        // Most types number their fields from 1 without gaps.
+        let direct = self.fields.get((number as usize).wrapping_sub(1)).filter(|field| field.number == number);
+        direct.or_else(|| self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?))
     }
 }
 

@@ -27,6 +27,8 @@ use crate::filter::{Expr, Literal, Operator, Query, Test, parse_datetime};
 
 /// Bytes of one rule: all rules of a namespace stand in one row.
 const RULE_BYTES_MAX: usize = 64 << 10;
+/// Comparisons in one rule: a step may evaluate every rule for thousands of activities.
+const COMPARISONS_MAX: usize = 500;
 
 /// The namespace with one rule more; as it is, when the same call has created the rule already.
 pub fn create(
@@ -46,6 +48,10 @@ pub fn create(
     if created.encoded_len() > RULE_BYTES_MAX {
         let text = format!("Workflow Rule is longer than {RULE_BYTES_MAX} bytes.");
         return Err(reply::invalid_argument(text));
+    }
+    let count = |rule: Rule| rule.workflow.iter().chain([&rule.activity]).map(Condition::comparisons).sum();
+    if read(&created).map_or(0, count) > COMPARISONS_MAX {
+        return Err(reply::invalid_argument(format!("Workflow Rule has more than {COMPARISONS_MAX} comparisons.")));
     }
     let rules = &mut namespace.workflow_rules;
     let known = rules.get(&id);
@@ -284,6 +290,8 @@ mod tests {
         assert_eq!(create_in(&one, rule("a", "Attempts > 1", None), 0), Ok((vec!["a".into()], 0)));
         let long = rule("long", &"x".repeat(RULE_BYTES_MAX), None);
         assert!(create_in(&one, long, 0).is_err_and(|text| text.contains("65536")));
+        let many = rule("many", &["Attempts > 1"; 501].join(" OR "), None);
+        assert!(create_in(&one, many, 0).is_err_and(|text| text.contains("500 comparisons")));
     }
 
     #[test]

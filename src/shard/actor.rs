@@ -14,6 +14,7 @@ use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Probe, StateStore};
 use futures::FutureExt;
+use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -49,6 +50,9 @@ const READY_FEW: usize = 128;
 const FETCHED_AT_ONCE: usize = 32;
 /// Reader tasks that they are spread over first.
 const READERS: usize = 8;
+/// Bytes in memory of an input, and of its entity, up to which a step is short.
+const SHORT_INPUT_BYTES: usize = 256 << 10;
+const SHORT_ENTITY_BYTES: usize = 1 << 20;
 /// Inputs that wait for one chain to be loaded.
 const WAITING_MAX: usize = 1_024;
 /// How often queries and readers that ran out of time are looked for.
@@ -235,11 +239,11 @@ impl Actor {
     fn decide_batch(&mut self) {
         self.ready.begin_batch();
         let full = self.batch_limits().full;
-        while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
+        while let Some(mail) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
             if !self.is_short(&mail) {
                 return compute(|| {
                     self.decide(mail);
-                    while let Some(mail) = self.ready.next(self.pending.bytes(), full) {
+                    while let Some(mail) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
                         self.decide(mail);
                     }
                 });
@@ -248,9 +252,17 @@ impl Actor {
         }
     }
 
+    /// Whether a step is certain to take no more than a few milliseconds. Its cost follows from the sizes of its input
+    /// and its entity, except for a schedule: a small spec can need a long search.
     fn is_short(&mut self, mail: &Mail) -> bool {
-        let Body::Input { input, .. } = &mail.body else { return true };
-        self.chains.loaded(&ChainKey::of(&mail.chain)).is_none_or(|live| machine::budget::is_short(&live.chain, input))
+        let Some(live) = self.chains.loaded(&ChainKey::of(&mail.chain)) else { return true };
+        let is_small_input = match &mail.body {
+            Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::CreateSchedule(_))) => false,
+            Body::Input { respond: Respond::To(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
+            Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
+            _ => true,
+        };
+        is_small_input && live.chain.schedule.is_none() && live.weight.bytes() <= SHORT_ENTITY_BYTES
     }
 
     /// Takes the outbox rows that may be sent now.

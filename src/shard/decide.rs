@@ -250,7 +250,7 @@ impl Actor {
             reason => reason.is_some(),
         };
         let step = self.guarded_step(key, input, &stamp)?;
-        self.ready.charge_step(input, &step);
+        self.ready.charge(step.work);
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);
         }

@@ -10,14 +10,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bristlecone_proto::node::EventPage;
-use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::{Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
+
+use crate::memory::next_field;
 
 /// Bytes of events in one page; one larger batch still goes, alone.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -58,13 +60,23 @@ impl EventReader {
     }
 }
 
-/// The attributes of one event of a page; `None` if the page does not hold it.
+/// The attributes of one event of a page; `None` if the page does not hold it. Decodes only that event and the first
+/// of each batch: a batch can schedule thousands of activities, and each of their tasks looks for its own event.
 ///
 /// # Errors
 /// A batch cannot be decoded.
 pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, DecodeError> {
     for batch in page.batches {
-        if let Some(event) = History::decode(batch)?.events.into_iter().find(|event| event.event_id == event_id) {
+        let nth = |index| encoded_events(&batch).nth(index).map(|event| HistoryEvent::decode(batch.slice_ref(event)));
+        let first = nth(0).transpose()?;
+        let index = first.as_ref().and_then(|first| usize::try_from(event_id.checked_sub(first.event_id)?).ok());
+        let guessed = if index == Some(0) { first } else { index.and_then(nth).transpose()? };
+        // Ids are consecutive, so the guess is wrong only if the batch lacks the event or is corrupt.
+        let found = match guessed.filter(|event| event.event_id == event_id) {
+            Some(event) => Some(event),
+            None => History::decode(batch)?.events.into_iter().find(|event| event.event_id == event_id),
+        };
+        if let Some(event) = found {
             return Ok(event.attributes);
         }
     }
@@ -126,16 +138,12 @@ fn first_event_after(page: &EventPage, wanted: &Wanted) -> i64 {
 
 /// Number of events in an encoded batch, without decoding them.
 fn count_events(batch: &Bytes) -> i64 {
-    let mut rest = &batch[..];
-    let mut count = 0;
-    while !rest.is_empty() {
-        let Ok((_, _)) = prost::encoding::decode_key(&mut rest) else { break };
-        let Ok(len) = prost::encoding::decode_varint(&mut rest) else { break };
-        let Some(after) = usize::try_from(len).ok().and_then(|len| rest.get(len..)) else { break };
-        rest = after;
-        count += 1;
-    }
-    count
+    i64::try_from(encoded_events(batch).count()).unwrap_or(i64::MAX)
+}
+
+/// The events of an encoded batch, up to the first malformed byte.
+fn encoded_events(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || next_field(&mut batch)?.1)
 }
 
 /// Picks the batches with events [first, end) out of those that are at hand, when they are complete.
@@ -166,6 +174,8 @@ pub fn covered(
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::temporal::api::history::v1::TimerFiredEventAttributes;
+
     use super::*;
 
     #[test]
@@ -189,10 +199,7 @@ mod tests {
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         let mut rows = BatchBuilder::new();
         for (first, events) in [(1, 2), (3, 1), (4, 3)] {
-            let event = |event_id| bristlecone_proto::temporal::api::history::v1::HistoryEvent {
-                event_id,
-                ..Default::default()
-            };
+            let event = |event_id| HistoryEvent { event_id, ..Default::default() };
             let history = History { events: (first..first + events).map(event).collect() };
             rows.put(&Key::history("run", first).encode(7), &history.encode_to_vec());
         }
@@ -212,5 +219,32 @@ mod tests {
     fn events_are_counted_without_being_decoded() {
         let history = History { events: vec![Default::default(); 3] };
         assert_eq!(count_events(&Bytes::from(history.encode_to_vec())), 3);
+    }
+
+    fn fired(event_id: i64) -> Attributes {
+        Attributes::TimerFiredEventAttributes(TimerFiredEventAttributes {
+            timer_id: event_id.to_string(),
+            ..Default::default()
+        })
+    }
+
+    fn batch(ids: std::ops::Range<i64>) -> Vec<u8> {
+        let event = |event_id| HistoryEvent { event_id, attributes: Some(fired(event_id)), ..Default::default() };
+        History { events: ids.map(event).collect() }.encode_to_vec()
+    }
+
+    #[test]
+    fn an_event_is_found_without_decoding_its_neighbors() {
+        let find = |batches: &[Vec<u8>], id| {
+            find_event(EventPage { batches: batches.iter().cloned().map(Bytes::from).collect(), next_event_id: 0 }, id)
+        };
+        let page = [batch(3..6), batch(6..9)];
+        for id in 1..11 {
+            assert_eq!(find(&page, id), Ok((3..9).contains(&id).then(|| fired(id))));
+        }
+        let corrupt_fourth = [[batch(1..4), vec![0x0a, 1, 0xff], batch(5..7)].concat()];
+        assert_eq!(find(&corrupt_fourth, 6), Ok(Some(fired(6))));
+        assert!(find(&corrupt_fourth, 4).is_err());
+        assert!(find(&[vec![0xff; 8]], 1).is_err());
     }
 }

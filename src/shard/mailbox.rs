@@ -108,6 +108,11 @@ impl Answer {
         self.sender.is_closed()
     }
 
+    /// Bytes that the request takes in memory.
+    pub fn charged_bytes(&self) -> usize {
+        self.charge.bytes()
+    }
+
     /// Charges a reply that waits for its batch in place of the request. Only descriptions are charged: they
     /// copy an entity's state, hundreds can ride with one batch, and dropping one loses nothing.
     ///

@@ -67,7 +67,7 @@ use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, QueueKey, Undeli
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{Entropy, Tasks};
+use bristlecone_storage::runtime::{Entropy, Tasks, compute};
 use bristlecone_storage::state::keys::{Slot, slot_of};
 use bristlecone_storage::state::{Error as StoreError, StateStore};
 use parking_lot::RwLock;
@@ -293,7 +293,7 @@ fn input_bytes(input: &Input) -> usize {
         // The step decodes these histories.
         Some(input::Kind::Reset(reset)) => {
             let batches = reset.runs.iter().flat_map(|run| &run.batches);
-            batches.map(|batch| weigh_encoded::<History>(batch)).sum::<usize>()
+            compute(|| batches.map(|batch| weigh_encoded::<History>(batch)).sum::<usize>())
                 + reset.request.as_ref().map_or(0, weigh)
         }
         _ => decoded_bytes().unwrap_or_else(|| weigh(input)),

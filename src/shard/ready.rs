@@ -2,6 +2,9 @@
 //!
 //! # Contract
 //! A batch takes messages until it has done [`BATCH_WORK`] units of work (`machine::budget`); a step is never split.
+//! A message costs at least the microseconds that it took, which covers work that is not counted, such as copying a
+//! large entity. The simulation's clock does not advance within a batch, so its batches stay deterministic.
+//!
 //! When a batch fills up, the namespace that did the most work in it is *deferred*: its remaining messages move to a
 //! queue of their own, and it gets nothing more from the mailbox until that queue is empty. Batches of deferred
 //! namespaces, which take turns, alternate with batches of all others. So a namespace with cheap requests waits for
@@ -10,8 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use bristlecone_machine::{Input, Step};
-use prost::Message;
+use tokio::time::Instant;
 
 use super::mailbox::Mail;
 
@@ -19,7 +21,7 @@ use super::mailbox::Mail;
 pub const BATCH_WORK: usize = 20_000;
 /// Work units that every message costs.
 const MESSAGE_WORK: usize = 10;
-/// Bytes of inputs, replies and rows per work unit.
+/// Bytes of rows per work unit.
 const BYTES_PER_WORK: usize = 64;
 
 #[derive(Debug, Default)]
@@ -44,6 +46,8 @@ struct Batch {
     /// Namespace of the message that was taken last; work is charged to it.
     namespace: String,
     by_namespace: BTreeMap<String, usize>,
+    /// When that message was taken, and the work of the batch before it.
+    taken: Option<(Instant, usize)>,
 }
 
 impl Ready {
@@ -78,25 +82,27 @@ impl Ready {
     }
 
     /// The next message for the batch, whose rows now take `bytes` and which is closed at `full` bytes; `None` ends it.
-    pub fn next(&mut self, bytes: usize, full: usize) -> Option<Mail> {
+    pub fn next(&mut self, bytes: usize, full: usize, now: Instant) -> Option<Mail> {
         let written = bytes.saturating_sub(std::mem::replace(&mut self.batch.bytes, bytes));
         self.charge(written / BYTES_PER_WORK);
+        if let Some((taken_at, work_before)) = self.batch.taken.take() {
+            let micros = usize::try_from(now.duration_since(taken_at).as_micros()).unwrap_or(BATCH_WORK);
+            self.charge(micros.saturating_sub(self.batch.work - work_before));
+        }
         if self.batch.work >= BATCH_WORK || bytes >= full {
             self.defer_heaviest();
             return None;
         }
         let mail = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
         self.batch.namespace.clone_from(&mail.chain.namespace_id);
+        self.batch.taken = Some((now, self.batch.work));
         self.charge(MESSAGE_WORK);
         Some(mail)
     }
 
-    /// Charges a step to the batch. The bytes of its rows are charged by [`Ready::next`].
-    pub fn charge_step(&mut self, input: &Input, step: &Step) {
-        self.charge(step.work + (input.encoded_len() + step.reply.encoded_len()) / BYTES_PER_WORK);
-    }
-
-    fn charge(&mut self, work: usize) {
+    /// Charges work to the message that was taken last. Its time and the bytes of its rows are charged by
+    /// [`Ready::next`].
+    pub fn charge(&mut self, work: usize) {
         let batch = &mut self.batch;
         batch.work += work;
         match batch.by_namespace.get_mut(&batch.namespace) {
@@ -164,8 +170,8 @@ mod tests {
     /// Runs one batch in which each step of the namespaces `x` and `y` uses the whole budget.
     fn batch(ready: &mut Ready) -> Vec<String> {
         ready.begin_batch();
-        let mut decided = Vec::new();
-        while let Some(Mail { chain, .. }) = ready.next(0, 1_000) {
+        let (mut decided, now) = (Vec::new(), Instant::now());
+        while let Some(Mail { chain, .. }) = ready.next(0, 1_000, now) {
             ready.charge(if ["x", "y"].contains(&chain.namespace_id.as_str()) { BATCH_WORK } else { 1 });
             decided.push(chain.namespace_id + &chain.workflow_id);
         }
@@ -202,6 +208,18 @@ mod tests {
         ready.extend((0..10_000).map(|number| mail("a", number)));
         assert_eq!(batch(&mut ready).len(), BATCH_WORK.div_ceil(MESSAGE_WORK + 1));
         ready.begin_batch();
-        assert!(ready.next(0, 1_000).is_some() && ready.next(1_000, 1_000).is_none());
+        let now = Instant::now();
+        assert!(ready.next(0, 1_000, now).is_some() && ready.next(1_000, 1_000, now).is_none());
+    }
+
+    #[test]
+    fn work_that_is_not_counted_closes_the_batch_by_its_time() {
+        let mut ready = Ready::default();
+        ready.extend((0..1_000).map(|number| mail("slow", number)).chain([mail("a", 0)]));
+        ready.begin_batch();
+        let begun = Instant::now();
+        let times = (0..).map(|step| begun + std::time::Duration::from_millis(5 * step));
+        assert_eq!(times.map_while(|now| ready.next(0, 1_000, now)).count(), 4);
+        assert_eq!(batch(&mut ready), ["a0"]);
     }
 }

@@ -5,6 +5,7 @@
 //! seconds at most: where one workflow is large, thousands may be.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::{Chain, Row, Run, Step};
@@ -31,7 +32,10 @@ impl SizeWarnings {
         grown("limit.historySize.warn", most.history_bytes, |run| run.head.history_size);
         grown("limit.historyCount.warn", most.history_events, |run| run.head.next_event_id - 1);
         grown("limit.mutableStateSize.warn", most.state_bytes, |run| run.head.state_bytes);
-        grown("limit.memoSize.warn", most.memo_bytes, |run| largest(&run.fields.memo));
+        // Measuring a memo takes time in proportion to its entries.
+        if before.is_none_or(|before| !Arc::ptr_eq(&before.fields, &run.fields)) {
+            grown("limit.memoSize.warn", most.memo_bytes, |run| largest(&run.fields.memo));
+        }
         let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
         for row in &step.rows {
             let (key, threshold, size) = match row {

@@ -10,6 +10,8 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
 use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -23,15 +25,16 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    CreateScheduleRequest, DescribeNamespaceRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
-    QueryWorkflowRequest, RegisterNamespaceRequest, RespondWorkflowTaskCompletedRequest,
-    SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
+    CreateScheduleRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, QueryWorkflowRequest,
+    RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
 };
 use futures::future::join_all;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+
+use super::isolation::{poll_activity, poll_workflow, register, schedule_activity, start};
 
 const TIME: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
@@ -55,6 +58,42 @@ async fn expensive_and_waiting_requests() {
         scheduled_starts_keep_to_the_rate(&api).await;
         others_are_served_beside_expensive_requests(&cluster, &api).await;
     });
+    if is_full() {
+        drop(cluster);
+        queues_beyond_the_limit_are_served().await;
+    }
+}
+
+/// A namespace has more queues with a backlog than a node holds for it.
+async fn queues_beyond_the_limit_are_served() {
+    const WORKFLOWS: usize = 26;
+    const ACTIVITIES: usize = 2_000;
+    let (mut cluster, metrics_port) = (Cluster::unstarted("many-queues", 1), free_port());
+    cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses()).with_times(Duration::from_secs(30), TIME);
+    for workflow in 0..WORKFLOWS {
+        let names = (0..ACTIVITIES).map(|number| format!("{workflow}-{number}"));
+        start_and_complete(&api, &format!("w{workflow}"), names.map(|name| schedule_activity(&name, &name)).collect())
+            .await;
+    }
+    until("offers without room", TIME, || async {
+        metric(metrics_port, "task_queue_offers_not_held").await.filter(|count| *count > 0.0).ok_or("none")
+    })
+    .await;
+    // The last workflow's queues were not held, or evicted those of the first.
+    for name in [0, WORKFLOWS - 1]
+        .into_iter()
+        .flat_map(|workflow| [0, ACTIVITIES - 1].map(|number| format!("{workflow}-{number}")))
+    {
+        assert_eq!(poll_activity(&api, NAMESPACE, &name).await.activity_id, name);
+    }
+    register(&api, BYSTANDER).await;
+    for namespace in [NAMESPACE, BYSTANDER] {
+        start(&api, namespace, "late", "late").await.expect("started");
+        poll_workflow(&api, namespace, "late").await;
+    }
 }
 
 async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Api) {
@@ -90,18 +129,7 @@ async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Ap
 
 /// Starts one workflow of another namespace in each shard.
 async fn start_bystanders(cluster: &Cluster, api: &Api) -> Vec<String> {
-    let workflow_execution_retention_period = seconds(86_400);
-    let register = RegisterNamespaceRequest {
-        namespace: BYSTANDER.into(),
-        workflow_execution_retention_period,
-        ..Default::default()
-    };
-    api.call(register, |mut c, r| async move { c.register_namespace(r).await }).await.expect("registered");
-    let described = until("the namespace", TIME, || {
-        let describe = DescribeNamespaceRequest { namespace: BYSTANDER.into(), ..Default::default() };
-        api.call(describe, |mut c, r| async move { c.describe_namespace(r).await })
-    });
-    let namespace_id = described.await.namespace_info.expect("described").id;
+    let namespace_id = register(api, BYSTANDER).await;
     let status = cluster.status().await.expect("a status");
     let by_shard: BTreeMap<u64, String> =
         (0..100).map(|id| id.to_string()).map(|id| (shard_of(&status, &namespace_id, &id), id)).collect();

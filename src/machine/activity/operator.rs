@@ -26,6 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::{is_started, options};
+use crate::budget::MASK_PATHS_MAX;
 use crate::chain::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
@@ -160,6 +161,10 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     let paths = options::paths(request.update_mask.as_ref());
     let given = request.activity_options.as_ref().filter(|_| !request.restore_original);
     if let Err(text) = validate::priority(request.activity_options.as_ref().and_then(|given| given.priority.as_ref())) {
+        return draft.reject(reply::invalid_argument(text));
+    }
+    if paths.len() > MASK_PATHS_MAX {
+        let text = format!("UpdateMask has {} paths; the limit is {MASK_PATHS_MAX}", paths.len());
         return draft.reject(reply::invalid_argument(text));
     }
     if request.restore_original && !paths.is_empty() {

@@ -145,6 +145,7 @@ fn check(
         let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {named}");
         CommandFailure::new(Cause::BadSearchAttributes, message)
     })?;
+    validate::versioning_override(command.versioning_override.as_ref(), at.limits).map_err(bad)?;
     validate::priority(command.priority.as_ref()).map_err(|error| bad(error.into()))?;
 
     let run = draft.run(&ctx.run_id);

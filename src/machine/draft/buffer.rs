@@ -23,8 +23,8 @@ impl Draft<'_> {
     /// Folds the event and puts it at the end of the buffer.
     pub(super) fn buffer(&mut self, run_id: &str, event: HistoryEvent) {
         let limits = self.at.limits;
-        let (run, _) = self.parts(run_id);
-        fold::apply(run, &event, 0, limits);
+        let (run, writing) = self.parts(run_id);
+        fold::apply(run, &event, 0, limits, &mut writing.deferred);
         let arrival = run.head.next_arrival;
         run.head.next_arrival += 1;
         run.head.buffered_count += 1;

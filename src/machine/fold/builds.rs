@@ -5,12 +5,13 @@
 //! `BuildIds` begins with `unversioned` as long as no deployment has the workflow, and with `pinned:` and the version
 //! while it stays on one. A list that grows too long loses its oldest entries.
 
+use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::temporal::api::common::v1::{Payload, WorkerVersionStamp};
+use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkerVersionStamp};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
@@ -28,57 +29,132 @@ const USED_VERSIONS: &str = "TemporalUsedWorkerDeploymentVersions";
 const BEHAVIOR: &str = "TemporalWorkflowVersioningBehavior";
 const UNVERSIONED: &str = "unversioned";
 
-/// Adds the build that completed a workflow task, and its deployment.
-pub(super) fn note_build(run: &mut Run, completed: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
-    note_build_ids(run, completed.worker_version.as_ref(), limits);
-    note_deployment(run, &completed.worker_deployment_name);
-    let Some(version) = completed.deployment_version.as_ref().map(text) else { return };
-    let mut used = words(run, USED_VERSIONS);
-    if !used.contains(&version) {
-        used.push(version);
-        put_list(run, USED_VERSIONS, used, limits);
+/// Changes to these attributes that are not written to the run yet, so that a list is decoded and encoded once for
+/// any number of events.
+#[derive(Debug, Default)]
+pub struct Builds {
+    build_ids: Option<List>,
+    used_versions: Option<List>,
+    /// Name, version and versioning behavior.
+    deployment: Option<[String; 3]>,
+    checksums: Option<Vec<String>>,
+}
+
+impl Builds {
+    /// Adds the build that completed a workflow task, and its deployment.
+    pub(super) fn note_build(&mut self, run: &Run, completed: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
+        self.note_worker(run, completed.worker_version.as_ref(), &completed.worker_deployment_name, limits);
+        let Some(version) = completed.deployment_version.as_ref().map(text) else { return };
+        let used = self.used_versions.get_or_insert_with(|| List::of(run, USED_VERSIONS));
+        if !used.words.contains(&version) {
+            used.extend_ends(None, Some(version), limits);
+        }
+    }
+
+    /// A versioning override has changed which workers the workflow is for.
+    pub(super) fn note_override(&mut self, run: &Run, limits: &Limits) {
+        self.note_worker(run, None, "", limits);
+    }
+
+    /// Lists the checksums of the points to which the workflow can be reset.
+    pub(super) fn note_checksums(&mut self, run: &Run) {
+        let points = run.head.auto_reset_points.iter().flat_map(|points| &points.points);
+        let checksums = points.map(|point| &point.binary_checksum).filter(|checksum| !checksum.is_empty());
+        self.checksums = Some(checksums.cloned().collect());
+    }
+
+    /// Drops the changes to attributes that an upsert overwrites.
+    pub(super) fn forget_upserted(&mut self, upserted: Option<&SearchAttributes>) {
+        let has = |name| upserted.is_some_and(|upserted| upserted.indexed_fields.contains_key(name));
+        self.build_ids.take_if(|_| has(BUILD_IDS));
+        self.checksums.take_if(|_| has(BINARY_CHECKSUMS));
+    }
+
+    /// Writes the changes to the run's search attributes.
+    pub(super) fn store(&mut self, run: &mut Run) {
+        for (name, list) in [(BUILD_IDS, &mut self.build_ids), (USED_VERSIONS, &mut self.used_versions)] {
+            if let Some(List { words, is_changed: true, .. }) = list.take() {
+                put(run, name, (!words.is_empty()).then(|| encode(&words)));
+            }
+        }
+        if let Some(words) = self.deployment.take() {
+            for (name, word) in [DEPLOYMENT, DEPLOYMENT_VERSION, BEHAVIOR].into_iter().zip(words) {
+                put(run, name, (!word.is_empty()).then(|| payload::keyword(&word)));
+            }
+        }
+        if let Some(checksums) = self.checksums.take() {
+            put(run, BINARY_CHECKSUMS, Some(encode(&checksums)));
+        }
+    }
+
+    /// `deployment` is the deployment of a worker that takes part in no versioning.
+    fn note_worker(&mut self, run: &Run, stamp: Option<&WorkerVersionStamp>, deployment: &str, limits: &Limits) {
+        let (behavior, version) = effective(run.head.versioning.as_ref());
+        let uses_versions = stamp.is_some_and(|stamp| stamp.use_versioning);
+        let sentinel = match (behavior, &version) {
+            (VersioningBehavior::Unspecified, _) => (!uses_versions).then(|| UNVERSIONED.to_string()),
+            (VersioningBehavior::Pinned, Some(version)) => Some(format!("pinned:{}", text(version))),
+            _ => None,
+        };
+        let list = self.build_ids.get_or_insert_with(|| List::of(run, BUILD_IDS));
+        let new = stamp.map(word_of).filter(|new| !list.words.contains(new));
+        if new.is_some() || !list.has_only_sentinel(sentinel.as_ref()) {
+            list.remove_sentinels();
+            list.extend_ends(sentinel, new, limits);
+        }
+
+        let name = version.as_ref().map_or(deployment, |version| &version.deployment_name).to_string();
+        let behavior =
+            if behavior == VersioningBehavior::Unspecified { String::new() } else { format!("{behavior:?}") };
+        self.deployment = Some([name, version.as_ref().map(text).unwrap_or_default(), behavior]);
     }
 }
 
-/// Somebody else than its workers said which of them the workflow is for.
-pub(super) fn note_override(run: &mut Run, limits: &Limits) {
-    note_build_ids(run, None, limits);
-    note_deployment(run, "");
+/// A decoded keyword list, oldest entry first.
+#[derive(Debug)]
+struct List {
+    words: VecDeque<String>,
+    /// Length of its JSON, unless it is empty.
+    bytes: usize,
+    is_changed: bool,
 }
 
-fn note_build_ids(run: &mut Run, stamp: Option<&WorkerVersionStamp>, limits: &Limits) {
-    let known = words(run, BUILD_IDS);
-    let uses_versions = stamp.is_some_and(|stamp| stamp.use_versioning);
-    let sentinel = match effective(run.head.versioning.as_ref()) {
-        (VersioningBehavior::Unspecified, _) => (!uses_versions).then(|| UNVERSIONED.to_string()),
-        (VersioningBehavior::Pinned, Some(version)) => Some(format!("pinned:{}", text(&version))),
-        _ => None,
-    };
-    let others = known.iter().filter(|word| !is_sentinel(word)).cloned();
-    let new = stamp.map(word_of).filter(|new| !known.contains(new));
-    let words: Vec<String> = sentinel.into_iter().chain(others).chain(new).collect();
-    if words != known {
-        put_list(run, BUILD_IDS, words, limits);
+impl List {
+    fn of(run: &Run, name: &str) -> Self {
+        let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
+        let words = known.map(payload::words).unwrap_or_default();
+        let bytes = 1 + words.iter().map(|word| payload::list_entry_len(word)).sum::<usize>();
+        Self { words: words.into(), bytes, is_changed: false }
     }
-}
 
-/// `name` is the deployment of a worker that takes part in no versioning.
-fn note_deployment(run: &mut Run, name: &str) {
-    let (behavior, version) = effective(run.head.versioning.as_ref());
-    let name = version.as_ref().map_or(name, |version| &version.deployment_name).to_string();
-    let version = version.as_ref().map(text).unwrap_or_default();
-    let behavior = if behavior == VersioningBehavior::Unspecified { String::new() } else { format!("{behavior:?}") };
-    for (attribute, word) in [(DEPLOYMENT, name), (DEPLOYMENT_VERSION, version), (BEHAVIOR, behavior)] {
-        put(run, attribute, (!word.is_empty()).then(|| payload::keyword(&word)));
+    /// Whether the list starts with this sentinel, if one is given, and has no other.
+    fn has_only_sentinel(&self, sentinel: Option<&String>) -> bool {
+        let mut words = self.words.iter();
+        (sentinel.is_none() || words.next() == sentinel) && !words.any(|word| is_sentinel(word))
     }
-}
 
-/// Lists the checksums of the points to which the workflow can be reset.
-pub(super) fn note_checksums(run: &mut Run) {
-    let points = run.head.auto_reset_points.as_ref().map_or(&[][..], |points| &points.points);
-    let checksums = points.iter().map(|point| point.binary_checksum.as_str()).filter(|checksum| !checksum.is_empty());
-    let encoded = payload::keyword_list(&checksums.collect::<Vec<_>>());
-    put(run, BINARY_CHECKSUMS, Some(encoded));
+    fn remove_sentinels(&mut self) {
+        self.words.retain(|word| {
+            let goes = is_sentinel(word);
+            self.bytes -= if goes { payload::list_entry_len(word) } else { 0 };
+            !goes
+        });
+    }
+
+    /// Adds a first and a last word, then drops the oldest ones until the list fits into a search attribute.
+    fn extend_ends(&mut self, first: Option<String>, last: Option<String>, limits: &Limits) {
+        self.is_changed = true;
+        self.bytes += first.iter().chain(&last).map(|word| payload::list_entry_len(word)).sum::<usize>();
+        if let Some(first) = first {
+            self.words.push_front(first);
+        }
+        self.words.extend(last);
+        while self.bytes > limits.search_attribute_bytes_max {
+            let keeps_first = self.words.len() > 1 && self.words.front().is_some_and(|first| is_sentinel(first));
+            let Some(oldest) = self.words.remove(usize::from(keeps_first)) else { break };
+            self.bytes -= payload::list_entry_len(&oldest);
+        }
+    }
 }
 
 fn is_sentinel(word: &str) -> bool {
@@ -93,27 +169,12 @@ fn word_of(stamp: &WorkerVersionStamp) -> String {
     }
 }
 
-fn encode(words: &[String]) -> Payload {
-    payload::keyword_list(&words.iter().map(String::as_str).collect::<Vec<_>>())
+fn encode<'a>(words: impl IntoIterator<Item = &'a String>) -> Payload {
+    payload::keyword_list(&words.into_iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn text(version: &WorkerDeploymentVersion) -> String {
     format!("{}:{}", version.deployment_name, version.build_id)
-}
-
-fn words(run: &Run, name: &str) -> Vec<String> {
-    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
-    known.map(payload::words).unwrap_or_default()
-}
-
-fn put_list(run: &mut Run, name: &str, mut words: Vec<String>, limits: &Limits) {
-    let mut encoded = encode(&words);
-    while !words.is_empty() && encoded.data.len() > limits.search_attribute_bytes_max {
-        let oldest = usize::from(words.len() > 1 && words.first().is_some_and(|first| is_sentinel(first)));
-        words.remove(oldest);
-        encoded = encode(&words);
-    }
-    put(run, name, (!words.is_empty()).then_some(encoded));
 }
 
 /// Without a value the attribute goes.

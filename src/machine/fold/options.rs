@@ -4,8 +4,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 
-use super::activity::restamp;
-use super::builds;
+use super::Deferred;
 use crate::chain::Run;
 use crate::options::{effective, in_new_fields};
 use crate::stamp::Limits;
@@ -15,6 +14,7 @@ pub fn updated(
     event: &HistoryEvent,
     a: &WorkflowExecutionOptionsUpdatedEventAttributes,
     limits: &Limits,
+    deferred: &mut Deferred,
 ) {
     if !a.attached_request_id.is_empty() {
         let info = record::RequestIdInfo {
@@ -41,13 +41,13 @@ pub fn updated(
             versioning.deployment_transition = None;
             versioning.version_transition = None;
         }
-        builds::note_override(run, limits);
+        deferred.builds.note_override(run, limits);
     }
     let ranks = a.priority.is_some() && a.priority != run.head.priority;
     if ranks {
         run.head.priority.clone_from(&a.priority);
         // What waits for a worker is ranked by it, too.
-        restamp(run, |activity| activity.offered);
+        deferred.priority_changed = true;
     }
     if moves || ranks {
         offer_again(run);

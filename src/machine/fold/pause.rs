@@ -6,11 +6,16 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Stat
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionPausedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionPauseInfo;
 
-use super::activity::{note_pauses, restamp};
+use super::Deferred;
 use crate::chain::Run;
 
 /// Tasks that were offered already are not started any more: their stamps are of before.
-pub fn paused(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionPausedEventAttributes) {
+pub fn paused(
+    run: &mut Run,
+    event: &HistoryEvent,
+    a: &WorkflowExecutionPausedEventAttributes,
+    deferred: &mut Deferred,
+) {
     run.head.status = Status::Paused.into();
     run.head.pause = Some(WorkflowExecutionPauseInfo {
         identity: a.identity.clone(),
@@ -21,20 +26,22 @@ pub fn paused(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionPausedEv
     if run.head.workflow_task.is_some() {
         run.head.workflow_task_stamp = run.head.workflow_task_stamp.wrapping_add(1);
     }
-    restamp(run, |_| true);
-    note_pauses(run);
+    deferred.pause_changed = true;
 }
 
-pub fn unpaused(run: &mut Run) {
+pub fn unpaused(run: &mut Run, deferred: &mut Deferred) {
     run.head.status = Status::Running.into();
     run.head.pause = None;
     run.head.pause_request_id.clear();
-    restamp(run, |_| true);
+    deferred.pause_changed = true;
+}
+
+/// An activity's exemption lasts for one pause of its run.
+pub(super) fn end_exemptions(run: &mut Run) {
     let exempt = run.activities.iter().filter(|(_, activity)| activity.exempt_from_workflow_pause);
     for id in exempt.map(|(id, _)| *id).collect::<Vec<i64>>() {
         if let Some(activity) = run.activities.get_mut(&id) {
             activity.exempt_from_workflow_pause = false;
         }
     }
-    note_pauses(run);
 }

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 
-use super::builds;
+use super::builds::Builds;
 use crate::chain::Run;
 use crate::event;
 use crate::rows::{Rows, Shared};
@@ -42,7 +42,9 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
     };
     let mut run = assemble(id, event, head.into(), Arc::new(fields))?;
     if started.versioning_override.is_some() {
-        builds::note_override(&mut run, limits);
+        let mut builds = Builds::default();
+        builds.note_override(&run, limits);
+        builds.store(&mut run);
     }
     Some(run)
 }

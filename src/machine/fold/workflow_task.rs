@@ -15,7 +15,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 
-use super::builds;
+use super::builds::Builds;
 use crate::chain::Run;
 use crate::command::camel;
 use crate::payload;
@@ -51,7 +51,13 @@ pub fn started(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskStartedEvent
     task.started_event = Some(event.clone());
 }
 
-pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
+pub fn completed(
+    run: &mut Run,
+    event: &HistoryEvent,
+    a: &WorkflowTaskCompletedEventAttributes,
+    limits: &Limits,
+    builds: &mut Builds,
+) {
     let head = &mut run.head;
     head.previous_started_time = head.workflow_task.take().and_then(|task| task.started_time);
     head.next_workflow_task_attempt = 1;
@@ -63,9 +69,9 @@ pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskCompletedE
     take_versioning(head, a);
     forget_problem(run);
     let is_new_build = add_reset_point(run, event, a, limits);
-    builds::note_build(run, a, limits);
+    builds.note_build(run, a, limits);
     if is_new_build && !a.binary_checksum.is_empty() {
-        builds::note_checksums(run);
+        builds.note_checksums(run);
     }
 }
 

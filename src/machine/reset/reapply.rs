@@ -9,6 +9,10 @@
 //! | of a child that was initiated before the point | the same |
 //! | everything else | nothing: the workflow does it again, or nobody asked for it |
 
+use alloc::format;
+use alloc::vec::Vec;
+
+use bristlecone_proto::chain::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
 };
@@ -20,7 +24,7 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use crate::draft::Draft;
-use crate::event;
+use crate::{event, reply};
 
 /// What is left out.
 struct Excluded {
@@ -29,16 +33,18 @@ struct Excluded {
     everything: bool,
 }
 
+/// Rejects the reset if it would reapply more events than a history may hold.
 pub(super) fn reapply(
     draft: &mut Draft<'_>,
     run_id: &str,
-    after: &[HistoryEvent],
+    after: Vec<HistoryEvent>,
     request: &ResetWorkflowExecutionRequest,
-) {
+) -> Result<(), Rejection> {
     let excluded = excluded(request);
     if excluded.everything {
-        return;
+        return Ok(());
     }
+    let (mut count, limit) = (0, draft.at().limits.history_events_max);
     // The runs that followed count their events anew: the children that they speak of are others.
     let mut is_of_base = true;
     for event in after {
@@ -64,14 +70,20 @@ pub(super) fn reapply(
             _ => None,
         };
         if let Some(attributes) = again {
+            count += 1;
+            if count > limit {
+                let message = format!("the reset would reapply more than {limit} events, the limit of a history");
+                return Err(reply::invalid_argument(message));
+            }
             let event = HistoryEvent {
-                links: event.links.clone(),
+                links: event.links,
                 worker_may_ignore: event.worker_may_ignore,
                 ..event::new(draft.now(), attributes)
             };
             draft.add_event(run_id, event);
         }
     }
+    Ok(())
 }
 
 /// Whether the request reapplies no event at all, not even those of children.

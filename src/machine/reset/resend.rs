@@ -1,32 +1,29 @@
 //! What the new run had asked of other workflows by the point of a reset, and has no answer to, is asked
 //! again in its name. The answer to the start of a child that is still under way goes to the new run.
 
+use alloc::collections::BTreeSet;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use bristlecone_proto::chain::{CancelExternal, ChainId, Input, RunRef, SignalExternal, input};
-use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::command::start_child;
 use crate::draft::Draft;
 use crate::{child, ids};
 
-pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<HistoryEvent>]) {
-    for event in before.iter().flatten() {
-        let id = event.event_id;
+pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
+    let (run, under_way) = (draft.run(run_id), child::starts_of_reset_runs(draft));
+    let children = run.children.iter().filter(|(id, child)| child.started_event_id == 0 && !under_way.contains(id));
+    let externals = run.external_signals.iter().chain(run.external_cancels.iter());
+    let unanswered: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
+    for id in unanswered {
+        let Some(event) = draft.new_event(run_id, id).cloned() else { continue };
         let sender = || Some(RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() });
-        let run = draft.run(run_id);
         match &event.attributes {
             Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {
-                let waits = run.children.get(&id).is_some_and(|child| child.started_event_id == 0);
-                if waits && !child::is_asked_for(draft, id) {
-                    start_child::send(draft, run_id, id, a.clone(), event.user_metadata.clone());
-                }
+                start_child::send(draft, run_id, id, a.clone(), event.user_metadata);
             }
-            Some(A::SignalExternalWorkflowExecutionInitiatedEventAttributes(a))
-                if run.external_signals.contains(&id) =>
-            {
+            Some(A::SignalExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
                 let target = a.workflow_execution.clone().unwrap_or_default();
                 let message = SignalExternal {
                     sender: sender(),
@@ -41,9 +38,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str, before: &[Vec<HistoryE
                 let chain = chain_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
                 send(draft, run_id, chain, input::Kind::SignalExternal(message));
             }
-            Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a))
-                if run.external_cancels.contains(&id) =>
-            {
+            Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
                 let target = a.workflow_execution.clone().unwrap_or_default();
                 let message = CancelExternal {
                     sender: sender(),

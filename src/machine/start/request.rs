@@ -119,10 +119,14 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::search_attributes::check(request.search_attributes.as_ref(), at).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), at.limits).map_err(invalid)?;
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
+    validate::versioning_override(request.versioning_override.as_ref(), at.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), at.limits).map_err(invalid)?;
     check_callbacks(&mut request.completion_callbacks, at.limits)?;
-    request.links = distinct_links(&request.links, &request.completion_callbacks);
     let from_callbacks = request.completion_callbacks.iter().flat_map(|callback| &callback.links);
+    // Each link is compared with those of all callbacks, so too many of these are rejected without that.
+    if from_callbacks.clone().count() <= at.limits.links_max {
+        request.links = distinct_links(&request.links, &request.completion_callbacks);
+    }
     let all: Vec<Link> = request.links.iter().chain(from_callbacks).cloned().collect();
     validate::links(&all, at.limits).map_err(invalid)
 }

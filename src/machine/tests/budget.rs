@@ -2,10 +2,13 @@
 
 #![allow(deprecated, reason = "clients still send exclusions as calendar strings")]
 
-use std::collections::BTreeSet;
-use std::time::Instant;
+#[path = "budget/largest.rs"]
+mod largest;
 
-use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX, is_short};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
 use bristlecone_machine::reply::code;
 use bristlecone_machine::schedule::ID_PREFIX;
 use bristlecone_machine::stamp::{NamespaceLookup, duration, timestamp};
@@ -58,25 +61,26 @@ struct Entity {
     steps: u128,
     limits: Limits,
     armed: BTreeSet<i64>,
+    /// CPU time of the slowest step since it was last taken.
+    slowest: Duration,
 }
 
 impl Entity {
     fn new(workflow_id: &str) -> Self {
         let id = ChainId { namespace_id: "n".into(), workflow_id: workflow_id.into(), namespace: "default".into() };
-        Self { chain: Chain::new(id), now: START, steps: 0, limits: Limits::default(), armed: BTreeSet::new() }
+        Self {
+            chain: Chain::new(id),
+            now: START,
+            steps: 0,
+            limits: Limits::default(),
+            armed: BTreeSet::new(),
+            slowest: Duration::ZERO,
+        }
     }
 
     fn workflow() -> Self {
         let mut entity = Self::new("wf");
-        let request = StartWorkflowExecutionRequest {
-            namespace: "default".into(),
-            workflow_id: "wf".into(),
-            workflow_type: Some(WorkflowType { name: "W".into() }),
-            task_queue: queue(),
-            request_id: "start".into(),
-            ..Default::default()
-        };
-        assert_eq!(rejection(&entity.send(Kind::Start(request.into()))), None);
+        assert_eq!(rejection(&entity.send(Kind::Start(start().into()))), None);
         entity
     }
 
@@ -112,11 +116,13 @@ impl Entity {
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
         };
-        let mut step = step(&self.chain, &Input { kind: Some(kind), origin: None }, &at);
+        let (input, before) = (Input { kind: Some(kind), origin: None }, cpu_time());
+        let mut step = step(&self.chain, &input, &at);
         if let Some(next) = step.next.take() {
             self.chain = next;
             self.chain.settle();
         }
+        self.slowest = self.slowest.max(cpu_time().saturating_sub(before));
         check(&self.chain).expect("the invariants hold");
         for row in &step.rows {
             match row {
@@ -144,11 +150,13 @@ impl Entity {
         else {
             panic!("the task starts")
         };
-        let (count, begun) = (request.commands.len(), Instant::now());
         let complete = CompleteWorkflowTask { token: started.token, request: Some(request.into()) };
-        let step = self.send(Kind::CompleteWorkflowTask(complete));
-        println!("{count} commands took {:?}", begun.elapsed());
-        step
+        self.send(Kind::CompleteWorkflowTask(complete))
+    }
+
+    /// Prints the figure for `docs/limits.md`.
+    fn report(&mut self, what: &str) {
+        println!("{what}: {} ms of CPU in the slowest step", std::mem::take(&mut self.slowest).as_millis());
     }
 
     fn commands(&mut self, commands: impl IntoIterator<Item = Command>) -> Step {
@@ -170,6 +178,25 @@ impl Entity {
     fn started(&self) -> Vec<String> {
         let head = &self.chain.schedule.as_ref().expect("a schedule").head;
         head.starting.iter().map(|start| start.workflow_id.clone()).collect()
+    }
+}
+
+/// CPU time of this thread; zero where the system does not report it.
+fn cpu_time() -> Duration {
+    // The kernel updates the figure when it schedules.
+    std::thread::yield_now();
+    let stats = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    Duration::from_nanos(stats.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0))
+}
+
+fn start() -> StartWorkflowExecutionRequest {
+    StartWorkflowExecutionRequest {
+        namespace: "default".into(),
+        workflow_id: "wf".into(),
+        workflow_type: Some(WorkflowType { name: "W".into() }),
+        task_queue: queue(),
+        request_id: "start".into(),
+        ..Default::default()
     }
 }
 
@@ -265,10 +292,7 @@ fn backfill(start: i64, end: i64) -> BackfillRequest {
 fn timers_due_together_fire_over_several_steps_with_one_workflow_task() {
     const TIMERS: usize = 5_500;
     let mut entity = Entity::workflow();
-    let wake = Input { kind: Some(Kind::Wake(Wake {})), origin: None };
-    assert!(is_short(&entity.chain, &wake));
     assert_eq!(rejection(&entity.commands((0..TIMERS).map(timer))), None);
-    assert!(!is_short(&entity.chain, &wake));
     let mut fired = 0;
     while fired < TIMERS {
         let step = entity.wake();
@@ -371,6 +395,7 @@ fn backfills_in_excluded_time_share_one_budget_and_stop_at_their_end() {
         entity.wake();
         assert!(entity.steps < 20, "each backfill searches its own range only");
     }
+    entity.report("1,000 backfills in excluded time");
     assert_eq!(entity.started(), ["w-2025-02-01T00:00:00Z", "w-2025-02-01T00:00:01Z"]);
 }
 

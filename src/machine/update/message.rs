@@ -40,11 +40,10 @@ pub(crate) fn take(draft: &mut Draft<'_>, ctx: &mut CommandContext, message_id: 
     if message_id.is_empty() {
         return Err(bad("MessageID is not set on ProtocolMessageCommand."));
     }
-    match ctx.messages.iter().position(|message| message.id == message_id) {
-        Some(at) => {
-            let message = ctx.messages.remove(at);
-            apply(draft, &ctx.run_id, &message)
-        }
+    let with_id = (message_id.to_string(), 0)..=(message_id.to_string(), usize::MAX);
+    let first = ctx.messages.range(with_id).next().map(|(key, _)| key.clone());
+    match first.and_then(|key| ctx.messages.remove(&key)) {
+        Some(message) => apply(draft, &ctx.run_id, &message),
         None => Err(bad(format!("ProtocolMessageCommand referenced absent message ID {message_id}"))),
     }
 }

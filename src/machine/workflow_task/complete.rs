@@ -8,6 +8,7 @@
 
 use alloc::collections::BTreeSet;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::chain::{
@@ -28,8 +29,8 @@ use super::{answer, start, timeout, token};
 use crate::chain::Run;
 use crate::command::{self, CommandContext, CommandFailure};
 use crate::draft::Draft;
-use crate::stamp::nanos;
-use crate::validate::failure;
+use crate::stamp::{Limits, nanos};
+use crate::validate::{self, failure};
 use crate::{Step, activity, reply, terminate, update};
 
 pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkflowTask) -> Step {
@@ -122,7 +123,19 @@ fn admit(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) ->
     if used_versions && !uses_versions && !is_versioned && !behaves {
         return Err(reply::invalid_argument("Workflow using versioning must continue to use versioning."));
     }
+    check_build_names(request, draft.at().limits).map_err(reply::invalid_argument)?;
     command::check_sequence(&request.commands).map_err(reply::invalid_argument)
+}
+
+/// These names stay in the run's head and search attributes, which later steps copy.
+fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
+    let deployment = request.deployment.iter().map(|deployment| (&deployment.series_name, &deployment.build_id));
+    let options = request.deployment_options.iter().map(|options| (&options.deployment_name, &options.build_id));
+    for (name, build_id) in deployment.chain(options) {
+        validate::length(name, "DeploymentName", limits)?;
+        validate::length(build_id, "BuildId", limits)?;
+    }
+    validate::length(&request.binary_checksum, "BinaryChecksum", limits)
 }
 
 /// A worker may keep a workflow task alive for so long and no longer.
@@ -171,13 +184,20 @@ fn carry_out(
         activity_canceled: false,
         children: BTreeSet::new(),
         eager_activities: Vec::new(),
-        messages: request.messages.clone(),
+        messages: request
+            .messages
+            .iter()
+            .zip(0..)
+            .map(|(message, at)| ((message.id.clone(), at), message.clone()))
+            .collect(),
         cache: Default::default(),
     };
     for command in &request.commands {
         command::apply(draft, &mut ctx, command)?;
     }
-    for message in core::mem::take(&mut ctx.messages) {
+    let mut unnamed: Vec<_> = core::mem::take(&mut ctx.messages).into_iter().collect();
+    unnamed.sort_unstable_by_key(|((_, at), _)| *at);
+    for (_, message) in unnamed {
         update::message::apply(draft, run_id, &message)?;
     }
     // A worker that wants another task at once may still be at work on what it was sent.
