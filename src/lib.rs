@@ -15,6 +15,7 @@ pub mod dynamic;
 pub mod filter;
 pub mod grpc;
 pub mod health;
+pub mod in_flight;
 pub mod listen;
 pub mod memory;
 pub mod meta;

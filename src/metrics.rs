@@ -48,11 +48,10 @@ pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::
     Ok(())
 }
 
-fn ready(cluster: &Cluster) -> (StatusCode, &'static str) {
-    if cluster.parts().health.is_ready() {
-        (StatusCode::OK, "ready")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "no quorum, not caught up, or a shard cannot commit")
+fn ready(cluster: &Cluster) -> (StatusCode, String) {
+    match cluster.parts().health.unready_reason() {
+        None => (StatusCode::OK, "ready".to_string()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
     }
 }
 

@@ -262,7 +262,8 @@ impl Node {
         self.signal(Signal::CONT);
     }
 
-    fn signal(&self, signal: Signal) {
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) {
         let process = self.process.as_ref().expect("it was started");
         kill_process(Pid::from_child(process), signal).expect("the process is ours");
     }

@@ -27,6 +27,7 @@ use super::run::{End, run};
 use super::{TASK_QUEUE, job};
 use crate::grpc::workflow_service as api;
 use crate::grpc::{Call, Edge, chain_id};
+use crate::in_flight::InFlight;
 
 pub const IDENTITY: &str = "temporal-system";
 /// How long a poll waits.
@@ -38,15 +39,18 @@ const SENT_AWAY: Duration = Duration::from_secs(1);
 /// Tasks of a namespace that a node carries out at once.
 const JOBS_MAX: usize = 16;
 
-/// Serves the namespaces, by id, that are named because tasks were offered there; never ends.
-pub async fn work(edge: Edge, tasks: Tasks, mut offered: mpsc::Receiver<String>) {
+/// Serves the namespaces, by id, that are named because tasks were offered there; never ends. The worker of each
+/// namespace counts in `workers`, and ends soon after the node drains.
+pub async fn work(edge: Edge, tasks: Tasks, mut offered: mpsc::Receiver<String>, workers: InFlight) {
     let served: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     while let Some(namespace_id) = offered.recv().await {
         if !served.lock().insert(namespace_id.clone()) {
             continue;
         }
         let (edge, served) = (edge.clone(), Arc::clone(&served));
+        let working = workers.begin();
         tasks.spawn(async move {
+            let _working = working;
             let name = edge.cluster().meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
             if let Some(name) = name {
                 let worker = Worker { edge: &edge, namespace: &name };
@@ -174,7 +178,11 @@ impl Worker<'_> {
     async fn job(&self, task: PollActivityTaskQueueResponse) {
         let (edge, namespace) = (self.edge.clone(), self.namespace.to_owned());
         let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
-        let answered = match run(self.edge, self.namespace, &task).await {
+        let Some(end) = self.edge.unless_draining(run(self.edge, self.namespace, &task)).await else {
+            // Another node resumes from the last heartbeat, without waiting for it to time out.
+            return drop(self.fail(failure("the node that ran the job has stopped".into(), false), task_token).await);
+        };
+        let answered = match end {
             End::Done(progress) => {
                 let result = Some(payloads(json(&*progress)));
                 let request = RespondActivityTaskCompletedRequest {

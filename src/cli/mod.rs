@@ -31,6 +31,7 @@ mod rows;
 mod say;
 mod serve;
 mod settings;
+mod signals;
 mod start;
 mod start_dev;
 mod unjoined;

@@ -1,74 +1,98 @@
-//! Runs a node until a signal or a failure ends it.
+//! Runs a node until a signal, its removal or a failure ends it.
 
+use std::convert::Infallible;
 use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::runtime::Runtime;
 
 use super::Outcome;
-use crate::node::{self, Env, Node, NodeConfig};
+use super::signals::Signals;
+use crate::dynamic::Dynamic;
+use crate::node::{self, Ending, Env, Node, NodeConfig};
 
-/// Exit code after a second signal, as shells give it for Ctrl-C.
-const INTERRUPTED: i32 = 130;
+/// How long a start may continue after a signal. A node that is nearly up already has roles in the cluster, and can give
+/// them up in order only once it is.
+const START_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs a command on a runtime with a thread per core.
+/// A runtime with a thread per core.
+pub(super) fn runtime() -> anyhow::Result<Runtime> {
+    let threads = super::environment::worker_threads()?;
+    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build().context("no runtime")
+}
+
+/// Runs a command on a runtime of its own.
 pub(super) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.worker_threads(super::environment::worker_threads()?).enable_all().build();
-    let runtime = runtime.context("no runtime")?;
+    finish(runtime()?, command)
+}
+
+/// Runs a command as the last use of a runtime.
+pub(super) fn finish<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
     let outcome = runtime.block_on(command);
     // What still runs belongs to a node that was stopped or has failed.
     runtime.shutdown_background();
     outcome
 }
 
-/// Starts the node, tells `announce` when it serves, and returns when it has stopped. The first SIGTERM or
-/// SIGINT hands leaderships over and stops; the second ends the process at once.
-pub(super) async fn node(config: NodeConfig, announce: impl FnOnce(&Node)) -> anyhow::Result<Outcome> {
-    let mut signals = Signals::new()?;
+/// Starts the node, tells `announce` when it serves, and returns when it has stopped.
+pub(super) async fn node(
+    config: NodeConfig,
+    signals: &Signals,
+    announce: impl FnOnce(&Node),
+) -> anyhow::Result<Outcome> {
     let env = Env::system(&config)?;
+    let mut starting = Box::pin(node::start(config, env));
     let mut node = tokio::select! {
-        started = node::start(config, env) => started?,
-        name = signals.next() => {
-            tracing::info!("{name} while starting: stops");
-            return Ok(Outcome::Done);
+        biased;
+        signal = signals.stop_requested() => {
+            tracing::info!(signal, "stop requested while starting");
+            return match tokio::time::timeout(START_GRACE, starting).await {
+                // It was never ready, so no load balancer needs time to notice.
+                Ok(started) => Ok(outcome(started?.stop(Duration::ZERO).await)),
+                Err(_) => Ok(Outcome::Done),
+            };
         }
+        started = &mut starting => started?,
     };
     announce(&node);
+    let dynamic = Arc::clone(&node.cluster().parts().dynamic);
+    let run = async {
+        let cause = tokio::select! {
+            ending = node.ending() => match ending {
+                Ending::Failed(reason) => return Err(reason),
+                Ending::Retired => "removal from the cluster",
+            },
+            signal = signals.stop_requested() => signal,
+        };
+        let delay = node.shutdown_delay();
+        tracing::info!(cause, ?delay, "stop requested");
+        node.stop(delay).await
+    };
     tokio::select! {
-        reason = node.failed() => {
+        ended = run => Ok(outcome(ended)),
+        never = reload_on_request(signals, &dynamic) => match never {},
+    }
+}
+
+async fn reload_on_request(signals: &Signals, dynamic: &Dynamic) -> Infallible {
+    loop {
+        signals.reload_requested().await;
+        tracing::info!("SIGHUP: reloading the dynamic configuration file, if there is one");
+        dynamic.request_reload();
+    }
+}
+
+fn outcome(ended: Result<(), String>) -> Outcome {
+    match ended {
+        Ok(()) => {
+            tracing::info!("stopped");
+            Outcome::Done
+        }
+        Err(reason) => {
             tracing::error!(reason, "the node cannot go on: it stops");
-            return Ok(Outcome::NodeFailed);
-        }
-        name = signals.next() => tracing::info!("{name}: hands leaderships over and stops"),
-    }
-    tokio::select! {
-        () = node.stop() => tracing::info!("stopped"),
-        name = signals.next() => {
-            tracing::warn!("{name} again: ends at once");
-            crate::stdio::exit(INTERRUPTED);
-        }
-    }
-    Ok(Outcome::Done)
-}
-
-/// The signals that end a node.
-#[derive(Debug)]
-pub(super) struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    pub(super) fn new() -> anyhow::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
-    }
-
-    /// The name of the next one.
-    pub(super) async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
+            Outcome::NodeFailed
         }
     }
 }

@@ -23,7 +23,6 @@ const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
 /// Bytes for the store when neither the operator nor a control group sets a limit: the machine may be shared.
 const STORE_BYTES_UNLIMITED: usize = 256 << 20;
-const DRAIN_TIME: Duration = Duration::from_secs(10);
 
 /// Every flag has the same name in the file and, with `BRISTLECONE_` before it, in the environment.
 #[derive(Debug, Default, Clone, clap::Args, Deserialize)]
@@ -69,6 +68,10 @@ pub(super) struct Settings {
     /// control group's limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
     memory_limit: Option<String>,
+    /// How long a stopping node fails readiness checks and keeps serving before it drains, such as 5s [default:
+    /// frontend.shutdownFailHealthCheckDuration, or 0].
+    #[arg(long, env = "BRISTLECONE_SHUTDOWN_DELAY", value_name = "DURATION")]
+    shutdown_delay: Option<String>,
     /// trace, debug, info, warn, error, off, or filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
@@ -110,6 +113,7 @@ impl Settings {
             join: self.join.or(other.join),
             metrics_port: self.metrics_port.or(other.metrics_port),
             memory_limit: self.memory_limit.or(other.memory_limit),
+            shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             log_level: self.log_level.or(other.log_level),
             log_format: self.log_format.or(other.log_format),
             set: self.set.or(other.set),
@@ -170,7 +174,7 @@ impl Settings {
             settings,
             dynamic_config: self.dynamic_config,
             memory: memory_plan(self.memory_limit.as_deref())?,
-            drain_time: DRAIN_TIME,
+            shutdown_delay: self.shutdown_delay.as_deref().map(shutdown_delay).transpose()?,
         })
     }
 
@@ -216,6 +220,13 @@ pub(super) fn require_loopback(flag: &str, address: SocketAddr, insecure: bool) 
          reaches it may do everything. Say --insecure if the network keeps strangers out"
     );
     Ok(())
+}
+
+fn shutdown_delay(text: &str) -> anyhow::Result<Duration> {
+    // A bare number would be read as nanoseconds.
+    let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
+    let nanos = crate::filter::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).with_context(|| format!("--shutdown-delay {text:?} is not a duration such as 5s"))
 }
 
 fn port_above(port: u16) -> anyhow::Result<u16> {
@@ -367,5 +378,12 @@ mod tests {
         assert_eq!(config.data_dir.as_deref(), Some(Path::new("/flag")));
         assert_eq!((config.node_name.as_str(), config.settings.core.id_bytes_max), ("f", 7));
         assert!(toml::from_str::<Settings>("data_dir = '/d'").is_err());
+    }
+
+    #[test]
+    fn the_shutdown_delay_needs_a_unit() {
+        assert_eq!(shutdown_delay("1m30s").ok(), Some(Duration::from_secs(90)));
+        assert_eq!(shutdown_delay("0").ok(), Some(Duration::ZERO));
+        assert!(["5", "-1s", "soon", ""].iter().all(|text| shutdown_delay(text).is_err()));
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::settings::Settings;
+use super::signals::Signals;
 use super::{Outcome, environment, logging, serve, unjoined};
 use crate::node::Role;
 
@@ -16,6 +17,9 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
+    let runtime = serve::runtime()?;
+    let signals = Signals::install(&runtime)?;
+    Signals::forbid_suspension(&runtime)?;
     let file = args.config.as_deref().map(Settings::from_file).transpose()?;
     let settings = args.settings.or(file.unwrap_or_default());
     logging::init(settings.log_level(), settings.log_format())?;
@@ -24,14 +28,14 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     if !config.listen.ip().is_loopback() || !config.internal_listen.ip().is_loopback() {
         tracing::warn!("--insecure: ports are open to other machines without TLS and authorisation");
     }
-    serve::block_on(async move {
+    serve::finish(runtime, async move {
         if config.role == Role::Restart && unjoined::is_unused(&config) {
-            match unjoined::wait(&config).await? {
+            match unjoined::wait(&config, &signals).await? {
                 Some(seed) => config.role = Role::Join { seeds: vec![seed] },
                 None => return Ok(Outcome::Done),
             }
         }
-        serve::node(config, |node| {
+        serve::node(config, &signals, |node| {
             let who = node.cluster().node();
             tracing::info!(
                 node = who.node_id,

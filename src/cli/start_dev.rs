@@ -11,6 +11,7 @@ use clap::CommandFactory;
 
 use super::logging::{self, LogFormat};
 use super::settings::require_loopback;
+use super::signals::Signals;
 use super::{Cli, Outcome, serve};
 use crate::dynamic::{self, Setting};
 use crate::node::{Node, NodeConfig, Role};
@@ -74,6 +75,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
+    let runtime = serve::runtime()?;
+    let signals = Signals::install(&runtime)?;
     logging::init(&args.log_level, args.log_format)?;
     let headless = args.headless || args.ui_port.is_none();
     let (log_config, http_port) = (args.log_config, args.http_port);
@@ -87,7 +90,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let metrics = config.metrics_listen;
     let kept = config.data_dir.clone();
     let greet = move |node: &Node| print(&banner(node, metrics, kept.as_deref()));
-    serve::block_on(serve::node(config, greet))
+    serve::finish(runtime, serve::node(config, &signals, greet))
 }
 
 /// Prints on standard output without waiting for a reader.

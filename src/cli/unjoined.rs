@@ -5,7 +5,7 @@
 
 use anyhow::Context;
 
-use super::serve::Signals;
+use super::signals::Signals;
 use crate::grpc::admin_service::unjoined;
 use crate::node::NodeConfig;
 
@@ -16,9 +16,8 @@ pub(super) fn is_unused(config: &NodeConfig) -> bool {
 }
 
 /// Listens where the API will be until somebody names a seed; `None` when a signal came instead.
-pub(super) async fn wait(config: &NodeConfig) -> anyhow::Result<Option<String>> {
+pub(super) async fn wait(config: &NodeConfig, signals: &Signals) -> anyhow::Result<Option<String>> {
     crate::listen::FileBudget::current().check()?;
-    let mut signals = Signals::new()?;
     let listener = crate::listen::bind(config.listen).await;
     let listener = listener.with_context(|| format!("cannot listen on {}", config.listen))?;
     let address = listener.local_addr()?;
@@ -29,7 +28,7 @@ pub(super) async fn wait(config: &NodeConfig) -> anyhow::Result<Option<String>> 
             tracing::info!(seed, "was told to join");
             Ok(Some(seed))
         }
-        name = signals.next() => {
+        name = signals.stop_requested() => {
             tracing::info!("{name}: stops");
             Ok(None)
         }

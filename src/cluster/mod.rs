@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! route.rs   chain → shard → leader, and again when that fails     tasks.rs   polls, and what workers get
-//! updates.rs updates, resets
+//! updates.rs updates, resets                                       undo.rs    starts that no worker received
 //! list.rs    listings and counts over all shards                   serve.rs   what other nodes ask of this one
 //! check.rs   whether the rows behind listings are right            workers.rs, remains.rs
 //! ```
@@ -22,6 +22,7 @@ mod remains;
 mod route;
 mod serve;
 mod tasks;
+mod undo;
 mod updates;
 mod workers;
 

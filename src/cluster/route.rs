@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::chain::{ChainId, Input, Rejection, Reply, input};
-use bristlecone_proto::node::{AwaitHistory, ChainCall, request, response};
+use bristlecone_proto::node::{AwaitHistory, ChainCall, StopPhase, request, response};
 use bristlecone_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::slot_of;
@@ -107,14 +107,14 @@ fn is_repeatable(kind: &input::Kind) -> bool {
         | input::Kind::Quarantine(_)
         | input::Kind::Fence(_)
         | input::Kind::Harden(_)
+        | input::Kind::UndoWorkflowTaskStart(_)
+        | input::Kind::UndoActivityStart(_)
         | input::Kind::Wake(_) => true,
         input::Kind::Terminate(_)
         | input::Kind::Delete(_)
         | input::Kind::DeleteStandalone(_)
         | input::Kind::StartWorkflowTask(_)
         | input::Kind::StartActivity(_)
-        | input::Kind::UndoWorkflowTaskStart(_)
-        | input::Kind::UndoActivityStart(_)
         | input::Kind::StickyUnavailable(_)
         | input::Kind::StartChild(_)
         | input::Kind::ParentRecorded(_)
@@ -220,7 +220,10 @@ impl Cluster {
             // Without a replica of its own this node asks where the leader should be, or when that node is silent any
             // replica: it knows who leads.
             None => {
-                let answers = |node: &u64| self.inner.peers.heard_lately(*node);
+                let peers = &self.inner.peers;
+                // A call to a node that exits meanwhile would have an unknown outcome.
+                let answers =
+                    |node: &u64| peers.heard_lately(*node) && peers.stop_phase(*node) < StopPhase::Withdrawing;
                 let preferred = Some(shard.preferred_leader).filter(|node| *node != 0);
                 let other = || shard.replicas.iter().copied().find(answers);
                 preferred.filter(answers).or_else(other).or(preferred)

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bristlecone_machine::reply;
 use bristlecone_proto::chain::ChainId;
 use bristlecone_proto::node::{
-    ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, meta_call, notice, request,
-    response, shard_control,
+    ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, StopPhase, meta_call, notice,
+    request, response, shard_control,
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -129,7 +129,10 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
 impl Cluster {
     fn take_notice(&self, from: u64, kind: notice::Kind) {
         match kind {
-            notice::Kind::Clock(reading) => self.inner.clocks.heard(from, reading),
+            notice::Kind::Clock(reading) => {
+                self.inner.queues.note_stop_phase(from, reading.stop_phase());
+                self.inner.clocks.heard(from, reading);
+            }
             kind => self.inner.queues.notice(from, kind),
         }
     }
@@ -150,7 +153,7 @@ impl Cluster {
                 Err(rejection) => response::Kind::Failed(rejection),
             },
             request::Kind::Claim(claim) => {
-                let outcome = self.inner.shards.claim(claim).await;
+                let outcome = self.inner.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
             }
             question @ (request::Kind::List(_) | request::Kind::CheckListings(_)) => {
@@ -194,6 +197,19 @@ impl Cluster {
                     Err(rejection) => response::Kind::Failed(rejection),
                 }
             }
+            request::Kind::WithdrawPolls(_) => {
+                self.inner.queues.serve_withdrawal(from.node_id).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::FlushDeliveries(_) => {
+                self.inner.queues.serve_flush(from.node_id, deadline).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::Ping(_) => response::Kind::Done(Done {}),
+            request::Kind::Retire(_) => {
+                self.inner.health.retire(StopPhase::Drained).await;
+                response::Kind::Done(Done {})
+            }
             request::Kind::ReadSnapshot(_) => {
                 response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots come by Raft"))
             }
@@ -224,6 +240,7 @@ impl Cluster {
     pub fn status_here(&self) -> StatusReply {
         let info = &self.inner.info;
         let (data_bytes, free_bytes) = self.inner.disk.usage();
+        let unready_reason = self.inner.health.unready_reason();
         let node = NodeStatus {
             node_id: self.inner.me,
             name: info.name.clone(),
@@ -234,7 +251,9 @@ impl Cluster {
             data_bytes,
             free_bytes,
             memory_bytes: crate::process::resident_bytes(),
-            ready: self.inner.health.is_ready(),
+            ready: unready_reason.is_none(),
+            unready_reason: unready_reason.unwrap_or_default(),
+            stopping: self.inner.health.is_stopping(),
             shedding: self.inner.health.shedding(),
             polls: self.inner.queues.polls().len() as u64,
             api_address: info.api_address.clone(),

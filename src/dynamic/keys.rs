@@ -174,6 +174,7 @@ const KEYS: &[Key] = &[
     key!("history.longPollExpirationInterval", Namespace, milliseconds, edge.history_wait_ms),
     key!("activity.longPollTimeout", Namespace, milliseconds, edge.activity_wait_ms),
     key!("activity.longPollBuffer", Namespace, milliseconds, edge.activity_wait_tail_ms),
+    key!("frontend.shutdownFailHealthCheckDuration", Cluster, milliseconds, edge.shutdown_delay_ms),
     key!("frontend.historyMaxPageSize", Namespace, number, edge.history_page_default),
     key!("limit.historyMaxPageSize", Namespace, number, edge.workflow_task_page_max),
     key!("matching.historyMaxPageSize", Namespace, number, edge.query_task_page_max),

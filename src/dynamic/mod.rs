@@ -30,6 +30,7 @@ use std::time::Duration;
 use bristlecone_machine::Limits;
 use bristlecone_machine::stamp::QueueLevels;
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 
 pub use self::connections::ConnectionSettings;
 pub use self::file::TaskType;
@@ -83,6 +84,9 @@ pub struct EdgeSettings {
     /// its caller's deadline it ends (`activity.longPollBuffer`).
     pub activity_wait_ms: i64,
     pub activity_wait_tail_ms: i64,
+    /// How long a stopping node fails readiness checks before it drains, milliseconds
+    /// (`frontend.shutdownFailHealthCheckDuration`). `--shutdown-delay` overrides it.
+    pub shutdown_delay_ms: i64,
     /// Events in a page of history when the request names no size (`frontend.historyMaxPageSize`).
     pub history_page_default: u32,
     /// Events that come with a workflow task (`limit.historyMaxPageSize`) and with a query task
@@ -186,6 +190,7 @@ impl Default for EdgeSettings {
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
             activity_wait_tail_ms: 1_000,
+            shutdown_delay_ms: 0,
             history_page_default: 256,
             workflow_task_page_max: 256,
             query_task_page_max: 256,
@@ -235,6 +240,7 @@ pub struct Dynamic {
     /// The file to watch.
     file: Option<reload::Source>,
     now: RwLock<Arc<Loaded>>,
+    reload_requested: Notify,
 }
 
 #[derive(Debug, PartialEq)]
@@ -253,7 +259,7 @@ impl Dynamic {
     /// Settings that do not change.
     pub fn fixed(base: Settings) -> Self {
         let now = RwLock::new(Arc::new(loaded(&base, &File::default())));
-        Self { base, file: None, now }
+        Self { base, file: None, now, reload_requested: Notify::new() }
     }
 
     /// What holds where no namespace is asked for.

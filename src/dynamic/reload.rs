@@ -12,8 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bristlecone_storage::runtime::Tasks;
 use parking_lot::RwLock;
-use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::timeout;
 
 use super::file::{self, File};
 use super::{Dynamic, Settings, Severity, loaded, problem};
@@ -60,7 +60,12 @@ impl Dynamic {
         let now = RwLock::new(Arc::new(loaded(&base, &parse(&path, &text)?)));
         // A pipe, such as a shell's `<(command)`, can be read only once.
         let file = (!is_special(&path)).then(|| Source { path, first: Ok(text.into()) });
-        Ok(Self { base, file, now })
+        Ok(Self { base, file, now, reload_requested: Notify::new() })
+    }
+
+    /// Has the file read and applied now, without waiting for its content to be stable.
+    pub fn request_reload(&self) {
+        self.reload_requested.notify_one();
     }
 
     /// Reloads the file whenever its content changes. Returns at once if there is no file to watch.
@@ -72,10 +77,13 @@ impl Dynamic {
         loop {
             metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
             metrics::gauge!("dynamic_config_warnings").set(self.now.read().warnings as f64);
-            sleep(READ_EVERY).await;
+            let is_requested = timeout(READ_EVERY, self.reload_requested.notified()).await.is_ok();
             let file = path.clone();
             let content = read_bounded(&tasks, &threads, move || read_regular(&file)).await;
-            let Some(content) = changes.observe(content) else { continue };
+            if is_requested {
+                changes = Changes::after(content.clone());
+            }
+            let Some(content) = (if is_requested { Some(content) } else { changes.observe(content) }) else { continue };
             let (dynamic, file) = (Arc::clone(&self), path.clone());
             let outcome = tasks.blocking(move || dynamic.reload(&file, content)).await;
             match &outcome {
@@ -171,6 +179,8 @@ fn parse(path: &Path, text: &str) -> anyhow::Result<File> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -29,6 +29,8 @@ const HEALTH_NAMES: [&str; 3] =
 
 /// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
+/// How long a query or an update may go on waiting for its worker on a node that is about to stop.
+const WORKER_GRACE: Duration = Duration::from_secs(3);
 
 /// The edge of one node. Cheap to clone.
 #[derive(Clone)]
@@ -178,19 +180,37 @@ impl Edge {
         }
     }
 
-    /// Ends every long poll with an empty answer, now and from now on: the node is about to stop.
+    /// Ends the calls that wait for events, updates or queries, now and from now on: the node is about to stop.
     pub fn drain(&self) {
         self.inner.draining.send_replace(true);
     }
 
     /// The outcome of something that waits, or `None` when the node stops meanwhile.
-    pub(super) async fn unless_draining<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
-        let mut draining = self.inner.draining.subscribe();
+    pub(crate) async fn unless_draining<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             outcome = waiting => Some(outcome),
-            _ = draining.wait_for(|draining| *draining) => None,
+            () = self.drained() => None,
         }
+    }
+
+    /// As [`Edge::unless_draining`], for a call that a worker usually answers soon: it gets a few seconds more.
+    pub(super) async fn unless_draining_late<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
+        let too_late = async {
+            self.drained().await;
+            tokio::time::sleep(WORKER_GRACE).await;
+        };
+        tokio::select! {
+            biased;
+            outcome = waiting => Some(outcome),
+            () = too_late => None,
+        }
+    }
+
+    /// Completes once [`Edge::drain`] was called.
+    pub(super) async fn drained(&self) {
+        // Cannot fail: the sender lives in `self`.
+        let _ = self.inner.draining.subscribe().wait_for(|draining| *draining).await;
     }
 
     pub(super) fn health(&self) -> HealthReporter {

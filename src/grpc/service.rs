@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use http_body_util::Full;
+use futures::{FutureExt, StreamExt};
+use http_body_util::{BodyStream, Full, StreamBody};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -133,7 +133,8 @@ impl ApiService {
         let budget = &self.edge.cluster().parts().memory;
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
         let path = request.uri().path();
-        let admitted = if path.starts_with("/grpc.reflection.") || path.ends_with("/Watch") {
+        let is_stream = path.starts_with("/grpc.reflection.") || path.ends_with("/Watch");
+        let admitted = if is_stream {
             let charge = budget.requests.try_charge(connection, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
             charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
         } else {
@@ -150,11 +151,27 @@ impl ApiService {
         };
         match admitted {
             Ok((request, charge, running)) => match self.others.clone().oneshot(request).await {
+                Ok(response) if is_stream => until_sent(response.map(|body| self.until_drained(body)), charge, running),
                 Ok(response) => until_sent(response, charge, running),
                 Err(never) => match never {},
             },
             Err(status) => status.into_http(),
         }
+    }
+
+    /// Ends an open-ended stream with `UNAVAILABLE` when the node stops, which would otherwise wait for it in vain.
+    fn until_drained(&self, body: Body) -> Body {
+        if http_body::Body::is_end_stream(&body) {
+            return body;
+        }
+        let edge = self.edge.clone();
+        let frames = BodyStream::new(body).take_until(async move { edge.drained().await });
+        // Reached only if the stream was cut short: nothing is read after its own trailers.
+        let stopping = futures::stream::once(async {
+            let mut trailers = http::HeaderMap::new();
+            status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))
+        });
+        Body::new(StreamBody::new(frames.chain(stopping)))
     }
 
     /// Whatever refuses a call before its message is read.

@@ -2,6 +2,7 @@
 
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
+use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
 
 use super::{Edge, Result, check};
@@ -34,4 +35,26 @@ pub fn prepared(
         Stage::Completed => {}
     }
     Ok((request, workflow_id))
+}
+
+impl Edge {
+    /// Waits for an update with `ask`. On a stopping node the wait ends as a long poll that expires: the request, which
+    /// is idempotent, is made again after `stop_waiting`, and returns the stage reached so far. SDKs then call again.
+    pub(super) async fn wait_for_update<Q: Clone, A, F: Future<Output = Result<A>>>(
+        &self,
+        mut request: Q,
+        ask: impl Fn(Q) -> F,
+        stop_waiting: impl FnOnce(&mut Q),
+    ) -> Result<A> {
+        if let Some(answer) = self.unless_draining_late(ask(request.clone())).await {
+            return answer;
+        }
+        stop_waiting(&mut request);
+        ask(request).await
+    }
+}
+
+/// The wait policy that every known update satisfies.
+pub fn no_wait() -> Option<WaitPolicy> {
+    Some(WaitPolicy { lifecycle_stage: Stage::Admitted.into() })
 }

@@ -120,7 +120,7 @@ impl Clocks {
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
-        let ClockReading { wall, leads_nothing, late_us } = reading;
+        let ClockReading { wall, leads_nothing, late_us, .. } = reading;
         // Further back than a reading is under way: that clock was set, and what it showed before must outvote nobody.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(FRESH));
         let late = Duration::from_micros(late_us.into());
@@ -132,7 +132,7 @@ impl Clocks {
         // Looked at twice a second, so that a slow drift is not taken for a step.
         self.wall();
         let late_us = u32::try_from(self.pulse.lateness().as_micros()).unwrap_or(u32::MAX);
-        ClockReading { wall: self.clock.wall(), leads_nothing, late_us }
+        ClockReading { wall: self.clock.wall(), leads_nothing, late_us, ..ClockReading::default() }
     }
 
     /// Whether this node is short of the processor or the disk, unlike the others.
@@ -242,24 +242,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_odd_one_out_notices_and_the_others_do_not() {
         let wrong = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        wrong.heard(2, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
-        wrong.heard(3, ClockReading { wall: SECOND / 10, leads_nothing: false, late_us: 0 });
+        wrong.heard(2, ClockReading { wall: 0, ..ClockReading::default() });
+        wrong.heard(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
         assert_eq!(wrong.too_far(), Some(SECOND / 10 - 3_600 * SECOND));
         let right = Clocks::new(Arc::new(Fixed(0)));
-        right.heard(1, ClockReading { wall: 3_600 * SECOND, leads_nothing: false, late_us: 0 });
-        right.heard(3, ClockReading { wall: SECOND / 10, leads_nothing: false, late_us: 0 });
+        right.heard(1, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+        right.heard(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
         assert_eq!(right.too_far(), None);
         // Alone, or with one other, nobody can be outvoted.
         let alone = Clocks::new(Arc::new(Fixed(0)));
         assert_eq!(alone.too_far(), None);
-        alone.heard(2, ClockReading { wall: 3_600 * SECOND, leads_nothing: false, late_us: 0 });
+        alone.heard(2, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
         assert_eq!(alone.too_far(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_clock_that_was_put_right_outvotes_nobody_and_one_that_was_off_is_doubted_for_a_while() {
         let clocks = Clocks::new(Arc::new(Fixed(0)));
-        let hear = |node, wall| clocks.heard(node, ClockReading { wall, leads_nothing: false, late_us: 0 });
+        let hear = |node, wall| clocks.heard(node, ClockReading { wall, ..ClockReading::default() });
         hear(3, 3_600 * SECOND);
         hear(3, 0);
         hear(2, 3_600 * SECOND);
@@ -276,16 +276,16 @@ mod tests {
     async fn readings_that_were_under_way_for_long_do_not_mislead() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
         for node in [2, 3] {
-            clocks.heard(node, ClockReading { wall: 3_600 * SECOND, leads_nothing: false, late_us: 0 });
-            clocks.heard(node, ClockReading { wall: 3_597 * SECOND, leads_nothing: false, late_us: 0 });
+            clocks.heard(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+            clocks.heard(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
         }
         assert!(!clocks.is_good());
         clocks.set_members(3);
         assert!(!clocks.is_good());
         tokio::time::advance(Duration::from_millis(1)).await;
         for node in [2, 3] {
-            clocks.heard(node, ClockReading { wall: 3_600 * SECOND, leads_nothing: false, late_us: 0 });
-            clocks.heard(node, ClockReading { wall: 3_597 * SECOND, leads_nothing: false, late_us: 0 });
+            clocks.heard(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+            clocks.heard(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
         }
         assert!(clocks.is_good());
         assert_eq!(clocks.too_far(), None);
@@ -317,15 +317,15 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.heard(2, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
+        clocks.heard(2, ClockReading { wall: 0, ..ClockReading::default() });
         assert_eq!(clocks.wall(), 0);
         assert!(clocks.is_good());
         // It goes an hour ahead, alone: the shards' time goes on as before, and back with the wall clock.
         wall.set(3_600 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(clocks.wall(), SECOND);
-        clocks.heard(2, ClockReading { wall: SECOND, leads_nothing: false, late_us: 0 });
-        clocks.heard(3, ClockReading { wall: SECOND, leads_nothing: false, late_us: 0 });
+        clocks.heard(2, ClockReading { wall: SECOND, ..ClockReading::default() });
+        clocks.heard(3, ClockReading { wall: SECOND, ..ClockReading::default() });
         assert_eq!(clocks.wall(), SECOND);
         assert!(!clocks.is_good());
         wall.set(SECOND + SECOND / 10);
@@ -334,8 +334,8 @@ mod tests {
         wall.set(7_200 * SECOND);
         assert_eq!(clocks.wall(), SECOND + SECOND / 10);
         tokio::time::advance(Duration::from_millis(500)).await;
-        clocks.heard(2, ClockReading { wall: 7_200 * SECOND, leads_nothing: false, late_us: 0 });
-        clocks.heard(3, ClockReading { wall: 7_200 * SECOND, leads_nothing: false, late_us: 0 });
+        clocks.heard(2, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
+        clocks.heard(3, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
         assert_eq!(clocks.wall(), 7_200 * SECOND);
     }
 
@@ -346,13 +346,13 @@ mod tests {
         wall.set(1_800 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         // Of two that differ neither is the odd one out.
-        clocks.heard(2, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
+        clocks.heard(2, ClockReading { wall: 0, ..ClockReading::default() });
         assert_eq!(clocks.too_far(), None);
         assert!(!clocks.is_good() && !clocks.is_lonely());
         tokio::time::advance(Duration::from_secs(5)).await;
         assert!(clocks.is_lonely());
         wall.set(6 * SECOND);
-        clocks.heard(3, ClockReading { wall: 6 * SECOND, leads_nothing: false, late_us: 0 });
+        clocks.heard(3, ClockReading { wall: 6 * SECOND, ..ClockReading::default() });
         assert!(clocks.is_good() && !clocks.is_lonely());
     }
 
@@ -361,7 +361,7 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.heard(3, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
+        clocks.heard(3, ClockReading { wall: 0, ..ClockReading::default() });
         assert_eq!(clocks.wall(), 0);
         wall.set(1_800 * SECOND);
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -384,8 +384,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_readings_do_not_count() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        clocks.heard(2, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
-        clocks.heard(3, ClockReading { wall: 0, leads_nothing: false, late_us: 0 });
+        clocks.heard(2, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.heard(3, ClockReading { wall: 0, ..ClockReading::default() });
         assert!(clocks.too_far().is_some());
         tokio::time::advance(FRESH).await;
         assert_eq!(clocks.too_far(), None);
@@ -396,7 +396,7 @@ mod tests {
         let clocks = Clocks::new(Arc::new(Fixed(SECOND)));
         assert!(!clocks.leads_nothing(2));
         for leads_nothing in [true, false] {
-            clocks.heard(2, ClockReading { wall: SECOND, leads_nothing, late_us: 0 });
+            clocks.heard(2, ClockReading { wall: SECOND, leads_nothing, ..ClockReading::default() });
             assert_eq!(clocks.leads_nothing(2), leads_nothing);
         }
     }

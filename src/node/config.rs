@@ -34,8 +34,8 @@ pub struct NodeConfig {
     pub dynamic_config: Option<PathBuf>,
     /// The memory limit and its shares.
     pub memory: Plan,
-    /// How long a stop may take to hand leaderships over.
-    pub drain_time: Duration,
+    /// How long a stopping node is unready before it drains; `None`: as the dynamic configuration says.
+    pub shutdown_delay: Option<Duration>,
 }
 
 /// How the node becomes part of a cluster. An initialised data directory is always just started.
@@ -66,7 +66,7 @@ impl NodeConfig {
             settings: Settings::default(),
             dynamic_config: None,
             memory: Plan::development(),
-            drain_time: Duration::from_secs(5),
+            shutdown_delay: None,
         }
     }
 }

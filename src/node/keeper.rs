@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::{
-    MetaCall, Notice, Refusal, Request, StatusRequest, meta_call, notice, request, response,
+    MetaCall, Notice, Refusal, Request, StatusRequest, StopPhase, meta_call, notice, request, response,
 };
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
-use super::{clocks, deletion, pulse};
+use super::{clocks, deletion, pulse, readiness};
 use crate::cluster::{Cluster, Parts};
 use crate::meta::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
 use crate::peer::Found;
@@ -36,8 +36,6 @@ const LAG_MAX: u64 = 100;
 const LIMBO: Duration = Duration::from_secs(5);
 /// How often a node makes sure that it is still a member.
 const REMOVAL_EVERY: Duration = Duration::from_secs(2);
-/// A node that has not heard of the majority for so long does not serve: longer than an election takes.
-const MAJORITY_MAX: Duration = Duration::from_secs(3);
 /// How often all rows are read, so that damage is found while the other replicas are whole.
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often it is said that this node should lead nothing, while nobody else takes what it leads.
@@ -57,6 +55,7 @@ pub fn spawn(cluster: &Cluster, env: &Env, me: Member, seeds: Vec<String>, fatal
     tasks.spawn_service("clock broadcast", tell_time(cluster.clone()));
     tasks.spawn_service("stall detector", feel_pulse(cluster.clone()));
     tasks.spawn_service("membership", know_members(cluster.clone()));
+    tasks.spawn_service("readiness", readiness::watch(cluster.clone()));
     tasks.spawn_service("replica reconciler", keep_replicas(cluster.clone()));
     tasks.spawn_service("group reconciler", keep_groups(cluster.clone()));
     tasks.spawn_service("placement", keep_placement(cluster.clone()));
@@ -75,11 +74,13 @@ async fn tell_time(cluster: Cluster) {
     }
 }
 
-/// Tells every member the time, and whether this node wants leaderships.
-fn tell(parts: &Parts, view: &MetaView) {
+/// Tells every member the time, whether this node wants leaderships, and how far its stop has come.
+pub(super) fn tell(parts: &Parts, view: &MetaView) {
     let leads_nothing = parts.health.is_stopping() || why_not_to_lead(parts, view).is_some();
     for member in view.present_members().filter(|member| member.node_id != parts.me) {
-        let reading = Notice { kind: Some(notice::Kind::Clock(parts.clocks.reading(leads_nothing))) };
+        let mut reading = parts.clocks.reading(leads_nothing);
+        reading.set_stop_phase(parts.health.stop_phase());
+        let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
         // Who cannot be reached hears nothing: that is the point.
         drop(parts.peers.notify(member.node_id, reading));
     }
@@ -115,7 +116,6 @@ async fn know_members(cluster: Cluster) {
         if parts.health.is_caught_up() {
             parts.clocks.set_members(clock_witnesses(parts, &view));
         }
-        parts.health.set_ready(is_ready(parts, &view));
         pass = pass.wrapping_add(1);
         if pass % DISK_EVERY == 1 {
             look_at_disk(parts).await;
@@ -158,16 +158,6 @@ fn brokers(parts: &Parts, view: &MetaView) -> Vec<u64> {
     alive(parts, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
 
-fn is_ready(parts: &Parts, view: &MetaView) -> bool {
-    let led = |group: &Group| group.leadership().borrow().leader.is_some();
-    // Every node has a replica of the metadata: it tells whether this one is cut off, or most are gone.
-    let with_majority = parts.meta.group().is_with_majority(MAJORITY_MAX);
-    let is_founded = !view.cluster.cluster_id.is_empty();
-    // Counted, not short-circuited: looking at a shard starts the clock on a leader that does not decide.
-    let failing = parts.shards.all().iter().filter(|shard| shard.problem().is_some()).count();
-    parts.health.is_caught_up() && is_founded && with_majority && failing == 0 && parts.groups.0.list().iter().all(led)
-}
-
 /// Creates replicas that this node should hold, opens their shards, and removes those it should not.
 async fn keep_replicas(cluster: Cluster) {
     let parts = cluster.parts();
@@ -175,6 +165,10 @@ async fn keep_replicas(cluster: Cluster) {
     let mut unwanted: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         every.tick().await;
+        // The groups are about to be closed, and would look as if they were missing.
+        if parts.health.stop_phase() == StopPhase::Drained {
+            continue;
+        }
         let view = cluster.meta();
         for shard in view.shards().filter(|shard| shard.replicas.contains(&parts.me)) {
             unwanted.remove(&shard.group_id);
@@ -230,12 +224,19 @@ async fn keep_groups(cluster: Cluster) {
         let view = cluster.meta();
         let answering = alive(parts, &view);
         for group in parts.groups.0.list() {
-            if !group.leadership().borrow().is_local {
+            // A stopping node transfers its leaderships itself.
+            if !group.leadership().borrow().is_local || parts.health.stop_phase() >= StopPhase::TransferringLeadership {
                 led_since.remove(&group.id());
                 continue;
             }
             let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
             match why_not_to_lead(parts, &view) {
+                // An operator asked for that.
+                Some(_)
+                    if view
+                        .member(parts.me)
+                        .is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {}
+                Some(_) if parts.health.is_stopping() => {}
                 Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
                     tracing::warn!(reason, "should lead nothing");
                     warned = Some(Instant::now());
@@ -478,6 +479,9 @@ async fn notice_removal(cluster: Cluster, fatal: UnboundedSender<String>) {
     let mut seen = 0;
     loop {
         every.tick().await;
+        if parts.health.is_stopping() {
+            return;
+        }
         let view = cluster.meta();
         let known = view.member(parts.me).is_some_and(|me| me.state() == State::Removed);
         seen = if known || is_refused_as_removed(parts, &view).await { seen + 1 } else { 0 };
@@ -515,28 +519,13 @@ async fn verify_rows(cluster: Cluster) {
     }
 }
 
-/// Hands every leadership to another member, for a planned stop.
-pub async fn hand_everything_over(cluster: &Cluster) {
-    let parts = cluster.parts();
-    let view = cluster.meta();
-    // Or the others would give back what belongs here.
-    tell(parts, &view);
-    let answering = alive(parts, &view);
-    let led = parts.groups.0.list().into_iter().filter(|group| group.leadership().borrow().is_local);
-    let handovers = led.map(|group| {
-        let answering = &answering;
-        async move {
-            let status = group.status();
-            let answers = |node: &u64| *node != parts.me && answering.contains(node);
-            // One that would hand it over at once is better than none.
-            let keeps = next_leader(&status, |node| takes_leaderships(parts, answering, *node));
-            let to = keeps.or_else(|| next_leader(&status, answers));
-            if let Some(to) = to
-                && let Err(rejection) = cluster.hand_over(group.id(), to).await
-            {
-                tracing::info!(group = group.id(), reason = rejection.message, "not handed over");
-            }
-        }
-    });
-    futures::future::join_all(handovers).await;
+/// The voter to which a stopping node transfers a group; `None` if all others are down or stopping too.
+pub(super) fn successor(parts: &Parts, view: &MetaView, group: &Group) -> Option<u64> {
+    let (status, answering) = (group.status(), alive(parts, view));
+    let stays = |node: &u64| {
+        *node != parts.me && answering.contains(node) && parts.peers.stop_phase(*node) == StopPhase::Running
+    };
+    // One that would hand it over at once is better than none.
+    let keeps = next_leader(&status, |node| stays(node) && takes_leaderships(parts, &answering, *node));
+    keeps.or_else(|| next_leader(&status, stays))
 }

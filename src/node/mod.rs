@@ -7,11 +7,12 @@
 //! pulse.rs     does it get the processor?              deletion.rs   what deleted namespaces leave
 //! namespaces.rs  the namespaces that it creates
 //! copies.rs    is this directory a copy?
+//! readiness.rs whether it is ready                     stop.rs       the orderly stop
 //! ```
 //!
 //! # Contract
 //! [`start`] returns when the API can answer; a node of a cluster without a quorum starts all the same.
-//! [`Node::stop`] hands leaderships over first. After [`Node::failed`] the process has to end: storage
+//! [`Node::stop`] is the orderly stop. After [`Ending::Failed`] the process has to end: storage
 //! or a background task failed, and going on would break promises.
 
 mod clocks;
@@ -25,6 +26,8 @@ mod identity;
 mod keeper;
 mod namespaces;
 mod pulse;
+mod readiness;
+mod stop;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -36,7 +39,7 @@ use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
@@ -50,6 +53,7 @@ use crate::dynamic::Dynamic;
 use crate::grpc::admin_service::Admin;
 use crate::grpc::{ApiService, Edge};
 use crate::health::Health;
+use crate::in_flight::InFlight;
 use crate::memory::Budget;
 use crate::meta::{META_GROUP, Meta, MetaObserver};
 use crate::peer::{Identity, Peers, Policy};
@@ -73,6 +77,16 @@ pub struct Node {
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
     service: ApiService,
+    running: stop::Running,
+}
+
+/// Why a node ends without a signal.
+#[derive(Debug)]
+pub enum Ending {
+    /// It is being removed from the cluster, and is to be stopped in order.
+    Retired,
+    /// It cannot go on, for this reason.
+    Failed(String),
 }
 
 /// Who the node is to its peers; known once it has an identity.
@@ -236,6 +250,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let parts = assemble(&env, &config, memory, dynamic, known, groups, peers, view, addresses, fatal_sender.clone());
     let (cluster, meta_actor) = parts;
     env.tasks.spawn(meta_actor.run());
+    env.tasks.spawn_service("undo", cluster.clone().undo_starts(cluster.parts().queues.undos()));
     server.set_cluster(cluster.clone());
     // Before the first request, whose metrics would be lost without a recorder.
     if let Some(listener) = metrics {
@@ -250,28 +265,21 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     namespaces::ensure(&config, &cluster).await;
     let api_service = ApiService::new(Edge::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
-    env.tasks
-        .spawn_service("batch worker", crate::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work));
+    let batch_workers = InFlight::default();
+    let batch_work = crate::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work, batch_workers.clone());
+    env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();
     // The sender lives as long as the node.
     let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
-    match api {
-        Some(api) => env.tasks.spawn(async move {
-            let edge = api_service.edge().clone();
-            let drained = async {
-                stopped.await;
-                edge.drain();
-                edge.set_serving(false).await;
-            };
-            crate::grpc::serve(api, api_service, drained).await;
-        }),
-        None => env.tasks.spawn(async move {
-            stopped.await;
-            api_service.edge().drain();
-        }),
-    };
-    Ok(Node { env, config, cluster, fatal, api_address, service })
+    let (listening, listener) = oneshot::channel();
+    if let Some(api) = api {
+        env.tasks.spawn(async move {
+            crate::grpc::serve(api, api_service, stopped).await;
+            drop(listening);
+        });
+    }
+    Ok(Node { env, config, cluster, fatal, api_address, service, running: stop::Running { listener, batch_workers } })
 }
 
 async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
@@ -397,33 +405,23 @@ impl Node {
         &self.cluster.node().internal_address
     }
 
-    /// Resolves with the reason when the node cannot go on.
-    pub async fn failed(&mut self) -> String {
+    /// Resolves when the node has to end although no signal asked for it.
+    pub async fn ending(&mut self) -> Ending {
         tokio::select! {
-            // A storage failure also ends tasks, and is the better explanation.
             biased;
-            Some(reason) = self.fatal.recv() => reason,
-            reason = self.env.tasks.failed() => reason,
+            reason = failure(&mut self.fatal, &self.env) => Ending::Failed(reason),
+            () = self.cluster.parts().health.retirement_requested() => Ending::Retired,
         }
     }
+}
 
-    /// Hands leaderships over, flushes, and ends everything.
-    pub async fn stop(self) {
-        let parts = self.cluster.parts();
-        parts.health.set_stopping();
-        parts.peers.tick_now();
-        let handed = tokio::time::timeout(self.config.drain_time, keeper::hand_everything_over(&self.cluster)).await;
-        if handed.is_err() {
-            tracing::warn!("stops without having handed over all leaderships");
-        }
-        self.env.stop_serving();
-        if let Err(error) = parts.groups.0.shutdown().await {
-            tracing::warn!(%error, "the rows are not flushed; the log has them");
-        }
-        parts.groups.0.log().close().await;
-        // Let answers that are ready leave.
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        self.env.tasks.stop();
+/// Resolves with the reason when the node cannot go on.
+async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> String {
+    tokio::select! {
+        // A storage failure also ends tasks, and is the better explanation.
+        biased;
+        Some(reason) = fatal.recv() => reason,
+        reason = env.tasks.failed() => reason,
     }
 }
 

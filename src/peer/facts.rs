@@ -12,10 +12,10 @@
 //! `peers.rs` (writes), `history.rs` (admits), `link.rs` and `serve.rs` (watch).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::node::Hello;
+use bristlecone_proto::node::{Hello, StopPhase};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
@@ -35,6 +35,8 @@ pub(super) struct Facts {
     closed: AtomicU64,
     /// Admitted connections, in both directions.
     connections: AtomicUsize,
+    /// The [`StopPhase`] that it announced last.
+    stop_phase: AtomicI32,
     standing: watch::Sender<Standing>,
     turns: PerLane<Turns>,
 }
@@ -113,6 +115,7 @@ impl Facts {
             missed: AtomicU64::new(0),
             closed: AtomicU64::new(0),
             connections: AtomicUsize::new(0),
+            stop_phase: AtomicI32::new(StopPhase::Running.into()),
             standing: watch::Sender::default(),
             turns: PerLane::new(|_| Turns::default()),
         }
@@ -202,6 +205,15 @@ impl Facts {
     /// When no connection to the peer could be made last, to the millisecond.
     pub(super) fn last_missed(&self) -> Option<Instant> {
         self.noted(&self.missed)
+    }
+
+    /// Returns whether the phase has changed.
+    pub(super) fn set_stop_phase(&self, phase: StopPhase) -> bool {
+        self.stop_phase.swap(phase.into(), Ordering::SeqCst) != i32::from(phase)
+    }
+
+    pub(super) fn stop_phase(&self) -> StopPhase {
+        StopPhase::try_from(self.stop_phase.load(Ordering::SeqCst)).unwrap_or_default()
     }
 
     fn note(&self, time: &AtomicU64) {

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, notice};
+use bristlecone_proto::node::{Notice, StopPhase, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -216,7 +216,7 @@ impl Link {
                     }
                     if let (PeerError::Refused(why), Some(address)) = (&error, &address) {
                         self.context.reports.connection(address, why);
-                    } else if failures == 0 {
+                    } else if failures == 0 && self.facts.stop_phase() == StopPhase::Running {
                         tracing::warn!(node = self.facts.node_id, lane = ?self.lane, "cannot connect: {error}");
                     }
                     failures = if self.facts.address() == address { failures + 1 } else { 0 };

@@ -17,7 +17,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, Request, Response, request, response};
+use bristlecone_proto::node::{Notice, Request, Response, StopPhase, request, response};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -170,6 +170,16 @@ impl Peers {
     /// When no connection to a node could be made last, to the millisecond.
     pub fn last_missed(&self, node_id: u64) -> Option<Instant> {
         self.peers.read().get(&node_id)?.facts.last_missed()
+    }
+
+    /// Records the phase of its orderly stop that a node announced. Returns whether it has changed.
+    pub fn set_stop_phase(&self, node_id: u64, phase: StopPhase) -> bool {
+        self.peers.read().get(&node_id).is_some_and(|peer| peer.facts.set_stop_phase(phase))
+    }
+
+    /// The phase that a node announced last. It stays after the node has exited, until its next process announces one.
+    pub fn stop_phase(&self, node_id: u64) -> StopPhase {
+        self.peers.read().get(&node_id).map_or(StopPhase::Running, |peer| peer.facts.stop_phase())
     }
 
     /// Sends a request and waits for its answer, for one hour at most. `timeout_ms` is filled in.

@@ -11,6 +11,7 @@ mod describe;
 mod line;
 #[cfg(test)]
 mod tests;
+mod withdraw;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -69,6 +70,10 @@ pub struct Brokers {
     since: Option<Instant>,
     capacity: Capacity,
     followup: Option<Followup>,
+    /// Matches that are not settled yet, by the node of their poll.
+    unsettled: HashMap<u64, usize>,
+    /// This node is stopping, and makes no more matches.
+    closed: bool,
 }
 
 /// What the caller has to do after a registration.
@@ -263,8 +268,11 @@ impl Brokers {
     }
 
     fn matches(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
-        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+        let Some(queue) = self.queues.get_mut(key).filter(|_| !self.closed) else { return Vec::new() };
         let (matches, pause) = queue.matches(key, now);
+        for matched in &matches {
+            *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
+        }
         let recall_pause = queue.recall_polls(&mut self.recalled, now);
         self.timers.extend(pause.into_iter().chain(recall_pause).map(|pause| (key.clone(), pause)));
         matches
@@ -329,6 +337,7 @@ impl Brokers {
     /// What became of a match.
     pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
         let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
+        self.unsettled.entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
         // The hint leaves only now, which after a slow commit is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);

@@ -5,6 +5,7 @@
 //! polls.rs    the polls that wait on this node, and what is delivered to them
 //! broker.rs   the queues that this node brokers: polls × offers → claims
 //! fair.rs     the order of tasks: by priority, then fairly among fairness keys
+//! stop.rs     withdrawing polls and moving queues when a node stops
 //! pace.rs     how fast tasks may go, and advice on the number of polls
 //! ```
 //!
@@ -23,6 +24,7 @@ mod fair;
 mod pace;
 mod polls;
 mod rendezvous;
+mod stop;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -41,6 +43,7 @@ use tokio::time::Instant;
 
 pub use polls::{Delivered, Parked};
 
+use crate::in_flight::{InFlight, Operation};
 use crate::meta::MetaView;
 use crate::peer::{Change, Peers};
 use crate::shard::Shards;
@@ -59,6 +62,9 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(250);
 /// How long a broker waits for the outcome of a claim.
 const CLAIM_TIME: Duration = Duration::from_secs(5);
 
+/// Starts that a node takes back at one time with retries; beyond that the node that delivered is told once.
+const UNDOS_MAX: usize = 10_000;
+
 /// The task queues as one node sees them. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Queues {
@@ -71,8 +77,15 @@ type Doubtful = VecDeque<(Instant, Box<Undelivered>)>;
 #[derive(Debug)]
 struct Inner {
     me: u64,
-    /// Live members, in no particular order; never empty.
-    members: RwLock<Vec<u64>>,
+    members: RwLock<stop::Members>,
+    /// Whether this node has withdrawn its polls. Read-locked while a poll is registered, so that no registration
+    /// follows the withdrawal.
+    withdrawn: RwLock<bool>,
+    /// Claims that shards on this node are deciding, and started tasks whose events are being read.
+    starts: InFlight,
+    /// Starts that are being taken back because their poll on this node is over.
+    undos: InFlight,
+    undo_sender: OnceLock<mpsc::Sender<(Box<Undelivered>, Operation)>>,
     peers: Peers,
     shards: Shards,
     tasks: Tasks,
@@ -90,7 +103,11 @@ impl Queues {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
             me,
-            members: RwLock::new(vec![me]),
+            members: RwLock::new(stop::Members::alone(me)),
+            withdrawn: RwLock::new(false),
+            starts: InFlight::default(),
+            undos: InFlight::default(),
+            undo_sender: OnceLock::new(),
             peers,
             shards,
             tasks,
@@ -108,6 +125,14 @@ impl Queues {
         const NAMESPACES_MAX: usize = 256;
         let (sender, receiver) = mpsc::channel(NAMESPACES_MAX);
         drop(self.inner.own_work.set(sender));
+        receiver
+    }
+
+    /// Yields the starts that no poll on this node took. The receiver has each undone by the current leader of its
+    /// shard, and keeps the operation until then. To be called once.
+    pub fn undos(&self) -> mpsc::Receiver<(Box<Undelivered>, Operation)> {
+        let (sender, receiver) = mpsc::channel(UNDOS_MAX);
+        drop(self.inner.undo_sender.set(sender));
         receiver
     }
 
@@ -152,18 +177,14 @@ impl Queues {
             members.push(self.inner.me);
         }
         members.sort_unstable();
-        let changed = {
+        {
             let mut known = self.inner.members.write();
-            if planted::has(Bug::BrokerKept) && known.len() > 1 {
+            if planted::has(Bug::BrokerKept) && known.live.len() > 1 {
                 return;
             }
-            std::mem::replace(&mut *known, members.clone()) != members
-        };
-        if changed {
-            self.inner.brokers.lock().moved(Instant::now());
-            self.register_all();
-            self.inner.shards.reoffer();
+            known.live = members;
         }
+        self.choose_brokers();
     }
 
     pub fn polls(&self) -> &polls::Polls {
@@ -173,6 +194,7 @@ impl Queues {
     /// Parks a poll on this node and registers it with the queue's broker.
     pub fn park(&self, queue: QueueKey, mut poll: bristlecone_proto::chain::Poll, until: Instant) -> Parked {
         poll.node_id = self.inner.me;
+        let until = self.limit_wait(until);
         let parked = self.inner.polls.park(self.clone(), queue, poll, until);
         if parked.waits() {
             self.register(parked.registration());
@@ -288,7 +310,7 @@ impl Queues {
 
     /// The node that brokers a queue.
     pub fn broker_of(&self, queue: &QueueKey) -> u64 {
-        rendezvous::first(queue, &self.inner.members.read()).unwrap_or(self.inner.me)
+        rendezvous::first(queue, &self.inner.members.read().brokers).unwrap_or(self.inner.me)
     }
 
     /// Nobody polls this sticky queue any more: its tasks go to the normal queue at once.
@@ -329,7 +351,10 @@ impl Queues {
 
     fn register(&self, registration: PollRegister) {
         let Some(queue) = &registration.queue else { return };
-        self.tell(self.broker_of(queue), notice::Kind::PollRegister(registration));
+        let withdrawn = self.inner.withdrawn.read();
+        if !*withdrawn {
+            self.tell(self.broker_of(queue), notice::Kind::PollRegister(registration));
+        }
     }
 
     /// A poll on this node is over.
@@ -356,7 +381,7 @@ impl Queues {
                 self.tell(node, notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }));
             }
             Some(broker::Followup::RequestOffers(queue)) => {
-                let members = self.inner.members.read().clone();
+                let members = self.inner.members.read().live.clone();
                 for node in members {
                     self.tell(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
                 }
@@ -397,8 +422,19 @@ impl Queues {
         self.give_back(from, polls::give_back(&delivery));
     }
 
-    /// Tells the shard that started a task that nobody has it.
+    /// Takes back the start of a task whose poll on this node is over. That poll can never get the task, so the undo is
+    /// safe to retry, and it has to be: `shard_node` may have lost the leadership since it delivered.
     fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
+        // A query lives only in the memory of the node that delivered it.
+        let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
+        if let Some(sender) = sender {
+            if self.inner.undos.count() < UNDOS_MAX
+                && let Ok(room) = sender.try_reserve()
+            {
+                return room.send((undelivered, self.inner.undos.begin()));
+            }
+            metrics::counter!("task_undos_not_retried").increment(1);
+        }
         self.tell(shard_node, notice::Kind::Undelivered(undelivered));
     }
 
@@ -469,10 +505,25 @@ impl Queues {
         self.claim_all(matches);
     }
 
+    /// Has a shard on this node decide a claim.
+    pub async fn decide(&self, claim: Claim) -> Outcome {
+        // Begun before the check, so that a stopping node either waits for this claim or is seen by it.
+        let _deciding = self.begin_start();
+        if self.is_losing_quorum(claim.group_id) {
+            return Outcome::Retry;
+        }
+        self.inner.shards.claim(claim).await
+    }
+
+    /// Marks a task as being started or prepared for delivery. A stopping node waits until the result is dropped.
+    pub fn begin_start(&self) -> Operation {
+        self.inner.starts.begin()
+    }
+
     /// Has the leader of a shard decide a claim. Unspecified: nobody knows whether the task was started.
     async fn ask(&self, node: u64, claim: Claim) -> Outcome {
         if node == self.inner.me {
-            return self.inner.shards.claim(claim).await;
+            return self.decide(claim).await;
         }
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Claim(claim)) };
         match self.inner.peers.call(node, request, CLAIM_TIME).await.map(|response| response.kind) {
@@ -557,6 +608,18 @@ mod tests {
         queues.notice(2, notice::Kind::Deliver(Box::new(recall)));
         assert!(matches!(parked.wait().await, Ok(None)));
         assert_eq!(begun.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_that_arrives_after_the_withdrawal_is_not_registered_and_ends_after_a_pause() {
+        let (queues, key) = queues();
+        queues.withdraw().await;
+        let began = Instant::now();
+        let poll = Poll { identity: "late".into(), ..Poll::default() };
+        let parked = queues.park(key.clone(), poll, began + REPEAT);
+        assert!(queues.describe(&key).pollers.is_empty());
+        assert!(parked.wait().await.expect("not an error").is_none());
+        assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
     }
 
     #[tokio::test(start_paused = true)]

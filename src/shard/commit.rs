@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::chain::{
-    ActivityStarted, ChainId, Harden, Input, Quarantine, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
+    ActivityStarted, ChainId, Harden, Input, Poll, Quarantine, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
 };
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{Deliver, EventPage, QueryDelivery, WorkflowDelivery, deliver};
+use bristlecone_proto::node::{Deliver, EventPage, OfferedTask, QueryDelivery, WorkflowDelivery, deliver};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_raft::{Decision, ProposeError};
 use bristlecone_storage::planted::{self, Bug};
@@ -249,9 +249,15 @@ impl Actor {
 
     fn finish_claim(&self, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let Claim { task, poll, backlog_count_hint, poller_delta, done, .. } = claim;
+        self.deliver(task, &poll, (backlog_count_hint, poller_delta), delivery);
+        // After the delivery has begun, so that a stopping node that waits for the claim also waits for the delivery.
         // The broker may be gone; the task is started all the same.
         let _ = done.send(outcome);
+    }
+
+    fn deliver(&self, task: OfferedTask, poll: &Poll, advice: (i64, i32), delivery: Option<Delivery>) {
         let Some(mut delivery) = delivery else { return };
+        let ((backlog_count_hint, poller_delta), to) = (advice, poll.node_id);
         let chain = task.chain.unwrap_or_default();
         let undo = delivery.undo(&poll.request_id);
         let envelope = Deliver {
@@ -266,16 +272,18 @@ impl Actor {
         };
         let queues = self.around.queues.clone();
         match delivery.wanted() {
-            None => queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into()),
+            None => queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into()),
             Some(wanted) => {
                 let (around, mailbox) = (Arc::clone(&self.around), self.mailbox.clone());
+                let starting = queues.begin_start();
                 self.around.tasks.spawn(async move {
+                    let _starting = starting;
                     let Some(page) = read(&around, ChainKey::of(&chain).slot(), wanted).await else {
                         return tracing::error!("the events of a task cannot be read; it will time out");
                     };
                     match delivery.add_events(page) {
                         Ok(()) => {
-                            queues.deliver(poll.node_id, Deliver { task: Some(delivery.task()), ..envelope }.into());
+                            queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
                         }
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {

@@ -71,6 +71,8 @@ pub enum Bug {
     LostTailAccepted,
     /// The handshake admits whichever process claims a node id last.
     CopyAdmitted,
+    /// A stopping node ends its polls without withdrawing them from the brokers and waiting for claims under way.
+    PollsNotWithdrawn,
 }
 
 #[cfg(feature = "simulation")]
@@ -106,6 +108,7 @@ impl Bug {
         Self::ReceiptsLost,
         Self::LostTailAccepted,
         Self::CopyAdmitted,
+        Self::PollsNotWithdrawn,
     ];
 
     pub fn name(self) -> String {

@@ -32,6 +32,7 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::StartedRewritten => &["B-2", "replay"],
         // A leader is elected that lacks committed entries.
         Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
+        Bug::PollsNotWithdrawn => &["B-12"],
         Bug::ShortPages => &["B-2", "B-5"],
     }
 }

@@ -112,6 +112,13 @@ pub async fn revive(world: Arc<World>, mut happened: mpsc::UnboundedReceiver<Hap
     while let Some(happening) = happened.recv().await {
         match happening {
             Happening::Up(node) => world.trace.line(&format!("node {node} is up")),
+            Happening::Retired(number) => {
+                world.trace.line(&format!("node {number} has stopped for its removal"));
+                // As a supervisor would. It ends again if the removal took place.
+                let Some(node) = world.node(number) else { continue };
+                world.crash(&node, false);
+                restart_later(&world, node, Duration::from_secs(1));
+            }
             Happening::Ended(number, why) => {
                 world.trace.line(&format!("node {number} ended: {why}"));
                 let Some(node) = world.node(number) else { continue };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bristlecone::cluster::Cluster;
 use bristlecone::dynamic::Settings;
 use bristlecone::grpc::ApiService;
-use bristlecone::node::{Env, NodeConfig, Role, Tuning};
+use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
 use bristlecone::peer::Model;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -21,7 +21,7 @@ use bristlecone_storage::state::{Direction, KeyRange, Limit, ModelOptions, Model
 use bristlecone_storage::vfs::{ModelVfs, Open, Vfs};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::clock::SimClock;
 use super::invariants::b11_copies::Wiretap;
@@ -38,6 +38,8 @@ pub enum Happening {
     Up(u64),
     /// The node could not be started, or could not go on.
     Ended(u64, String),
+    /// The node stopped in order because it is being removed.
+    Retired(u64),
 }
 
 #[derive(Debug)]
@@ -61,6 +63,8 @@ struct State {
     id: Option<u64>,
     tasks: Option<Tasks>,
     up: Option<Up>,
+    /// A node that is stopping in order, and whether it has closed its API.
+    draining: Option<(Up, watch::Receiver<bool>)>,
     stopping: Option<tokio::sync::oneshot::Sender<()>>,
     /// The process ended as it was asked to.
     ended: bool,
@@ -113,6 +117,18 @@ impl SimNode {
 
     pub fn up(&self) -> Option<Up> {
         self.state.lock().up.clone()
+    }
+
+    /// The node as clients reach it, which includes the first part of an orderly stop.
+    pub fn listening(&self) -> Option<Up> {
+        let state = self.state.lock();
+        let draining = state.draining.as_ref().filter(|(_, closed)| !*closed.borrow());
+        state.up.clone().or_else(|| draining.map(|(up, _)| up.clone()))
+    }
+
+    /// Whether the process has completed an orderly stop.
+    pub fn has_stopped(&self) -> bool {
+        self.state.lock().ended
     }
 
     /// Whether a process runs here, be it still starting.
@@ -198,6 +214,7 @@ impl SimNode {
         env.api_port = false;
         let config = self.config(options, seeds);
         let this = Arc::clone(self);
+        let closed = env.stopping();
         tasks.clone().spawn(async move {
             let started = async {
                 env.prepare(&config)?;
@@ -218,14 +235,25 @@ impl SimNode {
                 state.up = Some(up);
             }
             drop(tell.send(Happening::Up(this.number)));
-            tokio::select! {
+            let is_retired = tokio::select! {
                 biased;
-                why = node.failed() => drop(tell.send(Happening::Ended(this.number, why))),
-                _ = stopped => {
-                    this.state.lock().up = None;
-                    node.stop().await;
-                    this.state.lock().ended = true;
-                }
+                ending = node.ending() => match ending {
+                    Ending::Failed(why) => return drop(tell.send(Happening::Ended(this.number, why))),
+                    Ending::Retired => true,
+                },
+                _ = stopped => false,
+            };
+            {
+                let mut state = this.state.lock();
+                state.draining = state.up.take().map(|up| (up, closed));
+            }
+            let delay = node.shutdown_delay();
+            if let Err(why) = node.stop(delay).await {
+                return drop(tell.send(Happening::Ended(this.number, why)));
+            }
+            this.state.lock().ended = true;
+            if is_retired {
+                drop(tell.send(Happening::Retired(this.number)));
             }
         });
     }
@@ -288,6 +316,7 @@ impl SimNode {
         let tasks = {
             let mut state = self.state.lock();
             state.up = None;
+            state.draining = None;
             state.stopping = None;
             state.tasks.take()
         };
@@ -325,7 +354,7 @@ impl SimNode {
             internal_listen: address(7234),
             role,
             settings: Settings { core: limits, ..usual.settings.clone() },
-            drain_time: Duration::from_secs(3),
+            shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             ..usual
         }
     }

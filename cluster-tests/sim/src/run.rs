@@ -11,7 +11,9 @@ use tokio::time::{Instant, interval, sleep};
 use tonic::Status;
 
 use super::invariants::b2_replicas::{self, Replicas};
-use super::invariants::{b1_durable, b2_listings, b3_rows, b3_wakes, b4_once, b4_schedules, b5_linear, b6_timers};
+use super::invariants::{
+    b1_durable, b2_listings, b3_rows, b3_wakes, b4_once, b4_schedules, b5_linear, b6_timers, b12_stops,
+};
 use super::ledger;
 use super::options::Options;
 use super::rng::Rng;
@@ -118,6 +120,9 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         endure(world).await;
     }
     watch.abort();
+    if !world.ledger.has_failed() {
+        b12_stops::run(world).await;
+    }
     None
 }
 
@@ -273,7 +278,7 @@ fn is_level(world: &World) -> bool {
 }
 
 /// Waits for a condition, as long as a healthy cluster may take; false when it does not come.
-async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
+pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
     let since = Instant::now();
     while !holds() {
         if since.elapsed() > PATIENCE || world.ledger.has_failed() {

@@ -120,13 +120,13 @@ async fn carry(wire: Wire, request: http::Request<Body>) -> Result<http::Respons
         return Err(Status::unavailable("the call was lost"));
     }
     let patience = timeout_of(&parts).unwrap_or(PATIENCE);
-    let up = wire.node.up().ok_or_else(|| Status::unavailable("connection refused"))?;
+    let up = wire.node.listening().ok_or_else(|| Status::unavailable("connection refused"))?;
     let first = deliver(&up, parts.clone(), bytes.clone());
     if fate.doubled {
         let node = Arc::clone(&wire.node);
         tokio::spawn(async move {
             sleep(fate.again_after).await;
-            if let Some(up) = node.up() {
+            if let Some(up) = node.listening() {
                 // Nobody waits for the second answer.
                 drop(deliver(&up, parts, bytes).1.await);
             }

@@ -153,7 +153,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
     let node = cluster.id_of(1).await;
     done(&cluster.cli(2, &["leave", "n1"]));
     let ended = cluster.node(1).wait_end(TIME).await;
-    assert!(!ended.success(), "{ended}");
+    assert!(ended.success(), "{ended}");
     let members = json(&cluster.cli(2, &["members", "-o", "json"]), 0);
     let gone = members.as_array().and_then(|all| all.iter().find(|member| member["id"] == node)).expect("listed");
     assert_eq!(gone["state"], "removed");

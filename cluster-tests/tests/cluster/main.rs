@@ -24,6 +24,7 @@ mod refusals;
 mod release;
 mod side_channels;
 mod stalls;
+mod stopping;
 
 use std::process::Output;
 

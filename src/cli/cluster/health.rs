@@ -48,7 +48,7 @@ pub(super) fn problems(view: &ClusterView) -> Vec<String> {
     let nodes = view.present().filter_map(|node| match node.health.as_str() {
         "ready" => None,
         "shedding" => Some(format!("node {} sheds load: {}", node.id, node.shedding)),
-        "starting" => Some(format!("node {} is not ready", node.id)),
+        "starting" => Some(format!("node {} is not ready: {}", node.id, node.unready_reason)),
         other => Some(format!("node {} is {other}", node.id)),
     });
     let groups = view.groups.iter().flat_map(|group| group_problems(view, group));
@@ -67,6 +67,9 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     if !group.quarantined.is_empty() {
         let nodes = list(&group.quarantined);
         problems.push(format!("{name}: node {nodes} lost entries that it had acknowledged; replace it under a new id"));
+    }
+    for (node, entries) in &group.far_behind {
+        problems.push(format!("{name}: the replica on node {node} is {entries} entries behind"));
     }
     let answering = group.voters.iter().filter(|voter| group.replicas.contains_key(voter)).count();
     if group.kind == "shard" {
@@ -190,11 +193,31 @@ pub(super) mod tests {
             status.nodes.get(&id).and_then(|reply| reply.node.clone()).expect("there")
         };
         let shedding = NodeStatus { shedding: "the disk is nearly full".into(), ..node(&mut status, 1) };
-        let starting = NodeStatus { ready: false, ..node(&mut status, 2) };
-        for (id, changed) in [(1, shedding), (2, starting)] {
+        let starting = NodeStatus { ready: false, unready_reason: "it is behind".into(), ..node(&mut status, 2) };
+        let stopping = NodeStatus { ready: false, stopping: true, ..node(&mut status, 3) };
+        for (id, changed) in [(1, shedding), (2, starting), (3, stopping)] {
             status.nodes.get_mut(&id).expect("there").node = Some(changed);
         }
-        assert_eq!(problems_of(status), ["node 1 sheds load: the disk is nearly full", "node 2 is not ready"]);
+        assert_eq!(
+            problems_of(status),
+            ["node 1 sheds load: the disk is nearly full", "node 2 is not ready: it is behind", "node 3 is stopping"]
+        );
+    }
+
+    #[test]
+    fn a_replica_that_lacks_many_entries_or_needs_a_snapshot_is_named() {
+        let problems = |last_index, purged_index, matched: [u64; 2]| {
+            let mut status = three_nodes();
+            let leader = status.nodes.get_mut(&1).and_then(|node| node.groups.get_mut(1)).expect("the shard");
+            (leader.last_index, leader.purged_index) = (last_index, purged_index);
+            leader.matched = [2, 3].into_iter().zip(matched).collect();
+            problems_of(status)
+        };
+        assert_eq!(problems(5_000, 0, [5_000, 4_900]), Vec::<String>::new());
+        assert_eq!(problems(5_000, 0, [5_000, 100]), ["shard 2: the replica on node 3 is 4900 entries behind"]);
+        assert_eq!(problems(50, 30, [20, 50]), ["shard 2: the replica on node 2 is 30 entries behind"]);
+        // Just after an election.
+        assert_eq!(problems(10, 5, [0, 0]), Vec::<String>::new());
     }
 
     #[test]

@@ -17,6 +17,9 @@ use serde::Serialize;
 use super::{health, table};
 use crate::meta::META_GROUP;
 
+/// A replica that lacks more entries is far behind: a busy shard commits about this many in a second.
+const LAG_ENTRIES_MAX: u64 = 1_000;
+
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterView {
     pub(super) cluster_id: String,
@@ -37,8 +40,10 @@ pub(super) struct NodeView {
     pub(super) name: String,
     /// joining, active, draining, leaving, removed
     pub(super) state: String,
-    /// ready, starting, shedding, unreachable; `-` for a removed member
+    /// ready, starting, stopping, shedding, unreachable; `-` for a removed member
     pub(super) health: String,
+    /// Why the node is not ready; empty when it is, or is unreachable.
+    pub(super) unready_reason: String,
     pub(super) shedding: String,
     pub(super) api_address: String,
     pub(super) internal_address: String,
@@ -75,6 +80,8 @@ pub(super) struct GroupView {
     pub(super) quarantined_workflows: u64,
     /// Last index of the leader's log.
     pub(super) last_index: u64,
+    /// By node: the entries that a responding voter lacks, if it is too far behind to take part in commits soon.
+    pub(super) far_behind: BTreeMap<u64, u64>,
     /// By node that answers: applied index and the hash of what is applied.
     pub(super) replicas: BTreeMap<u64, ReplicaView>,
 }
@@ -160,6 +167,7 @@ impl NodeView {
         let health = match &node {
             _ if member.state() == State::Removed => "-",
             None => "unreachable",
+            Some(node) if node.stopping => "stopping",
             Some(node) if !node.ready => "starting",
             Some(node) if !node.shedding.is_empty() => "shedding",
             Some(_) => "ready",
@@ -173,6 +181,7 @@ impl NodeView {
             name: member.name.clone(),
             state: state_name(member.state()).to_string(),
             health: health.to_string(),
+            unready_reason: node.unready_reason,
             shedding: node.shedding,
             api_address: member.api_address.clone(),
             internal_address: member.internal_address.clone(),
@@ -213,8 +222,11 @@ impl GroupView {
         let replica = |(node, group): &(u64, &GroupStatus)| {
             (*node, ReplicaView { applied_index: group.applied_index, state_hash: group.state_hash })
         };
+        let far_behind = reports.iter().filter(|_| leader.is_some());
+        let far_behind = far_behind.filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?))).collect();
         Self {
             id,
+            far_behind,
             kind: if id == META_GROUP { "meta" } else { "shard" },
             first_slot: shard.map_or(best.first_slot, |shard| shard.first_slot),
             end_slot: shard.map_or(best.end_slot, |shard| shard.end_slot),
@@ -232,6 +244,15 @@ impl GroupView {
             replicas: reports.iter().map(replica).collect(),
         }
     }
+}
+
+/// The entries that a voter lacks, if they are many or it needs a snapshot.
+fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> {
+    // A new leader has not learned yet how much the others hold.
+    let held = leader.matched.get(&node).copied().unwrap_or(0).max(own.applied_index);
+    let lag = leader.last_index.saturating_sub(held);
+    let is_follower = node != leader.leader && leader.voters.contains(&node) && !leader.quarantined.contains(&node);
+    (is_follower && (lag > LAG_ENTRIES_MAX || held < leader.purged_index)).then_some(lag)
 }
 
 /// What a node reports of a shard that it leads.

@@ -33,9 +33,9 @@ use bristlecone_proto::admin::{
     ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
     UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
 };
-use bristlecone_proto::node::{SetMemberState, meta_call};
+use bristlecone_proto::node::{Done, SetMemberState, StopPhase, meta_call, request};
 use bristlecone_proto::record::member::State;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::{Result, call::Call, status};
@@ -47,6 +47,10 @@ const STATUS_TIME: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// A wait ends this long before the caller's deadline, so that its answer arrives in time.
 const ANSWER_TAIL: Duration = Duration::from_millis(500);
+/// The part of a call's time that is kept for the removal of a node that is slow to stop.
+const REMOVAL_TIME: Duration = Duration::from_secs(3);
+/// How long a node that removes itself lets its other calls finish first.
+const OWN_CALLS_TIME: Duration = Duration::from_secs(1);
 
 /// The service of a node that is a member.
 #[derive(Debug, Clone)]
@@ -64,10 +68,27 @@ impl Admin {
         self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
-    /// Removes a member for good, unless a concurrent removal has made the survey obsolete.
+    /// Removes a member for good, unless a concurrent removal has made the survey obsolete. A running node is stopped
+    /// in order first: once it is removed, the others reject its connections and it can finish nothing.
     async fn remove(&self, node_id: u64, survey: &quorum::Survey, deadline: Instant) -> Result<()> {
+        if survey.responds(node_id) {
+            let stopped_by = deadline.checked_sub(REMOVAL_TIME).unwrap_or(deadline);
+            drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
+        }
         let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: survey.others(node_id) };
         self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+    }
+
+    async fn retire(&self, node_id: u64, deadline: Instant) {
+        let parts = self.cluster.parts();
+        if node_id == parts.me {
+            // The stop waits for this very call, so the call cannot wait for the whole stop.
+            parts.health.retire(StopPhase::Closing).await;
+            sleep(OWN_CALLS_TIME).await;
+        } else {
+            // The node may exit before its response has left.
+            drop(parts.peers.ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+        }
     }
 
     /// The state of a member that is still one.

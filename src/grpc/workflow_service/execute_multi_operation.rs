@@ -13,8 +13,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
-use crate::grpc::updates::prepared;
-use crate::grpc::{Edge, Result, check, errors};
+use crate::grpc::updates::{no_wait, prepared};
+use crate::grpc::{Edge, Result, check};
 
 pub async fn handle(
     edge: Edge,
@@ -44,8 +44,8 @@ pub async fn handle(
     let chain = chain_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _place = edge.wait_in(&request.namespace)?;
-    let executed = edge.cluster().update_with_start(&chain, both, call.answer_by());
-    edge.unless_draining(executed).await.unwrap_or_else(|| Err(errors::stopping()))
+    let execute = |both| edge.cluster().update_with_start(&chain, both, call.answer_by());
+    edge.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
 
 fn start_and_update(

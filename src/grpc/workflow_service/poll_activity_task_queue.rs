@@ -27,7 +27,6 @@ pub async fn handle(
             tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
         },
     )?;
-    let poll = edge.cluster().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until);
-    let task = edge.unless_draining(poll).await.transpose()?.flatten();
+    let task = edge.cluster().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -25,7 +25,6 @@ pub async fn handle(edge: Edge, call: Call, request: PollNexusTaskQueueRequest) 
     let namespace = &waiting.namespace.record;
     // The poll does not depend on it.
     drop(edge.note_workers(namespace, request.worker_heartbeat));
-    let poll = edge.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until);
-    edge.unless_draining(poll).await.transpose()?;
+    edge.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
     Ok(PollNexusTaskQueueResponse::default())
 }

@@ -7,7 +7,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
-use crate::grpc::{Edge, Result, check, errors};
+use crate::grpc::updates::no_wait;
+use crate::grpc::{Edge, Result, check};
 
 pub async fn handle(
     edge: Edge,
@@ -22,6 +23,6 @@ pub async fn handle(
     let execution = check::execution(reference.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
     let chain = chain_id(&namespace.record, &execution.workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let poll = edge.cluster().poll_update(&chain, request, call.answer_by());
-    edge.unless_draining(poll).await.unwrap_or_else(|| Err(errors::stopping()))
+    let poll = |request| edge.cluster().poll_update(&chain, request, call.answer_by());
+    edge.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

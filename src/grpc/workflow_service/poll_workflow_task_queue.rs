@@ -33,7 +33,6 @@ pub async fn handle(
         let message = format!("Binary {} already marked as bad deployment.", request.binary_checksum);
         return Err(reply::invalid_argument(message));
     }
-    let poll = edge.cluster().poll_workflow_task(namespace, waiting.poll, waiting.until);
-    let task = edge.unless_draining(poll).await.transpose()?.flatten();
+    let task = edge.cluster().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

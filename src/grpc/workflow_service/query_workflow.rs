@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
-use crate::grpc::{Edge, Result, check};
+use crate::grpc::{Edge, Result, check, errors};
 
 pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
     let namespace = edge.namespace(&request.namespace)?;
@@ -23,7 +23,8 @@ pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Re
     }
     let chain = chain_id(&namespace.record, &execution.workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let answer = edge.cluster().query(&chain, request, call.answer_by()).await;
+    let query = edge.cluster().query(&chain, request, call.answer_by());
+    let answer = edge.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
     answer.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),
         _ => rejection,

@@ -30,7 +30,8 @@ pub async fn handle(
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &edge.cluster().settings().core)
         .map_err(reply::invalid_argument)?;
-    if !call.takes_eager_activities {
+    // If a stop takes the shard's quorum, this call may commit although the worker never gets the response.
+    if !call.takes_eager_activities || edge.cluster().parts().queues.is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }
     check::note_types_in_commands(&mut request.commands, &namespace.record, &edge.cluster().meta());

@@ -6,8 +6,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
-use crate::grpc::updates::prepared;
-use crate::grpc::{Edge, Result, errors};
+use crate::grpc::updates::{no_wait, prepared};
+use crate::grpc::{Edge, Result};
 
 pub async fn handle(
     edge: Edge,
@@ -18,6 +18,6 @@ pub async fn handle(
     let (request, workflow_id) = prepared(&edge, request)?;
     let chain = chain_id(&namespace.record, &workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let update = edge.cluster().update_workflow(&chain, request, call.answer_by());
-    edge.unless_draining(update).await.unwrap_or_else(|| Err(errors::stopping()))
+    let update = |request| edge.cluster().update_workflow(&chain, request, call.answer_by());
+    edge.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

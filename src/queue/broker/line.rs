@@ -70,6 +70,11 @@ impl Line {
         }
     }
 
+    pub fn remove_node(&mut self, node: u64) {
+        self.ids.retain(|(at, _)| *at != node);
+        self.waiting.retain(|waiting| waiting.poll.node_id != node);
+    }
+
     pub fn expire(&mut self, now: Instant) {
         self.waiting.retain(|waiting| {
             if waiting.until <= now {

@@ -9,10 +9,12 @@
 //! b5_linear.rs     one order of all calls                         b6_timers.rs     never early, hardly late
 //! b9_isolation.rs  namespaces are isolated                        b10_limits.rs    no input poisons a shard
 //! replay.rs        the past decides the same again                b11_copies.rs    a copied disk does no harm
+//! b12_stops.rs     an orderly stop strands no activity
 //! ```
 
 pub(crate) mod b10_limits;
 pub(crate) mod b11_copies;
+pub(crate) mod b12_stops;
 pub mod b1_durable;
 pub mod b2_histories;
 pub mod b2_listings;

@@ -1,0 +1,401 @@
+//! Planned stops and restarts are invisible to users, and signals do nothing by surprise.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::cluster::{HEAL_TIME, leader_of};
+use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::node::{Becomes, Place, free_port};
+use bristlecone_cluster_tests::raw::Raw;
+use bristlecone_cluster_tests::scrape::get;
+use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy};
+use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
+use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeNamespaceRequest, GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest,
+    PollWorkflowExecutionUpdateRequest, StartActivityExecutionRequest, UpdateWorkflowExecutionRequest,
+};
+use bristlecone_proto::temporal::api::{enums, update};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use http::uri::PathAndQuery;
+use parking_lot::Mutex;
+use prost::Message;
+use rustix::process::Signal;
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::JoinSet;
+use tonic::client::Grpc;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request};
+
+use super::isolation::{queue, update_request};
+use super::{done, stdout};
+
+const TIME: Duration = Duration::from_secs(60);
+/// Several, so that every node brokers some.
+const QUEUES: usize = 6;
+const POLLERS: usize = 60;
+const BACKLOG: usize = 240;
+/// A response of the gRPC health service, encoded.
+const SERVING: &[u8] = &[8, 1];
+const NOT_SERVING: &[u8] = &[8, 2];
+
+/// Starts a cluster whose nodes have a metrics port and these flags; also returns the ports.
+async fn start_with_probes(name: &str, count: usize, flags: &[&str]) -> (Cluster, Vec<u16>) {
+    let mut cluster = Cluster::unstarted(name, count);
+    let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
+    for (number, port) in (1..).zip(&ports) {
+        cluster.node(number).flags = vec!["--metrics-port".into(), port.to_string()];
+        cluster.node(number).flags.extend(flags.iter().map(ToString::to_string));
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    (cluster, ports)
+}
+
+async fn wait_for_log(node: &Node, text: &str) {
+    until(text, TIME, || async { if node.log().contains(text) { Ok(()) } else { Err(node.log()) } }).await;
+}
+
+/// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested.
+async fn assert_clean_exit(node: &mut Node) {
+    let status = node.wait_end(TIME).await;
+    let log = node.log();
+    assert!(status.success(), "{status}: {log}");
+    let (_, stop) = log.rsplit_once("stop requested").expect("the stop is logged");
+    assert!(!stop.contains(" WARN ") && !stop.contains(" ERROR "), "{stop}");
+}
+
+/// Activities with a single attempt and a timeout of an hour, and workers that only note what they receive.
+struct Backlog {
+    addresses: Vec<String>,
+    started: usize,
+    received: Arc<Mutex<BTreeMap<String, u32>>>,
+    pollers: JoinSet<()>,
+}
+
+impl Backlog {
+    /// Starts a backlog, and returns once polls through `first` are in the middle of taking it.
+    async fn begin(&mut self, first: &[usize]) {
+        let api = Api::new(&self.addresses);
+        let start = |number: usize| {
+            let request = StartActivityExecutionRequest {
+                namespace: NAMESPACE.into(),
+                activity_id: format!("a{number}"),
+                request_id: format!("a{number}"),
+                activity_type: Some(ActivityType { name: "A".into() }),
+                task_queue: queue(&format!("q{}", number % QUEUES)),
+                start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
+                retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..RetryPolicy::default() }),
+                ..Default::default()
+            };
+            api.call(request, |mut client, request| async move { client.start_activity_execution(request).await })
+        };
+        let starts = stream::iter(self.started..self.started + BACKLOG).map(start).buffer_unordered(32);
+        starts.for_each(|started| async { drop(started.expect("started")) }).await;
+        let underway = self.started + BACKLOG / 10;
+        self.started += BACKLOG;
+
+        let apis = Api::each_first(&self.addresses);
+        let reached = Arc::new(Semaphore::new(0));
+        for poller in 0..POLLERS {
+            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_times(TIME, TIME);
+            let (received, reached) = (Arc::clone(&self.received), Arc::clone(&reached));
+            self.pollers.spawn(async move {
+                let task_queue = queue(&format!("q{}", poller % QUEUES));
+                let poll =
+                    PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+                loop {
+                    let polled = api.call(poll.clone(), |mut client, request| async move {
+                        client.poll_activity_task_queue(request).await
+                    });
+                    let Some(task) = polled.await.ok().filter(|task| !task.task_token.is_empty()) else { continue };
+                    let mut received = received.lock();
+                    *received.entry(task.activity_id).or_default() += 1;
+                    reached.add_permits(usize::from(received.len() >= underway));
+                }
+            });
+        }
+        drop(within("the first tasks", TIME, reached.acquire()).await);
+    }
+
+    /// Waits until every activity was received exactly once, then ends the polls.
+    async fn finish(&mut self, cluster: &Cluster) {
+        until("every activity at a worker", TIME, || async {
+            let received = self.received.lock().len();
+            ensure!(received == self.started, "{} activities are stranded", self.started - received);
+            Ok(())
+        })
+        .await;
+        assert!(self.received.lock().values().all(|times| *times == 1), "an attempt was delivered twice");
+        self.pollers.shutdown().await;
+        // A task that met a cancelled poll on its way out would be lost by this test, not by the stop.
+        until("the end of the polls", TIME, || async {
+            let status = cluster.status().await?;
+            ensure!(status.nodes.values().flat_map(|reply| &reply.node).all(|node| node.polls == 0));
+            Ok(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_kind_of_stop_strands_an_activity() {
+    let (mut cluster, _) = start_with_probes("strand", 3, &[]).await;
+    let mut backlog =
+        Backlog { addresses: cluster.addresses(), started: 0, received: Arc::default(), pollers: JoinSet::new() };
+
+    // The other nodes are slow for a moment, so that claims for the stopping node's polls are under way. It leads
+    // nothing, so it has no other reason to wait for them.
+    done(&cluster.cli(1, &["drain", "n1"]));
+    backlog.begin(&[1]).await;
+    cluster.node(2).pause();
+    cluster.node(3).pause();
+    cluster.node(1).signal(Signal::TERM);
+    pass(Duration::from_millis(300)).await;
+    cluster.node(2).resume();
+    cluster.node(3).resume();
+    backlog.finish(&cluster).await;
+    assert_clean_exit(cluster.node(1)).await;
+    cluster.node(1).start().expect("the program starts");
+    done(&cluster.cli(2, &["undrain", "n1"]));
+    cluster.wait_healthy().await;
+
+    // A node that leads, brokers and holds polls.
+    for round in 0..if is_full() { 12 } else { 1 } {
+        let (victim, other) = (round % 3 + 1, (round + 1) % 3 + 1);
+        let logged = cluster.node(other).log().len();
+        backlog.begin(&[victim, victim, other]).await;
+        cluster.node(victim).signal(Signal::TERM);
+        backlog.finish(&cluster).await;
+        assert_clean_exit(cluster.node(victim)).await;
+        cluster.node(victim).start().expect("the program starts");
+        cluster.wait_healthy().await;
+        let log = cluster.node(other).log().split_off(logged);
+        assert!(!log.contains("ready=false"), "the readiness of another node flapped: {log}");
+    }
+
+    // All nodes at once, and then one after another, so that the last has no quorum.
+    for at_once in [true, false] {
+        backlog.begin(if at_once { &[1, 2, 3] } else { &[3] }).await;
+        for number in 1..=3 {
+            cluster.node(number).signal(if at_once { Signal::INT } else { Signal::TERM });
+            if !at_once {
+                assert!(cluster.node(number).wait_end(TIME).await.success());
+            }
+        }
+        for number in (1..=3).filter(|_| at_once) {
+            assert_clean_exit(cluster.node(number)).await;
+        }
+        cluster.start_all();
+        backlog.finish(&cluster).await;
+        cluster.wait_healthy().await;
+    }
+
+    // Removed through another node, and through itself.
+    for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2"])] {
+        backlog.begin(&[victim]).await;
+        done(&tokio::task::block_in_place(|| cluster.cli(through, command)));
+        assert!(cluster.node(victim).wait_end(TIME).await.success());
+        backlog.finish(&cluster).await;
+        cluster.forget(victim);
+        cluster.wait_healthy().await;
+    }
+}
+
+/// A client for raw messages that is ready for a call.
+async fn raw(channel: &Channel) -> Grpc<Channel> {
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.expect("connected");
+    grpc
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
+    let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "5s"]).await;
+    let address = cluster.address(1);
+    let api = Api::once(&address).with_times(TIME, Duration::ZERO);
+    api.start("w", "W", "nobody-polls-this", &(), "w").await.expect("started");
+    let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
+
+    let path = PathAndQuery::from_static("/grpc.health.v1.Health/Watch");
+    let watch = raw(&channel).await.server_streaming(Request::new(Bytes::new()), path, Raw).await;
+    let mut watch = watch.expect("a stream").into_inner();
+    assert_eq!(watch.message().await.expect("a status").as_deref(), Some(SERVING));
+
+    // A call whose message arrives only after the port has closed.
+    let (send_message, message) = oneshot::channel::<Bytes>();
+    let mut grpc = raw(&channel).await;
+    let slow = tokio::spawn(async move {
+        let path = PathAndQuery::from_static("/temporal.api.workflowservice.v1.WorkflowService/DescribeNamespace");
+        let message = stream::once(async { message.await.unwrap_or_default() });
+        grpc.client_streaming(Request::new(message), path, Raw).await
+    });
+
+    let client = WorkflowServiceClient::new(channel);
+    let (mut poller, mut reader, mut updater) = (client.clone(), client.clone(), client);
+    let mut poll = Request::new(PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue("empty"),
+        ..Default::default()
+    });
+    poll.set_timeout(TIME);
+    let poll = tokio::spawn(async move { poller.poll_activity_task_queue(poll).await });
+    let read = GetWorkflowExecutionHistoryRequest {
+        namespace: NAMESPACE.into(),
+        execution: Some(execution("w", "")),
+        wait_new_event: true,
+        history_event_filter_type: enums::v1::HistoryEventFilterType::CloseEvent.into(),
+        ..Default::default()
+    };
+    let read = tokio::spawn(async move { reader.get_workflow_execution_history(read).await });
+    let change = UpdateWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: Some(execution("w", "")),
+        request: Some(update_request()),
+        ..Default::default()
+    };
+    let change = tokio::spawn(async move { updater.update_workflow_execution(change).await });
+    let update_ref = update::v1::UpdateRef { workflow_execution: Some(execution("w", "")), update_id: "u".into() };
+    let admitted = PollWorkflowExecutionUpdateRequest {
+        namespace: NAMESPACE.into(),
+        update_ref: Some(update_ref),
+        ..Default::default()
+    };
+    until("the update's admission", TIME, || {
+        api.call(
+            admitted.clone(),
+            |mut client, request| async move { client.poll_workflow_execution_update(request).await },
+        )
+    })
+    .await;
+
+    let signalled = tokio::time::Instant::now();
+    cluster.node(1).signal(Signal::TERM);
+    assert_eq!(watch.message().await.expect("a status").as_deref(), Some(NOT_SERVING));
+    let unready = get(ports[0], "/readyz").await.expect_err("unready").to_string();
+    assert!(unready.contains("503") && unready.ends_with("the node is stopping"), "{unready}");
+    get(ports[0], "/healthz").await.expect("alive");
+    Api::once(&address).start("late", "W", "q", &(), "late").await.expect("it serves new connections during the delay");
+    // Supervisors repeat it.
+    cluster.node(1).signal(Signal::TERM);
+
+    until("a closed port", TIME, || async { TcpStream::connect(&address).await.err().ok_or("it is open") }).await;
+    assert!(signalled.elapsed() >= Duration::from_secs(5));
+    assert!(poll.await.expect("no panic").expect("an empty response").get_ref().task_token.is_empty());
+    assert!(!read.await.expect("no panic").expect("an empty page").get_ref().next_page_token.is_empty());
+    let describe = DescribeNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    send_message.send(describe.encode_to_vec().into()).expect("the call waits");
+    slow.await.expect("no panic").expect("the call is finished");
+    assert_eq!(change.await.expect("no panic").expect("the stage so far").get_ref().stage(), Stage::Admitted);
+    let ended = loop {
+        match watch.message().await {
+            Ok(status) => assert_eq!(status.as_deref(), Some(NOT_SERVING)),
+            Err(ended) => break ended,
+        }
+    };
+    assert_eq!(ended.code(), Code::Unavailable, "{ended}");
+    assert_clean_exit(cluster.node(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
+    let (mut cluster, ports) = start_with_probes("catch-up", 3, &[]).await;
+    let id = cluster.id_of(3).await;
+    assert!(cluster.node(3).stop().await.success());
+    let api = Api::new(&cluster.addresses()[..2]);
+    let input = "x".repeat(1 << 20);
+    for number in 0..if is_full() { 450 } else { 120 } {
+        let name = format!("missed-{number}");
+        api.start(&name, "W", "nobody-polls-this", &input, &name).await.expect("started");
+    }
+    let before = cluster.status_of(1).await.expect("answered");
+    let applied = |group| leader_of(&before, group).expect("a leader").1.applied_index;
+
+    cluster.node(3).start().expect("the program starts");
+    // Whichever says so first.
+    until("readiness or health", HEAL_TIME, || async {
+        let is_ready = get(ports[2], "/readyz").await.is_ok();
+        if is_ready || stdout(&cluster.cli(1, &["health"])) == "healthy\n" { Ok(()) } else { Err("neither") }
+    })
+    .await;
+    let status = until("its status", TIME, || cluster.status_of(3)).await;
+    for group in &status.nodes[&id].groups {
+        assert!(group.applied_index >= applied(group.group_id), "{group:?} is behind {}", applied(group.group_id));
+    }
+
+    // Without a quorum it says why it is not ready, and still stops in order.
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    until("the reason", TIME, || async {
+        let answer = format!("{:?}", get(ports[2], "/readyz").await);
+        if answer.contains("not in contact with a quorum") { Ok(()) } else { Err(answer) }
+    })
+    .await;
+    assert!(cluster.node(3).stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signals_neither_kill_nor_suspend_a_node() {
+    const HARMLESS: [Signal; 14] = [
+        Signal::HUP,
+        Signal::USR1,
+        Signal::USR2,
+        Signal::PIPE,
+        Signal::ALARM,
+        Signal::VTALARM,
+        Signal::PROF,
+        Signal::IO,
+        Signal::XCPU,
+        Signal::XFSZ,
+        Signal::TSTP,
+        Signal::TTIN,
+        Signal::TTOU,
+        Signal::WINCH,
+    ];
+    let mut cluster = Cluster::unstarted("signals", 1);
+    let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
+    std::fs::write(&file, "").expect("written");
+    cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
+    let joining = cluster.create(Place::local(), Becomes::Member { seeds: vec![Place::local().internal] });
+    let unjoined = cluster.create(Place::local(), Becomes::Unjoined);
+    cluster.start_all();
+
+    // While starting: one node cannot reach its seed, and one waits to be told a seed.
+    for number in [joining, unjoined] {
+        let address = cluster.address(number);
+        until("an open port", TIME, || TcpStream::connect(&address)).await;
+        for signal in HARMLESS {
+            cluster.node(number).signal(signal);
+        }
+        cluster.node(number).signal(if number == joining { Signal::TERM } else { Signal::QUIT });
+        assert!(cluster.node(number).wait_end(TIME).await.success());
+        cluster.forget(number);
+    }
+
+    cluster.wait_healthy().await;
+    std::fs::write(&file, "frontend.shutdownFailHealthCheckDuration:\n- value: 1h\n").expect("written");
+    for signal in HARMLESS {
+        cluster.node(1).signal(signal);
+    }
+    wait_for_log(cluster.node(1), "SIGHUP: reloading").await;
+    wait_for_log(cluster.node(1), "the dynamic configuration has changed").await;
+    Api::once(&cluster.address(1)).start("w", "W", "q", &(), "w").await.expect("it serves");
+
+    // The stop would take an hour, which Ctrl-C cuts short.
+    cluster.node(1).signal(Signal::QUIT);
+    wait_for_log(cluster.node(1), "delay=3600s").await;
+    until("a stopping node", TIME, || async {
+        let health = stdout(&cluster.cli(1, &["health"]));
+        if health.contains("node 1 is stopping") { Ok(()) } else { Err(health) }
+    })
+    .await;
+    cluster.node(1).signal(Signal::INT);
+    assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(130));
+}

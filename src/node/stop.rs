@@ -1,0 +1,179 @@
+//! The orderly stop of a node.
+//!
+//! # Contract
+//! Each step has a deadline, so by default a stop ends within 24 seconds after the delay, with or without a quorum. A step that
+//! runs out of time logs a warning, and what it leaves undone is recovered as after a crash. Other nodes follow the
+//! phases (`StopPhase`), which are announced with the clock readings.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bristlecone_proto::node::StopPhase;
+use bristlecone_raft::Group;
+use bristlecone_storage::planted::{self, Bug};
+use futures::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::{Env, Node, failure, keeper};
+use crate::cluster::Cluster;
+use crate::grpc::Edge;
+use crate::in_flight::{InFlight, wait_until};
+
+// Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.
+const TRANSFERRED_BY: Duration = Duration::from_secs(4);
+const WITHDRAWN_BY: Duration = Duration::from_secs(7);
+/// This and the later deadlines move if calls are given more than [`CALLS_TIME_DEFAULT`].
+const CALLS_FINISHED_BY: Duration = Duration::from_millis(17_500);
+const DRAINED_BY: Duration = Duration::from_secs(20);
+const FLUSHED_BY: Duration = Duration::from_secs(23);
+
+/// What the listener gives calls unless `frontend.shutdownDrainDuration` is set.
+const CALLS_TIME_DEFAULT: Duration = Duration::from_secs(10);
+/// How long a shard may take to commit its last batch.
+const LAST_BATCH_TIME: Duration = Duration::from_secs(1);
+/// Between the GOAWAY and the end of the polls, so that clients send their next polls on a new connection.
+const GOAWAY_LEAD: Duration = Duration::from_millis(20);
+/// Lets the last messages to other nodes leave.
+const LINGER: Duration = Duration::from_millis(20);
+const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a stop has to wait for besides the task queues.
+#[derive(Debug)]
+pub(super) struct Running {
+    /// Closed when the API listener has closed its last connection.
+    pub listener: oneshot::Receiver<()>,
+    pub batch_workers: InFlight,
+}
+
+impl Node {
+    /// How long the node is configured to stay unready and serving before it drains.
+    pub fn shutdown_delay(&self) -> Duration {
+        let by_key = || Duration::from_millis(self.cluster.settings().edge.shutdown_delay_ms.unsigned_abs());
+        self.config.shutdown_delay.unwrap_or_else(by_key)
+    }
+
+    /// Stops in order: fails readiness checks, serves for `delay`, transfers leaderships, withdraws polls, sends GOAWAY,
+    /// finishes calls and task deliveries, and flushes storage.
+    ///
+    /// # Errors
+    /// Storage or a background task failed meanwhile. The process has to end at once.
+    pub async fn stop(self, delay: Duration) -> Result<(), String> {
+        let Self { env, cluster, mut fatal, service, running, .. } = self;
+        let flushed_by = tokio::select! {
+            biased;
+            reason = failure(&mut fatal, &env) => return Err(reason),
+            by = drain(&cluster, &env, service.edge(), running, delay) => by,
+        };
+        close_storage(&cluster, flushed_by).await;
+        env.tasks.stop();
+        Ok(())
+    }
+}
+
+/// Returns the deadline for closing storage.
+async fn drain(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, delay: Duration) -> Instant {
+    announce(cluster, StopPhase::Unready);
+    edge.set_serving(false).await;
+    sleep(delay).await;
+    cluster.parts().peers.tick_now();
+
+    let began = Instant::now();
+    let calls_time = Duration::from_millis(cluster.settings().edge.connections.drain_ms.unsigned_abs());
+    let extended = began + calls_time.saturating_sub(CALLS_TIME_DEFAULT);
+    announce(cluster, StopPhase::TransferringLeadership);
+    let finish = async {
+        step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(cluster).is_empty())).await;
+        if planted::has(Bug::PollsNotWithdrawn) {
+            env.stop_serving();
+            return cluster.parts().queues.end_all_polls();
+        }
+        announce(cluster, StopPhase::Withdrawing);
+        step("withdrawing polls", began + WITHDRAWN_BY, cluster.parts().queues.withdraw()).await;
+        finish_calls(cluster, env, edge, running, extended).await;
+        announce(cluster, StopPhase::Drained);
+        // When several nodes stop at once, the others need this one's vote to finish their calls.
+        drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(cluster))).await);
+    };
+    tokio::select! {
+        biased;
+        never = keep_transferring(cluster) => match never {},
+        () = finish => extended + FLUSHED_BY,
+    }
+}
+
+async fn finish_calls(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, began: Instant) {
+    let queues = &cluster.parts().queues;
+    env.stop_serving();
+    announce(cluster, StopPhase::Closing);
+    sleep(GOAWAY_LEAD).await;
+    queues.end_all_polls();
+    edge.drain();
+    let calls = async {
+        drop(running.listener.await);
+        running.batch_workers.barrier().await;
+    };
+    step("finishing calls", began + CALLS_FINISHED_BY, calls).await;
+    // A node that has removed itself has no peers left.
+    if cluster.meta().present_members().any(|member| member.node_id == cluster.parts().me) {
+        step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
+    }
+}
+
+/// Transfers every leadership, also one that an election brings back later.
+async fn keep_transferring(cluster: &Cluster) -> Infallible {
+    loop {
+        let transfers = transfers(cluster).into_iter().map(|(group, to)| async move {
+            if let Err(rejection) = cluster.hand_over(group, to).await {
+                tracing::info!(group, reason = rejection.message, "leadership transfer failed; will retry");
+            }
+        });
+        join_all(transfers).await;
+        sleep(TRANSFER_PAUSE).await;
+    }
+}
+
+/// The groups that this node leads and that another node can take, each with that node.
+fn transfers(cluster: &Cluster) -> Vec<(u64, u64)> {
+    let (parts, view) = (cluster.parts(), cluster.meta());
+    let transfer = |group: &Group| Some((group.id(), keeper::successor(parts, &view, group)?));
+    parts.groups.0.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
+}
+
+fn is_other_draining(cluster: &Cluster) -> bool {
+    let peers = &cluster.parts().peers;
+    cluster.meta().present_members().any(|member| {
+        let phase = peers.stop_phase(member.node_id);
+        phase != StopPhase::Running && phase != StopPhase::Drained && !peers.is_silent(member.node_id)
+    })
+}
+
+async fn close_storage(cluster: &Cluster, deadline: Instant) {
+    let parts = cluster.parts();
+    // A shard that no other node could take commits what it has decided, so that workflow tasks survive the restart.
+    let shards = parts.shards.all();
+    for shard in &shards {
+        shard.set_stopped(true);
+    }
+    drop(timeout(LAST_BATCH_TIME, wait_until(|| shards.iter().all(|shard| !*shard.leads().borrow()))).await);
+    sleep(LINGER).await;
+    let close = async {
+        if let Err(error) = parts.groups.0.shutdown().await {
+            tracing::warn!(%error, "the rows are not flushed; the log has them");
+        }
+        parts.groups.0.log().close().await;
+    };
+    step("flushing storage", deadline, close).await;
+}
+
+fn announce(cluster: &Cluster, phase: StopPhase) {
+    tracing::info!(?phase, "stopping");
+    cluster.parts().health.set_stop_phase(phase);
+    keeper::tell(cluster.parts(), &cluster.meta());
+}
+
+async fn step(name: &str, deadline: Instant, work: impl Future<Output = ()>) {
+    if timeout_at(deadline, work).await.is_err() {
+        tracing::warn!(step = name, "a step of the stop timed out; continuing");
+    }
+}

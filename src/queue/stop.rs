@@ -1,0 +1,155 @@
+//! Task queues during an orderly stop, on the stopping node and on the others.
+//!
+//! # Contract
+//! When [`Queues::withdraw`] returns, every task that was started for a poll on this node has arrived here, and no
+//! other will be started. It asks all live members twice, because a match passes through two of them:
+//!
+//! 1. `withdraw_polls`: as brokers they drop this node's polls, and wait for the claims under way.
+//! 2. `flush_deliveries`: as shard leaders they finish their deliveries, and confirm that those have arrived.
+//!
+//! A shard that is about to lose its quorum starts no task: the entry could commit after the restart, when its poll is
+//! long gone.
+
+use std::time::Duration;
+
+use bristlecone_proto::node::{Done, StopPhase, request};
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::{CLAIM_TIME, Queues};
+use crate::in_flight::wait_until;
+
+/// How long a poll waits that arrives after the withdrawal. SDKs poll again at once after an empty response, so an
+/// immediate one would make them spin until they have seen the GOAWAY.
+const LATE_POLL_TIME: Duration = Duration::from_millis(200);
+/// How long after a stopping member was last seen a leader may still append entries that only it could commit.
+const DEPARTURE_TIME: Duration = Duration::from_secs(3);
+
+/// The members as task queues see them.
+#[derive(Debug)]
+pub(super) struct Members {
+    /// Those that respond, in ascending order; always includes this node.
+    pub live: Vec<u64>,
+    /// The live ones that have not withdrawn.
+    pub brokers: Vec<u64>,
+    /// When a live member was last seen to have withdrawn, if that was recent.
+    departure: Option<Instant>,
+}
+
+impl Members {
+    pub fn alone(me: u64) -> Self {
+        Self { live: vec![me], brokers: vec![me], departure: None }
+    }
+}
+
+impl Queues {
+    /// Withdraws this node's polls from all brokers, and moves the queues that it brokers to other members. The polls
+    /// keep waiting for deliveries until [`Queues::end_all_polls`]. The caller bounds the wait.
+    pub async fn withdraw(&self) {
+        *self.inner.withdrawn.write() = true;
+        self.inner.brokers.lock().close();
+        self.choose_brokers();
+        let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));
+        tokio::join!(own_claims, self.ask_others(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
+        tokio::join!(self.ask_others(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
+    }
+
+    /// Ends every waiting poll with an empty response. For a node that has withdrawn: brokers are not told.
+    pub fn end_all_polls(&self) {
+        self.inner.polls.end(|_, _| true);
+    }
+
+    /// Waits until the tasks that this node started have arrived at their polls' nodes, and the starts that it takes
+    /// back are undone. The caller bounds the wait.
+    pub async fn flush(&self) {
+        self.inner.starts.barrier().await;
+        // The request follows this node's deliveries, and also collects any that a slow withdrawal left behind.
+        self.ask_others(request::Kind::FlushDeliveries(Done {})).await;
+        self.inner.undos.barrier().await;
+    }
+
+    /// Serves `withdraw_polls` for a stopping node.
+    pub async fn serve_withdrawal(&self, node: u64) {
+        // The node's own announcement may have been lost.
+        self.note_stop_phase(node, self.inner.peers.stop_phase(node).max(StopPhase::Withdrawing));
+        self.inner.brokers.lock().withdraw(node);
+        wait_until(|| !self.inner.brokers.lock().has_claims(|of| of == node)).await;
+        self.inner.starts.barrier().await;
+    }
+
+    /// Serves `flush_deliveries` for a stopping node.
+    pub async fn serve_flush(&self, node: u64, deadline: Instant) {
+        self.inner.starts.barrier().await;
+        // Deliveries travel on this node's connection to the caller, and the response on another one.
+        drop(self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline).await);
+    }
+
+    /// Records the phase that another node announced. Its queues move at once when it withdraws.
+    pub fn note_stop_phase(&self, node: u64, phase: StopPhase) {
+        if self.inner.peers.set_stop_phase(node, phase) {
+            self.choose_brokers();
+        }
+    }
+
+    /// Whether some member is about to exit, or did a moment ago.
+    pub fn is_member_departing(&self) -> bool {
+        self.inner.members.read().departure.is_some()
+    }
+
+    /// Recomputes which members broker queues. If that changes, polls and offers go to their new brokers.
+    pub(super) fn choose_brokers(&self) {
+        let withdrawn = *self.inner.withdrawn.read();
+        let stays = |node: &u64| match *node == self.inner.me {
+            true => !withdrawn,
+            false => self.inner.peers.stop_phase(*node) < StopPhase::Withdrawing,
+        };
+        let changed = {
+            let mut members = self.inner.members.write();
+            let brokers: Vec<u64> = members.live.iter().copied().filter(stays).collect();
+            members.departure = match brokers.len() < members.live.len() {
+                true => Some(Instant::now()),
+                false => members.departure.filter(|seen| seen.elapsed() < DEPARTURE_TIME),
+            };
+            let changed = members.brokers != brokers;
+            members.brokers = brokers;
+            changed
+        };
+        if changed {
+            self.inner.brokers.lock().moved(Instant::now());
+            self.register_all();
+            self.inner.shards.reoffer();
+        }
+    }
+
+    /// Whether an orderly stop is about to leave a shard without a quorum.
+    pub(super) fn is_losing_quorum(&self, group_id: u64) -> bool {
+        if !self.is_member_departing() {
+            return false;
+        }
+        let voters = self.inner.shards.get(group_id).map(|shard| shard.group.status().voters).unwrap_or_default();
+        let members = self.inner.members.read();
+        voters.iter().filter(|voter| members.brokers.contains(voter)).count() <= voters.len() / 2
+    }
+
+    /// Until when a new poll may wait.
+    pub(super) fn limit_wait(&self, until: Instant) -> Instant {
+        if *self.inner.withdrawn.read() { until.min(Instant::now() + LATE_POLL_TIME) } else { until }
+    }
+
+    async fn ask_others(&self, question: request::Kind) {
+        let deadline = Instant::now() + CLAIM_TIME * 2;
+        let live = self.inner.members.read().live.clone();
+        let others = live.into_iter().filter(|node| *node != self.inner.me).map(|node| {
+            let answer = self.inner.peers.ask(node, question.clone(), deadline);
+            async move {
+                // A member that has crashed or hangs holds up the stop only until its silence shows.
+                tokio::select! {
+                    biased;
+                    _ = answer => {}
+                    () = wait_until(|| self.inner.peers.is_silent(node)) => {}
+                }
+            }
+        });
+        join_all(others).await;
+    }
+}
