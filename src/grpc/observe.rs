@@ -23,7 +23,7 @@ use super::{errors, status};
 /// Bytes of one request, before and after decompression.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// A call that names no deadline is given up after this; its handler ends it earlier.
-const CALL_TIME_MAX: Duration = Duration::from_secs(180);
+pub const CALL_TIME_MAX: Duration = Duration::from_secs(180);
 
 type Response = http::Response<Body>;
 

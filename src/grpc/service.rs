@@ -20,7 +20,7 @@ use tower::ServiceExt;
 
 use super::call::Call;
 use super::connections::{Client, Running, until_sent};
-use super::observe::Meter;
+use super::observe::{CALL_TIME_MAX, Meter};
 use super::rates::Quota;
 use super::rpcs::{RPCS, Rpc, methods};
 use super::upload::Uploads;
@@ -121,8 +121,8 @@ impl ApiService {
     }
 
     async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let deadline = Call::of(request.headers(), Instant::now()).deadline;
-        let Some(deadline) = deadline else { return self.serve_other(request).await };
+        let call = Call::of(request.headers(), Instant::now());
+        let deadline = call.deadline.unwrap_or(call.started + CALL_TIME_MAX);
         let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
         response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
     }

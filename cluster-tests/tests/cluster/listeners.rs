@@ -138,6 +138,15 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     wait_closed(port, "api", "handshake_timeout").await;
     wait_closed(port, "metrics", "handshake_timeout").await;
     assert!(quiet.is_served(1).await, "a client that completed its handshake may stay silent");
+
+    // More scrapers than the port has room for, none of which reads its response.
+    let mut hung = Vec::new();
+    for _ in 0..100 {
+        let mut stream = TcpStream::connect(&metrics).await.expect("it listens");
+        drop(stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").await);
+        hung.push(stream);
+    }
+    within("a probe", TIME, get(port, "/healthz")).await.expect("hung scrapers do not keep it out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
