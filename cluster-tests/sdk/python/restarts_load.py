@@ -9,12 +9,16 @@ import itertools
 import os
 import sys
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta, timezone
 
 from temporalio import activity, workflow
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, PollActivityTaskQueueRequest
 from temporalio.client import Client
 from temporalio.common import RetryPolicy
 from temporalio.runtime import MetricBuffer, Runtime, TelemetryConfig
+from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 QUEUE = "restarts-python"
@@ -55,10 +59,9 @@ def count_attempts(metrics: MetricBuffer) -> None:
         if update.metric.name in ("temporal_request", "temporal_long_request"):
             counts["gRPC attempts"] += int(update.value)
         elif update.metric.name in ("temporal_request_failure", "temporal_long_request_failure"):
-            # The SDK's HTTP/2 client notices a GOAWAY only with its next call, which it cancels without sending it.
-            # A call that is cut has another code.
-            if update.attributes["status_code"] == "CANCELLED":
-                counts["attempts not sent"] += int(update.value)
+            # The metrics do not tell a call that was cut from one that was never sent; run_plain_calls does.
+            if update.attributes["status_code"] == "TRANSPORT_ERROR":
+                counts["attempts without a response"] += int(update.value)
             else:
                 fail(f"{update.attributes['operation']} failed: {update.attributes['status_code']}")
 
@@ -72,6 +75,27 @@ async def run_workflows(client: Client, name: str, finishing: asyncio.Future[str
             counts["workflows"] += 1
         except Exception as error:
             fail(f"workflow {workflow_id} failed: {error!r}")
+
+
+async def run_plain_calls(client: Client, name: str) -> None:
+    """Keeps a long poll and a series of short calls on the connection, without the SDK's retries."""
+
+    async def repeat(rpc: Callable[..., Awaitable[object]], request: object) -> None:
+        while True:
+            try:
+                await rpc(request, retry=False, timeout=STALL_TIME)
+            except RPCError as error:
+                # The SDK's HTTP/2 client notices a GOAWAY only with its next calls, which it fails without sending.
+                if error.status == RPCStatusCode.CANCELLED and "operation was canceled" in error.message:
+                    counts["plain calls not sent"] += 1
+                else:
+                    fail(f"{type(request).__name__} failed: {error.status.name}: {error.message}")
+            await asyncio.sleep(0.05)
+
+    service = client.workflow_service
+    poll = PollActivityTaskQueueRequest(namespace=client.namespace, task_queue=TaskQueue(name="empty"), identity=name)
+    describe = DescribeNamespaceRequest(namespace=client.namespace)
+    await asyncio.gather(repeat(service.poll_activity_task_queue, poll), repeat(service.describe_namespace, describe))
 
 
 async def main(address: str) -> None:
@@ -93,6 +117,7 @@ async def main(address: str) -> None:
         )
         workers.append(asyncio.create_task(worker.run()))
         loads.append(asyncio.create_task(run_workflows(client, name, finishing)))
+        workers.append(asyncio.create_task(run_plain_calls(client, name)))
     while not all(load.done() for load in loads):
         await asyncio.wait(loads, timeout=0.2)
         count_attempts(metrics)
