@@ -17,8 +17,10 @@ use super::pace::Pace;
 use super::progress::{Progress, Target, json, payloads, read};
 use super::targets::Targets;
 use super::{job, request};
+use crate::filter::Filter;
 use crate::grpc::workflow_service as api;
 use crate::grpc::{Call, Edge};
+use crate::memory::{Tenant, weigh};
 
 /// How often progress is noted.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
@@ -54,6 +56,9 @@ pub async fn run(edge: &Edge, namespace: &str, task: &PollActivityTaskQueueRespo
         Ok(filter) => filter,
         Err(error) => return End::Refused(format!("invalid query: {error}")),
     };
+    // The job was accepted, so this cannot be refused. The task holds the request too, encoded.
+    let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
+    let _held = edge.cluster().parts().memory.pinned.charge(Tenant::of(&entry.record.id), held_bytes);
     let targets = Targets { cluster: edge.cluster(), namespace_id: &entry.record.id, request: &request, filter };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
     let of_job = Edge::new(edge.cluster().for_batch_job(job_run_id));

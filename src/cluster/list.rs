@@ -11,8 +11,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::node::{ListPage, ListShards, NotLeader, Scan, list_page, request, response};
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
-use futures::TryStreamExt;
-use futures::stream::FuturesUnordered;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +20,7 @@ use super::remains::remains;
 use super::route::unavailable;
 use super::{Cluster, Result};
 use crate::filter::Filter;
-use crate::memory;
+use crate::memory::{self, Charge, Priority, Tenant};
 use crate::shard::{SearchError, page_bytes, rows_in_page, search};
 
 /// How long a shard may be without a leader before a listing fails.
@@ -32,6 +31,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SHORT_SEARCH: Duration = Duration::from_millis(100);
 /// For how long one shard looks for one answer.
 const SEARCH_MAX: Duration = Duration::from_secs(30);
+/// Bytes of a query's text that are on their way to shards at a time; a large one goes to a few shards after another.
+const QUERY_FAN_OUT_BYTES: usize = 2 << 20;
 
 impl Cluster {
     /// Executions that match, in the order of listings: open ones first, then the latest closed, then
@@ -45,7 +46,7 @@ impl Cluster {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        let mut pages = self.ask_shards(namespace_id, filter, page_size, after, false, deadline);
+        let mut pages = self.ask_shards(namespace_id, filter, page_size, after, false, deadline)?;
         let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
         while let Some(page) = pages.try_next().await? {
             merged.add(page);
@@ -57,7 +58,7 @@ impl Cluster {
 
     /// How many executions match; with the filter's GROUP BY also by status name.
     pub async fn count(&self, namespace_id: &str, filter: &Filter, deadline: Instant) -> Result<ListPage> {
-        let mut pages = self.ask_shards(namespace_id, filter, 0, Bytes::new(), true, deadline);
+        let mut pages = self.ask_shards(namespace_id, filter, 0, Bytes::new(), true, deadline)?;
         let mut total = ListPage::default();
         while let Some(page) = pages.try_next().await? {
             total.count += page.count;
@@ -80,9 +81,12 @@ impl Cluster {
     ) -> Result<ListPage> {
         let slot = Slot::try_from(scan.from.as_ref().map_or(0, |from| from.slot)).unwrap_or(Slot::MAX);
         let group_id = self.meta().shard_of(slot).map(|shard| shard.group_id);
+        let query = filter.to_string();
+        let _charge = self.charge_query(namespace_id, filter, &query, 1)?;
         let list = ListShards {
             namespace_id: namespace_id.to_owned(),
-            query: filter.to_string(),
+            query,
+            search_bytes: filter.search_bytes() as u64,
             page_size,
             group_id: group_id.ok_or_else(|| unavailable("no shard holds the position of the scan"))?,
             scan: Some(scan),
@@ -101,10 +105,15 @@ impl Cluster {
         after: Bytes,
         count_only: bool,
         deadline: Instant,
-    ) -> FuturesUnordered<impl Future<Output = Result<ListPage>>> {
+    ) -> Result<impl Stream<Item = Result<ListPage>>> {
         let groups: Vec<u64> = self.meta().shards().map(|shard| shard.group_id).collect();
         let query = filter.to_string();
-        let asks = groups.into_iter().map(|group_id| {
+        let at_once = (QUERY_FAN_OUT_BYTES / query.len().max(1)).min(groups.len()).max(1);
+        let charge = self.charge_query(namespace_id, filter, &query, at_once)?;
+        let search_bytes = filter.search_bytes() as u64;
+        let asks = stream::iter(groups).map(move |group_id| {
+            // Held for as long as the stream.
+            let _charge = &charge;
             let list = ListShards {
                 namespace_id: namespace_id.to_string(),
                 query: query.clone(),
@@ -112,11 +121,18 @@ impl Cluster {
                 after: after.clone(),
                 count_only,
                 group_id,
+                search_bytes,
                 ..ListShards::default()
             };
             self.ask_shard_list(list, deadline)
         });
-        asks.collect()
+        Ok(asks.buffer_unordered(at_once))
+    }
+
+    /// Charges a filter and its text while `shards` shards are asked at a time; each attempt has a copy of its question.
+    fn charge_query(&self, namespace_id: &str, filter: &Filter, text: &str, shards: usize) -> Result<Charge> {
+        let bytes = filter.bytes() + (1 + 2 * shards) * text.len();
+        Ok(self.inner.memory.requests.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)
     }
 
     pub(super) async fn ask_shard_list(&self, list: ListShards, deadline: Instant) -> Result<ListPage> {
@@ -197,32 +213,33 @@ impl Cluster {
                 Err(error) => response::Kind::Failed(self.unreadable(&error)),
             };
         }
-        let Ok(filter) = Filter::from_text(&list.query) else {
-            return response::Kind::Failed(reply::invalid_argument("invalid query"));
-        };
-        let (filter, list) = (Arc::new(filter), Arc::new(list));
+        let busy = || response::Kind::Failed(unavailable("other searches take long: test an indexed attribute"));
+        let search_bytes = usize::try_from(list.search_bytes).unwrap_or(usize::MAX);
+        let Ok(room) = timeout_at(deadline, self.inner.memory.search(search_bytes)).await else { return busy() };
+        let (room, list) = (Arc::new(room), Arc::new(list));
         let look = |time_max, turn: OwnedSemaphorePermit| {
-            let (store, slots, filter, list) = (Arc::clone(&store), slots.clone(), filter.clone(), list.clone());
+            let (store, slots, room, list) = (Arc::clone(&store), slots.clone(), room.clone(), list.clone());
             self.inner.tasks.blocking(move || {
                 // It goes on when its caller has given up, and so does its turn.
-                let _turn = turn;
-                search(&*store, slots, &filter, &list, time_max)
+                let _turn = (turn, room);
+                // Parsed only now: thousands of searches may wait, and a filter is many times larger than its text.
+                Filter::from_text(&list.query).map(|filter| search(&*store, slots, &filter, &list, time_max))
             })
         };
-        let busy = || response::Kind::Failed(unavailable("other searches take long: test an indexed attribute"));
         // More of them at once than there are cores would each take longer than is short, and all be done again.
         let Some(turn) = take_turn(&self.inner.searches, deadline).await else { return busy() };
         let mut found = look(SHORT_SEARCH, turn).await;
-        if let Err(SearchError::TooLong) = found {
+        if let Ok(Err(SearchError::TooLong)) = found {
             // Filters without an index must not take the processor from everything else.
             let Some(turn) = take_turn(&self.inner.long_searches, deadline).await else { return busy() };
             let left = deadline.saturating_duration_since(Instant::now());
             found = look(SEARCH_MAX.min(left), turn).await;
         }
         match found {
-            Ok(page) => response::Kind::List(page),
-            Err(SearchError::Store(error)) => response::Kind::Failed(self.unreadable(&error)),
-            Err(error) => response::Kind::Failed(unavailable(&error.to_string())),
+            Ok(Ok(page)) => response::Kind::List(page),
+            Ok(Err(SearchError::Store(error))) => response::Kind::Failed(self.unreadable(&error)),
+            Ok(Err(error)) => response::Kind::Failed(unavailable(&error.to_string())),
+            Err(_) => response::Kind::Failed(reply::invalid_argument("invalid query")),
         }
     }
 }

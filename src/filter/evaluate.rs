@@ -33,7 +33,8 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
             Value::Time(nanos) if matches!(saturate(nanos), i64::MIN | i64::MAX) => Some(nanos),
             _ => None,
         };
-        index_value(value).write(key);
+        // -0.0 equals 0.0, and must not sort before it.
+        index_value(if value == Value::Double(0.0) { Value::Double(0.0) } else { value }).write(key);
         // Times that the index cannot tell apart are ordered by their full value.
         key.extend(exact.into_iter().flat_map(|nanos| (nanos.cast_unsigned() ^ (1 << 127)).to_be_bytes()));
         if sort.descending {

@@ -27,6 +27,7 @@ mod tests;
 mod text;
 mod time;
 mod value;
+mod weigh;
 
 use std::collections::BTreeMap;
 
@@ -40,6 +41,7 @@ pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
 pub use text::{TextQuery, words};
 pub use time::{parse_datetime, parse_duration};
 pub use value::{Value, decode_payload, status_name};
+pub use weigh::parsing_bytes;
 
 /// What a list or count call asks for.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -118,7 +120,10 @@ impl Filter {
     pub fn plans(&self) -> Vec<Vec<Access>> {
         // Every plan is sampled, so a long AND must not offer one for each of its parts.
         const PLANS_MAX: usize = 64;
-        let mut plans = self.condition.as_ref().map(plan::plans).unwrap_or_default();
+        let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= weigh::PLAN_BYTES_MAX) else {
+            return Vec::new();
+        };
+        let mut plans = plan::plans(condition, plan::WordLookups::of(condition));
         plans.truncate(PLANS_MAX);
         plans
     }

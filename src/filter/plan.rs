@@ -67,7 +67,28 @@ pub enum Probe {
     Present,
 }
 
-pub(super) fn plans(condition: &Condition) -> Vec<Vec<Access>> {
+/// How exactly the words of Text comparisons are looked up: the more there are, the fewer lookups each one gets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WordLookups {
+    /// Leading letters of a word that have lookups of their own. One range covers the others.
+    pub letters: usize,
+}
+
+impl WordLookups {
+    pub fn of(condition: &Condition) -> Self {
+        const LETTERS_IN_ALL: usize = 4_096;
+        let count = |_: &str, check: &Check| if let Check::Matches(query) = check { query.token_count() } else { 0 };
+        Self { letters: (LETTERS_IN_ALL / super::weigh::sum(condition, &count).max(1)).clamp(4, 24) }
+    }
+
+    /// The most lookups for one word.
+    pub fn per_word(self) -> usize {
+        3 * self.letters + 1
+    }
+}
+
+pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access>> {
+    let plans = |part| plans(part, words);
     match condition {
         Condition::And(all) => all.iter().flat_map(plans).collect(),
         Condition::Or(any) => {
@@ -75,6 +96,10 @@ pub(super) fn plans(condition: &Condition) -> Vec<Vec<Access>> {
             parts.map(|parts| parts.into_iter().flatten().collect()).into_iter().collect()
         }
         Condition::Not(_) => Vec::new(),
+        Condition::Test(attribute, Check::Matches(query)) => {
+            let access = |probe| Access::Index { name: attribute.name.clone(), probe };
+            vec![query.probes(words.letters).into_iter().map(access).collect()]
+        }
         Condition::Test(attribute, check) => test(attribute, check).into_iter().collect(),
     }
 }
@@ -214,14 +239,16 @@ fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
     let between = |from: Option<&Value>, to: Option<&Value>| {
         // An end that cannot be found by the index makes it no way at all.
         let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored(kind, value).map(Some));
-        Some(vec![access(Probe::Between(kind, known(from)?, known(to)?))])
+        Some(vec![access(range(kind, known(from)?, known(to)?))])
+    };
+    let equal = |value: &Value| match stored(kind, value)? {
+        zero @ Value::Double(0.0) => Some(access(range(kind, Some(zero.clone()), Some(zero)))),
+        value => Some(access(Probe::Is(value))),
     };
     match check {
-        Check::Matches(query) => Some(query.probes().into_iter().map(access).collect()),
-        Check::Equal(value) => Some(vec![access(Probe::Is(stored(kind, value)?))]),
-        Check::In(values) => {
-            values.iter().map(|value| stored(kind, value).map(|value| access(Probe::Is(value)))).collect()
-        }
+        Check::Matches(_) => None,
+        Check::Equal(value) => Some(vec![equal(value)?]),
+        Check::In(values) => values.iter().map(equal).collect(),
         Check::Order(Order::Less | Order::LessEqual, value) => between(None, Some(value)),
         Check::Order(Order::Greater | Order::GreaterEqual, value) => between(Some(value), None),
         Check::Between(from, to) => between(Some(from), Some(to)),
@@ -229,6 +256,12 @@ fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         // A text may be without words.
         Check::Present => (kind != Kind::Text).then(|| vec![access(Probe::Present)]),
     }
+}
+
+/// The values between two. -0.0 equals 0.0, but is stored under a key of its own just before it.
+fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
+    let with_zero = |zero| move |value| if value == Value::Double(0.0) { Value::Double(zero) } else { value };
+    Probe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))
 }
 
 /// The value as executions with this type of attribute store it; `None` when no stored value equals it exactly.

@@ -22,8 +22,10 @@ struct Limits {
     depth: usize,
 }
 
+/// Tokens of a user's query.
+pub(super) const TOKENS_MAX: usize = 128 << 10;
 /// Room for an IN list of 50,000 UUIDs.
-const QUERY: Limits = Limits { bytes: 2 << 20, tokens: 128 << 10, depth: 200 };
+const QUERY: Limits = Limits { bytes: 2 << 20, tokens: TOKENS_MAX, depth: 200 };
 /// Predicates are evaluated as written, without an index.
 const PREDICATE: Limits = Limits { bytes: 256 << 10, ..QUERY };
 /// A filter that is printed has a type with each name, a bracket around each AND and OR, and a NOT for each negative test.

@@ -86,11 +86,12 @@ impl TextQuery {
         self.terms.iter().any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
     }
 
-    /// Index lookups that together find every value that matches.
-    pub(super) fn probes(&self) -> Vec<Probe> {
+    /// Index lookups that together find every value that matches. A token's letters beyond the first `letters` are
+    /// covered by one range.
+    pub(super) fn probes(&self, letters: usize) -> Vec<Probe> {
         // A match contains every token of a term. The longest one is likely to be the rarest.
         let longest = self.terms.iter().filter_map(|term| term.iter().max_by_key(|token| token.len()));
-        longest.flat_map(|token| probes(token)).collect()
+        longest.flat_map(|token| probes(token, letters)).collect()
     }
 }
 
@@ -124,13 +125,11 @@ fn fold(c: char) -> char {
 
 /// Lookups for every index word that a value with this token can have: the token itself; words that first differ from
 /// it in a letter with a diacritic; and its prefixes, because a combining mark ends an index word.
-fn probes(token: &str) -> Vec<Probe> {
-    /// Letters beyond these are covered by one range, which bounds the lookups for a long token.
-    const LETTERS_MAX: usize = 24;
+fn probes(token: &str, letters: usize) -> Vec<Probe> {
     let mut probes = Vec::new();
     for (count, (at, letter)) in token.char_indices().enumerate() {
         let prefix = token.get(..at).unwrap_or_default();
-        if count == LETTERS_MAX {
+        if count == letters {
             probes.push(Probe::Words { first: prefix.to_owned(), last: prefix.to_owned() });
             return probes;
         }
@@ -212,7 +211,9 @@ mod tests {
                     Probe::Words { first, last } => word >= first && (word <= last || word.starts_with(last.as_str())),
                     _ => false,
                 });
-                prop_assert!(probes(&token).iter().any(finds), "{:?} in {:?}", token, words);
+                for letters in [4, 24] {
+                    prop_assert!(probes(&token, letters).iter().any(finds), "{:?} in {:?}", token, words);
+                }
             }
         }
     }

@@ -23,7 +23,8 @@ use tokio::time::Instant;
 use super::history::Histories;
 use super::namespaces::chain_id;
 use super::{Call, Edge, Result, errors};
-use crate::filter::{Filter, NAMESPACE_DIVISION};
+use crate::filter::{self, Filter, NAMESPACE_DIVISION};
+use crate::memory;
 use crate::token::{ActivityChangeToken, BadToken};
 
 /// The chain of a standalone activity.
@@ -113,6 +114,7 @@ impl Edge {
     }
 
     pub(super) fn activity_filter(&self, query: &str, namespace: &record::Namespace) -> Result<Filter> {
+        let _parsing = memory::scratch(filter::parsing_bytes(query))?;
         Filter::parse_for_activities(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
     }
 

@@ -19,6 +19,7 @@ use prost_types::Timestamp;
 
 use super::{Call, Edge, Result, errors, search_attributes};
 use crate::filter::{self, Attribute, Check, Condition, Filter, Order, Value};
+use crate::memory;
 use crate::token::{BadToken, ListPageToken};
 
 /// Rows of one page.
@@ -148,6 +149,7 @@ fn is_set(time: &Timestamp) -> bool {
 }
 
 fn parse(query: &str, namespace: &record::Namespace) -> std::result::Result<Filter, Rejection> {
+    let _parsing = memory::scratch(filter::parsing_bytes(query))?;
     Filter::parse(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
 }
 

@@ -12,6 +12,7 @@ use prost::Message;
 use super::namespaces::chain_id;
 use super::{Edge, Result, check, errors};
 use crate::filter::{self, Expr, Query};
+use crate::memory;
 
 /// The server's own search attributes of a schedule.
 const OWN_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
@@ -46,6 +47,7 @@ pub(super) fn query(query: &str) -> Result<String> {
     if query.trim().is_empty() {
         return Ok(schedules);
     }
+    let _parsing = memory::scratch(filter::parsing_bytes(query))?;
     let parsed = Query::parse(query).map_err(|error| errors::bad_query(&error))?;
     let mut names = Vec::new();
     if let Some(condition) = &parsed.condition {

@@ -12,7 +12,8 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
 
 use super::{Edge, Result};
-use crate::filter::{Expr, Literal, Operator, Query, Test, parse_datetime};
+use crate::filter::{self, Expr, Literal, Operator, Query, Test, parse_datetime};
+use crate::memory;
 
 /// What a worker has of an attribute; an empty text or an unset time is none.
 enum Attribute {
@@ -32,6 +33,7 @@ impl Edge {
 
 /// Keeps the workers that match the query; an empty one matches all.
 pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result<Vec<WorkerHeartbeat>> {
+    let _parsing = memory::scratch(filter::parsing_bytes(query))?;
     let query = Query::parse_predicate(query).map_err(|error| {
         let text = error.to_string().replacen("malformed SQL query", "malformed query", 1);
         reply::invalid_argument(text)

@@ -115,6 +115,10 @@ impl Account {
         self.0.check(&self.0.usage.lock(), tenant, bytes, bytes, priority)
     }
 
+    pub(super) fn name(&self) -> &'static str {
+        self.0.name
+    }
+
     pub fn capacity(&self) -> usize {
         self.0.capacity
     }

@@ -109,6 +109,21 @@ pub fn hold(bytes: usize) -> Result<(), Exhausted> {
     with_current(|call| call.resize_response(call.response.bytes() + bytes))
 }
 
+/// Charges memory that the call needs only until the returned charge is dropped. Small amounts are part of every call.
+///
+/// # Errors
+/// The account for requests has no room.
+pub fn scratch(bytes: usize) -> Result<Option<Charge>, Exhausted> {
+    let mut charge = None;
+    if bytes > super::LARGE_BYTES {
+        with_current(|call| {
+            charge = Some(call.budget.requests.try_charge(call.request.tenant(), bytes, call.priority)?);
+            Ok(())
+        })?;
+    }
+    Ok(charge)
+}
+
 /// Charges the response before it is encoded, in place of the intermediate results.
 ///
 /// # Errors

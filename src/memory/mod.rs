@@ -4,6 +4,7 @@
 //! plan.rs      how the limit is divided            account.rs   bytes in use, and who may take more
 //! priority.rs  which calls are rejected first      call.rs      the charges of the call that is being served
 //! weigh.rs     heap size of a decoded message      schema.rs    field sizes, from the protobuf descriptors
+//! cache.rs     soft state that evicts instead of rejecting
 //! ```
 //!
 //! # Contract
@@ -14,6 +15,7 @@
 //! The budget belongs to a node, not to the process, and reads no clock: the simulation runs many nodes in one process.
 
 mod account;
+mod cache;
 mod call;
 mod plan;
 mod priority;
@@ -25,10 +27,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metrics::gauge;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use account::{Account, Charge, Exhausted, LARGE_BYTES, Tenant};
-pub use call::{CallMemory, assign, charge_request, charge_response, decoded_bytes, hold, within};
+pub use cache::{CacheShare, victims};
+pub use call::{CallMemory, assign, charge_request, charge_response, decoded_bytes, hold, scratch, within};
 pub use plan::{LimitTooSmall, Plan};
 pub use priority::Priority;
 pub(crate) use weigh::next_field;
@@ -39,6 +42,8 @@ const RESIDENT_INTERVAL: Duration = Duration::from_millis(250);
 /// Resident size, in percent of the limit, at which memory pressure begins and ends.
 const PRESSURE_BEGIN_PERCENT: usize = 88;
 const PRESSURE_END_PERCENT: usize = 80;
+/// The unit in which searches take memory. Smaller ones are bounded by their number.
+const SEARCH_UNIT_BYTES: usize = 256 << 10;
 
 /// The accounts of one node.
 #[derive(Debug)]
@@ -56,7 +61,15 @@ pub struct Budget {
     pub pinned: Account,
     /// Worker heartbeats, by namespace.
     pub workers: Account,
+    /// Tasks that wait in the shards that this node leads, by shard.
+    pub backlogs: Account,
+    /// The task queues that this node brokers.
+    pub brokers: Account,
+    /// Deadlines of the next minute, by shard.
+    pub deadlines: Account,
     history_reads: Semaphore,
+    /// In units of [`SEARCH_UNIT_BYTES`].
+    searches: Arc<Semaphore>,
     pressure: Arc<AtomicBool>,
 }
 
@@ -71,7 +84,11 @@ impl Budget {
             entities: account("entities", plan.entities),
             pinned: account("pinned", plan.pinned),
             workers: account("workers", plan.workers),
+            backlogs: account("backlogs", plan.backlogs),
+            brokers: account("brokers", plan.brokers),
+            deadlines: account("deadlines", plan.deadlines),
             history_reads: Semaphore::new(plan.history_reads()),
+            searches: Arc::new(Semaphore::new(plan.searches() / SEARCH_UNIT_BYTES)),
             plan,
             pressure,
         })
@@ -81,6 +98,15 @@ impl Budget {
     /// wait for nothing but the disk.
     pub async fn history_read(&self) -> Option<SemaphorePermit<'_>> {
         self.history_reads.acquire().await.ok()
+    }
+
+    /// Waits until a search with a filter and plans of `bytes` fits; `None` if it is too small to count. One that is
+    /// larger than all memory for searches runs alone. The holder must wait for nothing but a thread and the disk.
+    pub async fn search(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, Charge)> {
+        let bytes = bytes.min(self.plan.searches());
+        let units = u32::try_from(bytes / SEARCH_UNIT_BYTES).ok().filter(|units| *units > 0)?;
+        let permit = Arc::clone(&self.searches).acquire_many_owned(units).await.ok()?;
+        Some((permit, self.responses.charge(Tenant::NONE, bytes)))
     }
 
     /// Whether the process is close to its limit, whatever the accounts say.
@@ -115,7 +141,8 @@ impl Budget {
         for (name, bytes) in self.plan.fixed_shares() {
             gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
         }
-        for account in [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers] {
+        let charged = [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers];
+        for account in charged.into_iter().chain([&self.backlogs, &self.brokers, &self.deadlines]) {
             account.publish();
         }
     }
@@ -127,7 +154,19 @@ fn percent(bytes: usize, share: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn large_searches_take_turns_and_small_ones_pass() {
+        let budget = Budget::new(Plan::of(512 << 20).expect("enough"));
+        let first = budget.search(usize::MAX).await;
+        assert_eq!(budget.responses.used(), budget.plan.searches());
+        assert!(budget.search(1 << 20).now_or_never().is_none() && budget.search(1 << 10).now_or_never().is_some());
+        drop(first);
+        assert!(budget.search(1 << 20).await.is_some());
+    }
 
     #[test]
     fn near_the_limit_only_small_requests_and_completions_are_admitted() {

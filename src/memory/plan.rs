@@ -36,6 +36,9 @@ pub struct Plan {
     pub entities: usize,
     pub pinned: usize,
     pub workers: usize,
+    pub backlogs: usize,
+    pub brokers: usize,
+    pub deadlines: usize,
 }
 
 impl Plan {
@@ -56,8 +59,8 @@ impl Plan {
         let share = |share| percent(limit - BASE, share);
         Self {
             limit,
-            store: share(18),
-            log: share(6).min(64 * MIB),
+            store: share(14),
+            log: share(5).min(64 * MIB),
             replication: share(4).min(256 * MIB),
             connections: share(6),
             uploads: share(5),
@@ -67,6 +70,10 @@ impl Plan {
             pinned: share(5),
             // All heartbeats of a namespace travel between nodes in one frame.
             workers: share(1).min(64 * MIB),
+            // Weighing these takes time linear in their size.
+            backlogs: share(3).min(256 * MIB),
+            brokers: share(3).min(256 * MIB),
+            deadlines: share(1),
         }
     }
 
@@ -90,6 +97,11 @@ impl Plan {
         (self.limit / (128 * MIB)).clamp(4, 64)
     }
 
+    /// The part of [`Plan::responses`] for the filters and plans of running searches.
+    pub(super) fn searches(&self) -> usize {
+        self.responses / 3
+    }
+
     /// The shares that size a component instead of backing an account.
     pub(super) fn fixed_shares(&self) -> [(&'static str, usize); 4] {
         [("store", self.store), ("log", self.log), ("replication", self.replication), ("connections", self.connections)]
@@ -107,7 +119,8 @@ mod tests {
             let plan = Plan::of(limit).expect("enough");
             let fixed: usize = plan.fixed_shares().iter().map(|(_, bytes)| bytes).sum();
             let accounts = plan.uploads + plan.requests + plan.responses + plan.entities + plan.pinned + plan.workers;
-            assert!(BASE + fixed + accounts < percent(limit, 90), "{plan:?}");
+            let caches = plan.backlogs + plan.brokers + plan.deadlines;
+            assert!(BASE + fixed + accounts + caches < percent(limit, 91), "{plan:?}");
         }
     }
 

@@ -54,7 +54,7 @@ use crate::grpc::admin_service::Admin;
 use crate::grpc::{ApiService, Edge};
 use crate::health::Health;
 use crate::in_flight::InFlight;
-use crate::memory::Budget;
+use crate::memory::{Budget, CacheShare};
 use crate::meta::{META_GROUP, Meta, MetaObserver};
 use crate::peer::{Identity, Peers, Policy};
 use crate::queue::Queues;
@@ -335,7 +335,8 @@ fn assemble(
     let group = groups.group(META_GROUP).expect("the node was just given its replica of the meta group");
     let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), Arc::clone(&env.clock));
     let shards = Shards::default();
-    let queues = Queues::new(me, peers.clone(), shards.clone(), env.tasks.clone(), Arc::clone(&env.clock));
+    let brokers = CacheShare::new(&memory.brokers, me);
+    let queues = Queues::new(me, peers.clone(), shards.clone(), env.tasks.clone(), Arc::clone(&env.clock), brokers);
     let clocks = Arc::new(Clocks::new(Arc::clone(&env.clock)));
     let surroundings = Arc::new(Surroundings {
         me,

@@ -316,7 +316,7 @@ impl Calls {
 /// Whether the sender repeats this notice periodically. Those leave half of the queue to messages that are sent once.
 fn is_repeated(payload: &Payload) -> bool {
     let Payload::Notice(notice) = payload else { return false };
-    matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_)))
+    matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_) | notice::Kind::Subscribe(_)))
 }
 
 fn backoff(failures: u32) -> Duration {

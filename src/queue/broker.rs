@@ -9,6 +9,7 @@ mod advice;
 mod capacity;
 mod describe;
 mod line;
+mod memory;
 #[cfg(test)]
 mod tests;
 mod withdraw;
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 
 use super::fair::{Fair, Next, WEIGHT_MIN};
 use super::pace::{Meter, Rate, Scaling};
+use crate::memory::CacheShare;
 use crate::meta::QueueConfigs;
 use crate::shard::OFFERED_IN_ALL_MAX;
 use advice::Recall;
@@ -69,6 +71,7 @@ pub struct Brokers {
     /// Since when this node brokers the queues that are its own now.
     since: Option<Instant>,
     capacity: Capacity,
+    share: CacheShare,
     followup: Option<Followup>,
     /// Matches that are not settled yet, by the node of their poll.
     unsettled: HashMap<u64, usize>,
@@ -106,7 +109,7 @@ struct Queue {
     /// How fast tasks of a fairness key may go, by key.
     key_rates: HashMap<String, Rate>,
     /// By priority: how many tasks come and go.
-    flows: BTreeMap<u32, Flow>,
+    flows: BTreeMap<u32, Box<Flow>>,
     /// When a rate held a task back last.
     limited: Option<Instant>,
     /// When [`Brokers::wake`] will be called next.
@@ -191,6 +194,7 @@ impl Brokers {
     pub fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
         let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
         let until = now + Duration::from_millis(register.left_ms);
+        self.reserve(memory::poll_bytes(&key, &poll), now);
         self.make_room(&key, now);
         let Some(queue) = self.queue(&key, now) else {
             self.followup = Some(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
@@ -297,8 +301,9 @@ impl Brokers {
     }
 
     /// A shard has tasks. Also returns those that a sticky queue without a worker cannot serve.
-    pub fn offer(&mut self, node: u64, offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
-        let Some(key) = offer.queue else { return (Vec::new(), Vec::new()) };
+    pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
+        let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
+        self.reserve(memory::offer_bytes(&key, &offer), now);
         let Some(queue) = self.queue(&key, now) else {
             self.capacity.drop_offer(now);
             return (Vec::new(), Vec::new());
@@ -406,6 +411,7 @@ impl Brokers {
         for key in unused {
             self.remove_expired(&key);
         }
+        self.trim(now);
         metrics::gauge!("task_queues").set(self.queues.len() as f64);
     }
 }
@@ -455,7 +461,9 @@ impl Queue {
     /// Queries, which go before all levels, count as tasks that ask for none.
     fn flow(&mut self, priority: u32, now: Instant) -> &mut Flow {
         let level = if priority == 0 { describe::LEVEL_DEFAULT } else { priority };
-        self.flows.entry(level).or_insert_with(|| Flow { added: Meter::new(now), dispatched: Meter::new(now) })
+        self.flows
+            .entry(level)
+            .or_insert_with(|| Box::new(Flow { added: Meter::new(now), dispatched: Meter::new(now) }))
     }
 
     fn configure(&mut self, config: Option<Arc<TaskQueueConfig>>, now: Instant) {

@@ -42,7 +42,8 @@ struct Level<K, V> {
 
 #[derive(Debug)]
 struct Tasks<K, V> {
-    tasks: BTreeMap<K, V>,
+    /// Boxed, because a tree's node has room for eleven and most keys have one.
+    tasks: BTreeMap<K, Box<V>>,
     pass: f64,
 }
 
@@ -72,7 +73,7 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         if key.tasks.is_empty() {
             key.pass = key.pass.max(clock);
         }
-        let is_new = key.tasks.insert(order, task).is_none();
+        let is_new = key.tasks.insert(order, Box::new(task)).is_none();
         level.len += usize::from(is_new);
         self.len += usize::from(is_new);
         is_new
@@ -124,11 +125,46 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         }
     }
 
+    /// Keeps `len` tasks: the most urgent priorities, and in each the oldest of every key in turn. Returns whether there
+    /// were more.
+    pub fn truncate(&mut self, len: usize) -> bool {
+        if self.len <= len {
+            return false;
+        }
+        let mut left = len;
+        for level in self.levels.values_mut() {
+            level.keys.retain(|_, key| !key.tasks.is_empty());
+            let each = left.div_ceil(level.keys.len().max(1));
+            let mut keys: Vec<_> = level.keys.values_mut().collect();
+            keys.sort_by(|a, b| a.pass.total_cmp(&b.pass));
+            level.len = 0;
+            for key in keys {
+                key.tasks = std::mem::take(&mut key.tasks).into_iter().take(each.min(left)).collect();
+                level.len += key.tasks.len();
+                left -= key.tasks.len();
+            }
+            level.keys.retain(|_, key| !key.tasks.is_empty());
+        }
+        self.levels.retain(|_, level| level.len > 0);
+        self.len = len - left;
+        true
+    }
+
+    /// Number of priorities, plus that of their fairness keys.
+    pub fn branches(&self) -> usize {
+        self.levels.values().map(|level| 1 + level.keys.len()).sum()
+    }
+
+    /// All tasks, in no order.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.levels.values().flat_map(|level| level.keys.values()).flat_map(|key| key.tasks.values()).map(Box::as_ref)
+    }
+
     /// Takes all tasks out.
     pub fn take(&mut self) -> Vec<V> {
         let levels = std::mem::take(self).levels;
         let keys = levels.into_values().flat_map(|level| level.keys.into_values());
-        keys.flat_map(|key| key.tasks.into_values()).collect()
+        keys.flat_map(|key| key.tasks.into_values()).map(|task| *task).collect()
     }
 
     /// The first task of each key, in no order.
@@ -147,7 +183,9 @@ fn by_turn<K: Ord, V>(a: &Turn<'_, K, V>, b: &Turn<'_, K, V>) -> Ordering {
 impl<K: Ord + Clone, V> Level<K, V> {
     /// The keys that have tasks.
     fn turns(&self) -> impl Iterator<Item = Turn<'_, K, V>> {
-        self.keys.iter().filter_map(|(name, key)| key.tasks.first_key_value().map(|first| (name, key.pass, first)))
+        self.keys.iter().filter_map(|(name, key)| {
+            key.tasks.first_key_value().map(|(order, task)| (name, key.pass, (order, &**task)))
+        })
     }
 
     fn take(&mut self, name: &str, weight: &impl Fn(&str, &V) -> f64) -> Option<(K, V)> {
@@ -160,7 +198,7 @@ impl<K: Ord + Clone, V> Level<K, V> {
         // Keys that owe nothing are forgotten: there may be very many over time.
         let remembers = self.keys.len() <= self.len + IDLE_MAX;
         self.keys.retain(|_, key| !key.tasks.is_empty() || (remembers && key.pass > clock));
-        Some((order, task))
+        Some((order, *task))
     }
 }
 

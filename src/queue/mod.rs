@@ -33,7 +33,7 @@ use std::time::Duration;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     Claim, ClaimResult, Deliver, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription, QueueKey,
-    Request, Subscribe, Undelivered, deliver, notice, request, response,
+    QueuesEvicted, Request, Subscribe, Undelivered, deliver, notice, request, response,
 };
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, Tasks};
@@ -44,6 +44,7 @@ use tokio::time::Instant;
 pub use polls::{Delivered, Parked};
 
 use crate::in_flight::{InFlight, Operation};
+use crate::memory::CacheShare;
 use crate::meta::MetaView;
 use crate::peer::{Change, Peers};
 use crate::shard::Shards;
@@ -99,7 +100,7 @@ struct Inner {
 }
 
 impl Queues {
-    pub fn new(me: u64, peers: Peers, shards: Shards, tasks: Tasks, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(me: u64, peers: Peers, shards: Shards, tasks: Tasks, clock: Arc<dyn Clock>, memory: CacheShare) -> Self {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
             me,
@@ -113,7 +114,7 @@ impl Queues {
             tasks,
             clock,
             polls,
-            brokers: Mutex::default(),
+            brokers: Mutex::new(broker::Brokers::new(memory)),
             delivered: Mutex::default(),
             own_work: OnceLock::new(),
         };
@@ -220,6 +221,14 @@ impl Queues {
         self.tell(self.broker_of(queue), notice::Kind::Offer(offer));
     }
 
+    /// A shard on this node has evicted queues of these namespaces: brokers have to ask for those that are polled.
+    pub fn announce_evicted(&self, namespace_ids: &[String]) {
+        let members = self.inner.members.read().clone();
+        for node in members {
+            self.tell(node, notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
+        }
+    }
+
     /// A started task for a poll, from a shard on this node.
     pub fn deliver(&self, to: u64, delivery: Box<Deliver>) {
         if to == self.inner.me {
@@ -296,6 +305,12 @@ impl Queues {
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
             notice::Kind::Subscribe(subscribe) => self.inner.shards.reoffer_queue(&subscribe.queue.unwrap_or_default()),
+            notice::Kind::QueuesEvicted(evicted) => {
+                let polled = self.inner.brokers.lock().note_evicted(&evicted.namespace_ids, Instant::now());
+                for queue in polled {
+                    self.tell(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
+                }
+            }
             notice::Kind::LeaderHint(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
@@ -576,7 +591,7 @@ mod tests {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
-        (Queues::new(1, peers, Shards::default(), tasks, Arc::new(SystemClock)), key)
+        (Queues::new(1, peers, Shards::default(), tasks, Arc::new(SystemClock), CacheShare::default()), key)
     }
 
     #[tokio::test]

@@ -422,7 +422,7 @@ impl Actor {
             }
             Event::Deadlines(found) => {
                 let found = found.map_err(|error| self.storage(&error))?;
-                self.deadlines.found(found, ChainKey::of);
+                self.deadlines.found(found);
             }
             Event::Expired(found, took) => {
                 let found = found.map_err(|error| self.storage(&error))?;
@@ -506,10 +506,8 @@ impl Actor {
             };
             self.admit(Mail::unanswered(chain, input::Kind::Wake(Wake {})));
         }
-        if let Some((slots, horizon)) = self.deadlines.extend(now)
-            && !slots.is_empty()
-        {
-            self.read_rows(move |store| Event::Deadlines(deadlines::scan(store, &slots, horizon)));
+        if let Some(scan) = self.deadlines.next_scan(now) {
+            self.read_rows(move |store| Event::Deadlines(scan.read(store)));
         }
     }
 
@@ -518,6 +516,10 @@ impl Actor {
         let (offers, refills) = self.backlog.pursue(self.group.id());
         for offer in offers {
             self.around.queues.offer(offer);
+        }
+        let evicted = self.backlog.take_announcement();
+        if !evicted.is_empty() {
+            self.around.queues.announce_evicted(&evicted);
         }
         for mut refill in refills {
             let slots = self.slots.clone();
@@ -551,6 +553,7 @@ impl Actor {
             }
             for queue in &wanted.queues {
                 self.backlog.reoffer_queue(queue);
+                self.backlog.polled(queue);
             }
         }
         for id in self.queries.untaken(|queue| wanted.all || wanted.queues.contains(queue)) {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! level.rs   the tasks of one priority, by fairness key       read.rs   from rows to tasks
+//! evict.rs   staying within the memory budget
 //! ```
 //!
 //! # Contract
@@ -12,6 +13,7 @@
 //! Offering everything again is paced, so that a shard with very many queues does not flood the connections to the
 //! brokers. Namespaces take turns, and new tasks never wait for it.
 
+mod evict;
 mod level;
 mod read;
 #[cfg(test)]
@@ -29,6 +31,8 @@ use bristlecone_proto::record;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
+use crate::memory::CacheShare;
+use evict::Evicted;
 use level::Level;
 pub use read::Refill;
 
@@ -52,14 +56,27 @@ pub struct Backlog {
     another_round: bool,
     /// When the round goes on; `None` when there is none.
     round_at: Option<Instant>,
+    share: CacheShare,
+    evicted: Evicted,
+    /// Whether a round has begun since [`Backlog::take_announcement`].
+    announces: bool,
+    /// Counts uses of queues.
+    uses: u64,
+    /// Refills that have not come back.
+    reads: usize,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     /// By priority: the most urgent first.
-    levels: BTreeMap<u8, Level>,
+    levels: BTreeMap<u8, Box<Level>>,
     /// Whether it is among [`Backlog::changed`].
     is_changed: bool,
+    /// It may have rows that no level knows of, because it was evicted.
+    is_partial: bool,
+    awaits_reload: bool,
+    /// [`Backlog::uses`] at its last use.
+    used: u64,
 }
 
 /// A task's place among those of its priority: its age, and what it is for.
@@ -74,7 +91,13 @@ impl Backlog {
     /// A task row was written or removed.
     pub fn row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
         let place = Place::of(key);
-        self.taken.remove(&(Arc::clone(&place.run_id), place.event));
+        if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&place.run_id), place.event))
+            && taken != *key
+        {
+            // The task has moved, or was claimed by an outdated offer.
+            self.level_of(&namespace_id, &taken).forget(&Place::of(&taken));
+        }
+        self.share.grow(task.as_ref().map_or(0, level::added_bytes));
         let level = self.level_of(namespace_id, key);
         match task {
             Some(task) => level.put(place, task),
@@ -90,10 +113,11 @@ impl Backlog {
         }
     }
 
-    /// A worker has the task, and its row stays for now.
-    pub fn take(&mut self, namespace_id: &str, key: TaskKey) {
+    /// A worker has the task. If its row stays for now and may have been evicted, `row` has to give its content.
+    pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
         let place = Place::of(&key);
-        if self.level_of(namespace_id, &key).take(&place) {
+        let row = self.evicted.has_namespace(namespace_id).then(row).flatten();
+        if self.level_of(namespace_id, &key).take(&place, row) {
             self.taken.insert((place.run_id, place.event), (namespace_id.to_string(), key));
         }
     }
@@ -124,7 +148,7 @@ impl Backlog {
         if !std::mem::replace(&mut queue.is_changed, true) {
             self.changed.push(key.clone());
         }
-        queue.levels.values_mut().for_each(Level::withdraw);
+        queue.levels.values_mut().for_each(|level| level.withdraw());
         queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
     }
 
@@ -139,6 +163,9 @@ impl Backlog {
         }
         if self.round.is_empty() && std::mem::take(&mut self.another_round) {
             self.round = self.keys_by_turns();
+            self.announces = true;
+            // Other shards may have grown, or this one may have drained.
+            self.share.invalidate();
         }
         let (mut queues, mut tasks) = (0, 0);
         while queues < REOFFER_QUEUES
@@ -169,12 +196,19 @@ impl Backlog {
     pub fn pursue(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
         let (mut offers, mut refills) = (Vec::new(), Vec::new());
         self.continue_round();
+        self.begin_reloads();
         for key in std::mem::take(&mut self.changed) {
+            if self.reads + refills.len() == 0 {
+                self.widen(&key);
+            }
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.is_changed = false;
             queue.levels.retain(|_, level| !level.is_empty());
             if queue.levels.is_empty() {
-                self.queues.remove(&key);
+                // A queue that was read back stays, or each of its next tasks would have it read again.
+                if !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key)) {
+                    self.queues.remove(&key);
+                }
                 continue;
             }
             offers.extend(queue.offer(&key, group_id));
@@ -186,11 +220,16 @@ impl Backlog {
                 }));
             }
         }
+        self.reads += refills.len();
+        self.trim();
         (offers, refills)
     }
 
     /// Takes in what was read; if that failed, it is asked for again.
     pub fn refilled(&mut self, refill: Refill) {
+        self.reads = self.reads.saturating_sub(1);
+        let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
+        self.share.grow(found.map(level::added_bytes).sum());
         self.level(refill.queue, refill.priority).end_reading(refill.flows);
     }
 
@@ -201,12 +240,21 @@ impl Backlog {
 
     /// A level that is about to change.
     fn level(&mut self, key: QueueKey, priority: u8) -> &mut Level {
+        self.queue(key).levels.entry(priority).or_default()
+    }
+
+    /// A queue that is about to change.
+    fn queue(&mut self, key: QueueKey) -> &mut Queue {
         if !self.queues.get(&key).is_some_and(|queue| queue.is_changed) {
             self.changed.push(key.clone());
         }
-        let queue = self.queues.entry(key).or_default();
-        queue.is_changed = true;
-        queue.levels.entry(priority).or_default()
+        let queue = self.queues.entry(key).or_insert_with_key(|key| {
+            self.share.grow(evict::queue_bytes(key));
+            Queue { is_partial: self.evicted.may_contain(key), ..Queue::default() }
+        });
+        self.uses += 1;
+        (queue.is_changed, queue.used) = (true, self.uses);
+        queue
     }
 }
 
@@ -220,7 +268,7 @@ impl Queue {
                 break;
             }
         }
-        if tasks.is_empty() && !self.levels.values().any(Level::has_grown) {
+        if tasks.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
             return None;
         }
         let backlog = self.levels.iter_mut().map(|(priority, level)| ((*priority).into(), level.report())).collect();
@@ -229,6 +277,11 @@ impl Queue {
 }
 
 impl Place {
+    /// Before all tasks.
+    fn first() -> Self {
+        Self { scheduled: UnixNanos::MIN, run_id: "".into(), event: 0 }
+    }
+
     fn of(key: &TaskKey) -> Self {
         Self { scheduled: key.scheduled, run_id: key.run_id.as_str().into(), event: key.scheduled_event_id }
     }

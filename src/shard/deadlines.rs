@@ -2,19 +2,23 @@
 //!
 //! # Contract
 //! [`Deadlines::due`] names every chain of the shard whose row is due, and every chain whose soft state
-//! is. Rows are read only when their time comes within the horizon: nothing polls all slots.
+//! is. Rows are read only when their time comes within the horizon: nothing polls all slots. If those
+//! exceed the shard's share of memory, the latest are left in their rows and read again as the earlier ones go.
+
+mod near;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
-use bristlecone_proto::chain::ChainId;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::keys::{self, Id, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 
 use super::ChainKey;
+use crate::memory::CacheShare;
+use near::{Near, Row};
 
 /// How far ahead rows are in memory.
 const HORIZON: Duration = Duration::from_secs(60);
@@ -24,26 +28,52 @@ pub const WAKES_MAX: usize = 256;
 /// Due rows that one call looks through to find those of namespaces that are not skipped.
 const SCANNED_MAX: usize = 32_768;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Deadlines {
     /// Rows that are due before the horizon.
-    near: BTreeSet<(UnixNanos, ChainKey)>,
+    near: Near,
+    /// Wakes that failed. They may have no row, so they cannot be evicted.
+    retries: BTreeSet<Row>,
     /// The earliest row of each slot that is due at or after the horizon.
     far: BTreeMap<Slot, UnixNanos>,
     horizon: UnixNanos,
     soft: BTreeSet<(UnixNanos, ChainKey)>,
     soft_of: HashMap<ChainKey, UnixNanos>,
+    share: CacheShare,
+    is_scanning: bool,
+}
+
+/// Deadline rows to be read.
+#[derive(Debug)]
+pub struct Scan {
+    /// With the row to begin at; `None` for the slot's first.
+    slots: BTreeMap<Slot, Option<Row>>,
+    horizon: UnixNanos,
+    bytes_max: usize,
 }
 
 /// What a look at the rows of some slots brought.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Found {
-    near: Vec<(UnixNanos, ChainId)>,
+    near: Near,
     far: Vec<(Slot, UnixNanos)>,
-    horizon: UnixNanos,
 }
 
 impl Deadlines {
+    /// Deadlines whose near rows stay within `share`.
+    pub fn new(share: CacheShare) -> Self {
+        Self {
+            near: Near::new(share.equal_part()),
+            retries: BTreeSet::new(),
+            far: BTreeMap::new(),
+            horizon: 0,
+            soft: BTreeSet::new(),
+            soft_of: HashMap::new(),
+            share,
+            is_scanning: false,
+        }
+    }
+
     /// A row was written or removed by the batch that is being built.
     pub fn row(&mut self, slot: Slot, chain: &ChainKey, due: UnixNanos, armed: bool) {
         if due >= self.horizon {
@@ -75,12 +105,15 @@ impl Deadlines {
 
     /// A wake of the chain failed: it is to be woken again then.
     pub fn again(&mut self, chain: &ChainKey, due: UnixNanos) {
-        self.near.insert((due, chain.clone()));
+        self.retries.insert((due, chain.clone()));
     }
 
-    /// When [`Deadlines::due`] has something to say next.
+    /// When [`Deadlines::due`] has something to say next, or [`Deadlines::next_scan`] has evicted rows to read.
     pub fn next(&self) -> Option<UnixNanos> {
-        [&self.near, &self.soft].iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
+        if !self.is_scanning && self.near.wants_rest() {
+            return Some(0);
+        }
+        self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
     }
 
     /// Takes the chains that are due; the oldest first, a bounded number at once.
@@ -88,14 +121,18 @@ impl Deadlines {
     /// A taken row is not named again until it is written again. Rows of the `skipped` namespaces (by id) stay.
     pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<ChainKey> {
         let mut chains = BTreeSet::new();
-        for set in [&mut self.near, &mut self.soft] {
+        let mut all = Vec::new();
+        for set in self.sets() {
             let due = set.iter().take_while(|(due, _)| *due <= now).take(SCANNED_MAX);
             let wanted = due.filter(|(_, chain)| !skipped.contains(&chain.namespace_id()));
             let taken: Vec<_> = wanted.take(WAKES_MAX - chains.len()).cloned().collect();
-            for row in taken {
-                set.remove(&row);
-                chains.insert(row.1);
-            }
+            chains.extend(taken.iter().map(|(_, chain)| chain.clone()));
+            all.extend(taken);
+        }
+        for row in &all {
+            self.near.remove(row);
+            self.retries.remove(row);
+            self.soft.remove(row);
         }
         for chain in &chains {
             self.soft_of.remove(chain);
@@ -103,61 +140,81 @@ impl Deadlines {
         chains.into_iter().collect()
     }
 
-    /// Slots whose rows have to be read again before `now` comes too near to the horizon.
-    ///
-    /// Moves the horizon: rows written from now on are near if they are due before the new one.
-    pub fn extend(&mut self, now: UnixNanos) -> Option<(Vec<Slot>, UnixNanos)> {
-        let horizon = now + nanos(HORIZON);
-        if now + nanos(HORIZON / 3) < self.horizon {
-            return None;
-        }
-        self.horizon = horizon;
-        let slots: Vec<Slot> = self.far.iter().filter(|(_, due)| **due < horizon).map(|(slot, _)| *slot).collect();
-        for slot in &slots {
-            self.far.remove(slot);
-        }
-        Some((slots, horizon))
+    fn sets(&self) -> [&BTreeSet<Row>; 3] {
+        [&self.retries, self.near.rows(), &self.soft]
     }
 
-    /// Takes in what [`scan`] found.
-    pub fn found(&mut self, found: Found, key: impl Fn(&ChainId) -> ChainKey) {
+    /// The scan with which an epoch begins.
+    pub fn first_scan(&mut self, slots: Range<Slot>, now: UnixNanos) -> Scan {
+        self.horizon = now + nanos(HORIZON);
+        self.begin_scan(slots.map(|slot| (slot, None)).collect())
+    }
+
+    /// The rows to read now, if any: those that `now` has come near to, or that were left out for lack of memory. The
+    /// result has to come back to [`Deadlines::found`]. Only while all rows that this was told of are applied.
+    ///
+    /// May move the horizon: rows written from now on are near if they are due before the new one.
+    pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
+        self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
+        self.near.resize(self.share.equal_part());
+        if self.is_scanning {
+            return None;
+        }
+        let mut slots = BTreeMap::new();
+        if self.near.wants_rest() {
+            slots.extend(self.near.take_rest().into_iter().map(|(slot, first)| (slot, Some(first))));
+        }
+        if now + nanos(HORIZON / 3) >= self.horizon {
+            self.horizon = now + nanos(HORIZON);
+            slots.extend(self.far.iter().filter(|(_, due)| **due < self.horizon).map(|(slot, _)| (*slot, None)));
+            self.far.retain(|_, due| *due >= self.horizon);
+        }
+        (!slots.is_empty()).then(|| self.begin_scan(slots))
+    }
+
+    fn begin_scan(&mut self, slots: BTreeMap<Slot, Option<Row>>) -> Scan {
+        self.is_scanning = true;
+        Scan { slots, horizon: self.horizon, bytes_max: self.share.equal_part() / 2 }
+    }
+
+    /// Takes in what a [`Scan`] found.
+    pub fn found(&mut self, found: Found) {
+        self.is_scanning = false;
         if planted::has(Bug::DeadlinesForgotten) {
-            self.horizon = self.horizon.max(found.horizon);
             return;
         }
-        for (due, chain) in found.near {
-            self.near.insert((due, key(&chain)));
-        }
+        self.near.merge(found.near);
         for (slot, due) in found.far {
             let earliest = self.far.entry(slot).or_insert(due);
             *earliest = due.min(*earliest);
         }
-        self.horizon = self.horizon.max(found.horizon);
     }
 }
 
-/// Reads the rows of slots that are due before the horizon, and the first one after it.
-pub fn scan(rows: &(impl Read + ?Sized), slots: &[Slot], horizon: UnixNanos) -> Result<Found, Error> {
-    let mut found = Found { horizon, ..Found::default() };
-    for slot in slots {
-        rows.scan(&keys::deadlines(*slot), Direction::Forward, &mut |key, _| {
-            let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
-                return ControlFlow::Continue(());
-            };
-            if due >= horizon {
-                found.far.push((*slot, due));
-                return ControlFlow::Break(());
+impl Scan {
+    /// Reads the earliest rows that are due before the horizon, and each slot's first one after it.
+    pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<Found, Error> {
+        let mut found = Found { near: Near::new(self.bytes_max), far: Vec::new() };
+        for (slot, first) in self.slots {
+            let mut range = keys::deadlines(slot);
+            if let Some((due, chain)) = &first {
+                let (namespace, workflow) = (Id::new(chain.namespace_id()), chain.workflow_id().into());
+                range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
             }
-            let chain = ChainId {
-                namespace_id: namespace.to_string(),
-                workflow_id: workflow.into_owned(),
-                namespace: String::new(),
-            };
-            found.near.push((due, chain));
-            ControlFlow::Continue(())
-        })?;
+            rows.scan(&range, Direction::Forward, &mut |key, _| {
+                let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
+                    return ControlFlow::Continue(());
+                };
+                if due >= self.horizon {
+                    found.far.push((slot, due));
+                    return ControlFlow::Break(());
+                }
+                found.near.insert((due, ChainKey::new(&namespace.to_string(), &workflow)));
+                if found.near.has_rest_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        Ok(found)
     }
-    Ok(found)
 }
 
 fn nanos(duration: Duration) -> UnixNanos {
@@ -166,33 +223,72 @@ fn nanos(duration: Duration) -> UnixNanos {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::chain::ChainId;
+    use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+
     use super::*;
+    use crate::shard::rows;
 
     const SECOND: i64 = 1_000_000_000;
 
     #[test]
     fn near_rows_wake_in_order_and_far_ones_are_read_when_their_time_comes() {
-        let mut deadlines = Deadlines::default();
-        let (slots, horizon) = deadlines.extend(0).expect("nothing is known yet");
-        assert!(slots.is_empty());
+        let mut deadlines = Deadlines::new(CacheShare::default());
+        assert!(deadlines.next_scan(0).is_none());
         deadlines.row(1, &ChainKey::new("ns", "b"), 20 * SECOND, true);
         deadlines.row(1, &ChainKey::new("ns", "a"), 10 * SECOND, true);
         deadlines.row(2, &ChainKey::new("ns", "gone"), 5 * SECOND, true);
         deadlines.row(2, &ChainKey::new("ns", "gone"), 5 * SECOND, false);
         deadlines.row(3, &ChainKey::new("ns", "far"), 100 * SECOND, true);
-        assert_eq!(horizon, 60 * SECOND);
+        assert_eq!(deadlines.horizon, 60 * SECOND);
         assert_eq!(deadlines.next(), Some(10 * SECOND));
         assert_eq!(deadlines.due(9 * SECOND, &[]), []);
         assert_eq!(deadlines.due(20 * SECOND, &[]).len(), 2);
         assert_eq!(deadlines.next(), None);
-        assert_eq!(deadlines.extend(30 * SECOND), None);
-        let (slots, horizon) = deadlines.extend(45 * SECOND).expect("the horizon is near");
-        assert_eq!((slots, horizon), (vec![3], 105 * SECOND));
+        assert!(deadlines.next_scan(30 * SECOND).is_none());
+        let Scan { slots, horizon, .. } = deadlines.next_scan(45 * SECOND).expect("the horizon is near");
+        assert_eq!((slots, horizon), ([(3, None)].into(), 105 * SECOND));
+    }
+
+    /// No row is ever removed here, and hundreds are due at the same instant: neither may keep later rows unread.
+    #[test]
+    fn rows_that_do_not_fit_are_woken_on_time() {
+        const BYTES_MAX: usize = 20_000;
+        for recovers in [false, true] {
+            let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+            let mut deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
+            assert!(deadlines.next_scan(0).is_none());
+            let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<ChainKey>>::new());
+            for number in 0..1_500 {
+                let (second, chain) = (1 + number * 7 % 5, ChainKey::new("ns", &number.to_string()));
+                let id = ChainId { namespace_id: "ns".into(), workflow_id: number.to_string(), ..ChainId::default() };
+                let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
+                rows::write(chain.slot(), &id, &row, &mut batch);
+                deadlines.row(chain.slot(), &chain, second * SECOND, true);
+                expected.entry(second).or_default().insert(chain);
+            }
+            store.write(&[batch.finish().unwrap()]).unwrap();
+            if recovers {
+                deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
+                let found = deadlines.first_scan(0..keys::SLOTS, 0).read(&store).unwrap();
+                deadlines.found(found);
+            }
+            for (second, expected) in expected {
+                let mut woken = BTreeSet::new();
+                loop {
+                    assert!(deadlines.near.bytes <= BYTES_MAX);
+                    woken.extend(deadlines.due(second * SECOND, &[]));
+                    let Some(scan) = deadlines.next_scan(second * SECOND) else { break };
+                    deadlines.found(scan.read(&store).unwrap());
+                }
+                assert_eq!(woken, expected, "second {second}");
+            }
+        }
     }
 
     #[test]
     fn soft_deadlines_are_replaced() {
-        let mut deadlines = Deadlines::default();
+        let mut deadlines = Deadlines::new(CacheShare::default());
         let chain = ChainKey::new("ns", "a");
         deadlines.set_soft(&chain, Some(5));
         deadlines.set_soft(&chain, Some(9));
@@ -205,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_skipped_namespace_neither_wakes_nor_hides_others() {
-        let mut deadlines = Deadlines::default();
+        let mut deadlines = Deadlines::new(CacheShare::default());
         for number in 0..10 * WAKES_MAX {
             deadlines.again(&ChainKey::new("busy", &number.to_string()), 1);
         }

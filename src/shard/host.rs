@@ -31,9 +31,7 @@ use super::retention;
 use super::sizes::SizeWarnings;
 use super::status::Monitor;
 use super::{CallError, ChainKey, Shard, Surroundings};
-
-/// How far ahead deadlines are read at the beginning of an epoch.
-const HORIZON_NANOS: i64 = 60_000_000_000;
+use crate::memory::CacheShare;
 
 /// Runs the epochs of one replica.
 pub struct Host {
@@ -142,7 +140,10 @@ impl Host {
         let now = time.read(self.around.clocks.wall());
         let store = Arc::clone(&self.around.store);
         let range = slots.clone();
-        let read = self.around.tasks.blocking(move || Recovered::read(&*store, range, now)).await;
+        let share = CacheShare::new(&self.around.memory.backlogs, self.group.id());
+        let mut deadlines = Deadlines::new(CacheShare::new(&self.around.memory.deadlines, self.group.id()));
+        let scan = deadlines.first_scan(slots.clone(), now);
+        let read = self.around.tasks.blocking(move || Recovered::read(&*store, range, share, scan)).await;
         let recovered = match read {
             Ok(recovered) => recovered,
             Err(error) => {
@@ -150,8 +151,7 @@ impl Host {
                 return None;
             }
         };
-        let mut deadlines = Deadlines::default();
-        deadlines.found(recovered.deadlines, ChainKey::of);
+        deadlines.found(recovered.deadlines);
         let mut outbox = Outbox::default();
         let sends = if planted::has(Bug::OutboxForgotten) { Vec::new() } else { recovered.sends };
         let mut memory = ShardMemory::default();
@@ -216,10 +216,15 @@ struct Recovered {
 }
 
 impl Recovered {
-    fn read(store: &(impl Read + ?Sized), slots: Range<Slot>, now: i64) -> Result<Self, Error> {
+    fn read(
+        store: &(impl Read + ?Sized),
+        slots: Range<Slot>,
+        share: CacheShare,
+        scan: deadlines::Scan,
+    ) -> Result<Self, Error> {
         let slots: Vec<Slot> = slots.collect();
-        let backlog = Backlog::read(store, &slots)?;
-        let deadlines = deadlines::scan(store, &slots, now + HORIZON_NANOS)?;
+        let backlog = Backlog::read(store, &slots, share)?;
+        let deadlines = scan.read(store)?;
         let (mut sends, mut corrupt_senders) = (Vec::new(), BTreeSet::new());
         for slot in slots {
             store.scan(&keys::outbox(slot), Direction::Forward, &mut |key, value| {

@@ -344,6 +344,10 @@ impl SimNode {
         let usual = NodeConfig::development(address(7233));
         let mut limits = usual.settings.core.clone();
         limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
+        let mut memory = usual.memory;
+        if options.small_caches {
+            (memory.backlogs, memory.brokers, memory.deadlines) = (8 << 10, 16 << 10, 2 << 10);
+        }
         if options.mixed && self.number.is_multiple_of(2) {
             limits.history_events_suggest = 8;
             limits.soft_start_ms_max = 100;
@@ -355,6 +359,7 @@ impl SimNode {
             role,
             settings: Settings { core: limits, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
+            memory,
             ..usual
         }
     }

@@ -100,6 +100,8 @@ pub struct Options {
     pub copies_after: Option<Duration>,
     /// Nodes differ in what they are told to limit, as versions do.
     pub mixed: bool,
+    /// Nodes have memory for a task queue or two and for a few deadlines: most are evicted and read again.
+    pub small_caches: bool,
     pub segment_kib: u64,
     pub flush_interval: Duration,
     pub flush_log_kib: u64,
@@ -145,6 +147,7 @@ impl Options {
             rare_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
             copies_after: (seed % 8 == 3).then(|| Rng::of(seed, "copies").millis(0..=8_000)),
             mixed: more.per_mille(300),
+            small_caches: seed % 4 == 3,
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),
             flush_log_kib: rng.between(16..=256),

@@ -2,6 +2,7 @@
 
 mod attacks;
 mod hostile;
+mod queues;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -47,6 +48,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     let attacks: [(&str, LocalBoxFuture<'_, ()>); _] = [
         ("millions of commands", attacks::many_commands(hostile).boxed_local()),
         ("sort keys", attacks::many_sort_keys(hostile).boxed_local()),
+        ("large queries", attacks::large_queries(hostile).boxed_local()),
         ("worker heartbeats", attacks::worker_heartbeats(hostile).boxed_local()),
         ("abandoned updates", attacks::abandoned_updates(hostile).boxed_local()),
         ("activity heartbeats", attacks::activity_heartbeats(hostile).boxed_local()),

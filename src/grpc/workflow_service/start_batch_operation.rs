@@ -4,10 +4,11 @@ use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 
 use crate::batch;
-use crate::filter::{FilterError, Query};
+use crate::filter::{self, FilterError, Query};
 use crate::grpc::call::Call;
 use crate::grpc::namespaces::chain_id;
 use crate::grpc::{Edge, Result, check, errors};
+use crate::memory;
 
 pub async fn handle(
     edge: Edge,
@@ -38,6 +39,7 @@ pub async fn handle(
 
 /// A query that cannot be read is refused; one that asks for what there is not fails its job.
 fn check_query(query: &str) -> Result<()> {
+    let _parsing = memory::scratch(filter::parsing_bytes(query))?;
     let Err(error @ (FilterError::Malformed { .. } | FilterError::TooLarge { .. })) = Query::parse(query) else {
         return Ok(());
     };

@@ -64,6 +64,11 @@ impl Capacity {
         self.namespaces.get(namespace_id).map_or(0, |usage| usage.queues)
     }
 
+    /// Notes that shards may have tasks for queues that are not held.
+    pub fn note_overflow(&mut self, now: Instant) {
+        self.overflowed = Some(now);
+    }
+
     /// Notes that an offer found no room.
     pub fn drop_offer(&mut self, now: Instant) {
         self.overflowed = Some(now);
@@ -129,7 +134,7 @@ impl Brokers {
         self.capacity.expired.insert(self.queues.hasher().hash_one(key));
     }
 
-    fn remove(&mut self, key: &QueueKey) {
+    pub(super) fn remove(&mut self, key: &QueueKey) {
         if self.queues.remove(key).is_some()
             && let Some(usage) = self.capacity.namespaces.get_mut(&key.namespace_id)
         {

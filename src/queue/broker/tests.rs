@@ -420,3 +420,36 @@ fn polls_beyond_the_limits_are_rejected_and_every_namespace_keeps_its_reserve() 
     brokers.expire(now + MEMORY);
     assert_eq!(accepted(&mut brokers, "c", now + MEMORY), 20);
 }
+
+#[test]
+fn queues_and_fairness_keys_stay_within_the_memory_share_at_the_cost_of_their_own_namespace() {
+    const BYTES_MAX: usize = 1 << 20;
+    let (now, mut brokers) = (Instant::now(), Brokers::new(CacheShare::alone(BYTES_MAX)));
+    let keyed = |number: i64| OfferedTask { fairness_key: number.to_string(), ..task(&number.to_string(), 3, number) };
+    let offer_to = |queue, tasks| Offer { queue: Some(queue), ..offer((0..tasks).map(keyed).collect()) };
+    brokers.offer(1, offer_to(key(), 1), now);
+    for number in 0..2_000 {
+        let later = now + Duration::from_millis(number);
+        brokers.offer(1, offer_to(key_in("junk", number), if number % 10 == 0 { 50 } else { 1 }), later);
+        assert!(brokers.bytes() <= BYTES_MAX / 4 * 5, "{} bytes", brokers.bytes());
+    }
+    assert_eq!(brokers.register(poll(1, 1_000), now, 0).len(), 1);
+    assert!(brokers.register(PollRegister { queue: Some(key_in("junk", 0)), ..poll(2, 1_000) }, now, 0).is_empty());
+    assert_eq!(brokers.take_followup(), Some(Followup::RequestOffers(key_in("junk", 0))));
+
+    assert_eq!(brokers.offer(1, offer_to(key_in("junk", 0), 2_000), now).0.len(), 1);
+    brokers.expire(now);
+    assert!(brokers.bytes() <= BYTES_MAX);
+    assert_eq!(brokers.register(PollRegister { queue: Some(key_in("junk", 0)), ..poll(3, 1_000) }, now, 0).len(), 1);
+    assert_eq!(brokers.take_followup(), Some(Followup::RequestOffers(key_in("junk", 0))));
+}
+
+#[test]
+fn queues_that_a_shard_has_evicted_are_requested_when_they_are_polled() {
+    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    brokers.register(poll(1, 60_000), now, 0);
+    assert_eq!(brokers.note_evicted(&["other".to_owned()], now), []);
+    assert_eq!(brokers.note_evicted(&["ns".to_owned()], now), [key()]);
+    brokers.register(PollRegister { queue: Some(key_in("ns", 1)), ..poll(2, 1_000) }, now, 0);
+    assert_eq!(brokers.take_followup(), Some(Followup::RequestOffers(key_in("ns", 1))));
+}

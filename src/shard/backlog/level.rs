@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use bristlecone_machine::stamp::UnixNanos;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 
@@ -21,6 +22,13 @@ pub(super) const OFFERED_MAX: usize = 512;
 const OFFERED_SHARE_MIN: usize = 4;
 /// Fairness keys with a flow of their own.
 pub(super) const FLOWS_MAX: usize = 512;
+/// The windows of a narrow level are smaller by this factor.
+pub(super) const NARROWING: usize = 16;
+/// A level with its first tree node; a flow with its key and the first nodes of its two sets; a task's run id and its
+/// place in a set.
+const LEVEL_BYTES: usize = 512;
+const FLOW_BYTES: usize = 1_024;
+const TASK_BYTES: usize = 160;
 
 /// The fairness key; `None` stands for all keys that came when there were too many.
 pub(super) type FlowId = Option<Arc<str>>;
@@ -29,7 +37,7 @@ pub(super) type FlowId = Option<Arc<str>>;
 pub(super) struct Level {
     held: HashMap<Place, Held>,
     /// None of them is empty.
-    flows: BTreeMap<FlowId, Flow>,
+    flows: BTreeMap<FlowId, Box<Flow>>,
     /// Rows that are not held. One that is written over meanwhile counts twice, until all are read.
     unread: u64,
     /// Tasks that came since the last report.
@@ -37,6 +45,8 @@ pub(super) struct Level {
     /// While rows are read: those that changed meanwhile, of which what is read may be out of date; with the task where
     /// it has to stand behind what is read.
     meanwhile: Option<BTreeMap<Place, Option<Task>>>,
+    /// Memory is short: it holds and offers fewer tasks.
+    is_narrow: bool,
 }
 
 /// A task that its flow names, or else a worker has.
@@ -44,6 +54,8 @@ pub(super) struct Level {
 struct Held {
     task: Task,
     flow: FlowId,
+    /// A speculative task has none, and so cannot be read again.
+    has_row: bool,
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +104,7 @@ impl Level {
     pub fn put_without_row(&mut self, place: Place, task: Task) {
         self.release(&place);
         self.added = self.added.saturating_add(1);
-        self.hold(self.flow_of(&task), place, task);
+        self.insert(place, Held { flow: self.flow_of(&task), task, has_row: false });
     }
 
     pub fn remove(&mut self, place: &Place) {
@@ -102,14 +114,20 @@ impl Level {
         }
     }
 
-    /// A worker has the task. Whether it is held.
-    pub fn take(&mut self, place: &Place) -> bool {
-        self.release(place).map(|held| self.held.insert(place.clone(), held)).is_some()
+    /// A worker has the task. It is held from `row` if it was not, so that no read offers it again. Whether it is held.
+    pub fn take(&mut self, place: &Place, row: Option<Task>) -> bool {
+        let held = self.release(place).or_else(|| row.map(|task| Held { task, flow: None, has_row: true }));
+        held.map(|held| self.held.insert(place.clone(), held)).is_some()
+    }
+
+    /// Drops a task that a worker has.
+    pub fn forget(&mut self, place: &Place) {
+        self.release(place);
     }
 
     pub fn give_back(&mut self, place: Place) {
-        if let Some(Held { task, .. }) = self.release(&place) {
-            self.hold(self.flow_of(&task), place, task);
+        if let Some(held) = self.release(&place) {
+            self.insert(place, Held { flow: self.flow_of(&held.task), ..held });
         }
     }
 
@@ -128,9 +146,9 @@ impl Level {
 
     /// Shows the tasks for which there is room on offer.
     pub fn offer(&mut self, mut show: impl FnMut(&Place, &Task)) {
-        let flows = self.flows.len();
+        let shares = self.shares();
         for (id, flow) in &mut self.flows {
-            while flow.offered.len() < share(id, flows, OFFERED_MAX, OFFERED_SHARE_MIN)
+            while flow.offered.len() < shares.offered(id)
                 && let Some(place) = flow.waiting.pop_first()
             {
                 if let Some(held) = self.held.get(&place) {
@@ -152,17 +170,18 @@ impl Level {
     pub fn report(&mut self) -> LevelBacklog {
         let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
         let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
-        let oldest = firsts.flatten().map(|place| place.scheduled).min().unwrap_or_default();
+        let oldest =
+            firsts.flatten().map(|place| place.scheduled).filter(|at| *at != UnixNanos::MIN).min().unwrap_or_default();
         LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
     }
 
     /// What is to be read, once a flow has used up half of its share. Others that have room go along: the reader passes
     /// their rows anyway.
     pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, Wanted>> {
-        let flows = self.flows.len();
-        let most = |id: &FlowId| share(id, flows, WAITING_MAX, WAITING_SHARE_MIN);
-        let is_hungry = |(id, flow): (&FlowId, &Flow)| flow.unread.is_some() && flow.waiting.len() <= most(id) / 2;
-        if self.meanwhile.is_some() || !self.flows.iter().any(is_hungry) {
+        let shares = self.shares();
+        let most = |id: &FlowId| shares.waiting(id);
+        let is_hungry = |id: &FlowId, flow: &Flow| flow.unread.is_some() && flow.waiting.len() <= most(id) / 2;
+        if self.meanwhile.is_some() || !self.flows.iter().any(|(id, flow)| is_hungry(id, flow)) {
             return None;
         }
         self.meanwhile = Some(BTreeMap::new());
@@ -205,7 +224,7 @@ impl Level {
     /// A row that is not held: it is, unless older ones of its flow are not, or there is no room.
     pub fn admit(&mut self, place: Place, task: Task) {
         let id = self.flow_of(&task);
-        let most = share(&id, self.flows.len(), WAITING_MAX, WAITING_SHARE_MIN);
+        let most = self.shares().waiting(&id);
         let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= place);
         let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= most) else {
             return self.hold(id, place, task);
@@ -229,6 +248,76 @@ impl Level {
         }
     }
 
+    /// Shrinks the windows, and leaves the waiting tasks beyond them to their rows.
+    pub fn narrow(&mut self) {
+        self.is_narrow = true;
+        let shares = self.shares();
+        for (id, flow) in &mut self.flows {
+            let excess = flow.waiting.iter().skip(shares.waiting(id));
+            let excess: Vec<Place> =
+                excess.filter(|at| self.held.get(at).is_some_and(|it| it.has_row)).cloned().collect();
+            for place in excess {
+                flow.waiting.remove(&place);
+                self.held.remove(&place);
+                self.unread += 1;
+                flow.leave_unread(place);
+            }
+        }
+        self.held.shrink_to_fit();
+    }
+
+    pub fn widen(&mut self) {
+        self.is_narrow = false;
+    }
+
+    pub fn is_narrow(&self) -> bool {
+        self.is_narrow
+    }
+
+    pub fn is_worth_narrowing(&self) -> bool {
+        !self.is_narrow && self.held.capacity() > 2 * WAITING_MAX / NARROWING
+    }
+
+    pub fn is_reading(&self) -> bool {
+        self.meanwhile.is_some()
+    }
+
+    /// Forgets all rows except those of tasks that workers have; [`Level::reload`] finds them again. Not while reading.
+    pub fn evict(&mut self) {
+        self.unread = 0;
+        for flow in self.flows.values_mut() {
+            flow.unread = None;
+            for places in [&mut flow.offered, &mut flow.waiting] {
+                places.retain(|place| {
+                    let stays = self.held.get(place).is_some_and(|held| !held.has_row);
+                    if !stays {
+                        self.held.remove(place);
+                    }
+                    stays
+                });
+            }
+        }
+        self.flows.retain(|_, flow| !flow.is_empty());
+        self.held.shrink_to_fit();
+    }
+
+    /// Has all rows read that are not held, the oldest first whatever their fairness keys.
+    pub fn reload(&mut self) {
+        self.is_narrow = true;
+        self.flows.entry(None).or_default().leave_unread(Place::first());
+    }
+
+    /// Bytes in memory.
+    pub fn bytes(&self) -> usize {
+        let tasks: usize = self.held.values().map(|held| task_bytes(&held.task)).sum();
+        let table = self.held.capacity().next_power_of_two() * size_of::<(Place, Held)>();
+        LEVEL_BYTES + self.flows.len() * FLOW_BYTES + table + tasks
+    }
+
+    fn shares(&self) -> Shares {
+        Shares { flows: self.flows.len(), divisor: if self.is_narrow { NARROWING } else { 1 } }
+    }
+
     fn flow_of(&self, task: &Task) -> FlowId {
         let own = Some(task.fairness_key.as_str().into());
         match self.flows.get_key_value(&own) {
@@ -238,8 +327,12 @@ impl Level {
     }
 
     fn hold(&mut self, flow: FlowId, place: Place, task: Task) {
-        self.flows.entry(flow.clone()).or_default().waiting.insert(place.clone());
-        self.held.insert(place, Held { task, flow });
+        self.insert(place, Held { task, flow, has_row: true });
+    }
+
+    fn insert(&mut self, place: Place, held: Held) {
+        self.flows.entry(held.flow.clone()).or_default().waiting.insert(place.clone());
+        self.held.insert(place, held);
     }
 
     fn release(&mut self, place: &Place) -> Option<Held> {
@@ -279,7 +372,34 @@ impl Flow {
     }
 }
 
-/// What one of so many flows gets of `all`. That of the other keys may stand for most tasks: it gets as much as all.
-fn share(id: &FlowId, flows: usize, all: usize, least: usize) -> usize {
-    if id.is_some() { (all / flows.max(1)).max(least) } else { all }
+/// How a level's windows are divided among its flows.
+#[derive(Clone, Copy)]
+struct Shares {
+    flows: usize,
+    divisor: usize,
+}
+
+impl Shares {
+    fn waiting(self, id: &FlowId) -> usize {
+        self.of(id, WAITING_MAX, WAITING_SHARE_MIN)
+    }
+
+    fn offered(self, id: &FlowId) -> usize {
+        self.of(id, OFFERED_MAX, OFFERED_SHARE_MIN)
+    }
+
+    /// What one flow gets of `all`. That of the other keys may stand for most tasks: it gets as much as all.
+    fn of(self, id: &FlowId, all: usize, least: usize) -> usize {
+        let share = if id.is_some() { (all / self.flows.max(1)).max(least) } else { all };
+        share.div_ceil(self.divisor)
+    }
+}
+
+/// The most bytes that one more task adds, amortized: it may need a level, a flow and a table of its own.
+pub(super) fn added_bytes(task: &Task) -> usize {
+    LEVEL_BYTES + FLOW_BYTES + 4 * size_of::<(Place, Held)>() + task_bytes(task)
+}
+
+fn task_bytes(task: &Task) -> usize {
+    TASK_BYTES + task.workflow_id.len() + task.fairness_key.len()
 }

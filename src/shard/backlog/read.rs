@@ -13,8 +13,9 @@ use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use prost::Message;
 
-use super::level::{FlowId, Level, Wanted};
+use super::level::{FlowId, Wanted, added_bytes};
 use super::{Backlog, Place};
+use crate::memory::CacheShare;
 use crate::shard::load::report_undecodable;
 
 /// Rows of one priority of a queue that are wanted, and then those that were found.
@@ -26,9 +27,9 @@ pub struct Refill {
 }
 
 impl Backlog {
-    /// The backlog that the rows of these slots hold.
-    pub fn read(rows: &(impl Read + ?Sized), slots: &[Slot]) -> Result<Self, Error> {
-        let mut backlog = Self::default();
+    /// The backlog that the rows of these slots hold, as far as it fits into `share`.
+    pub fn read(rows: &(impl Read + ?Sized), slots: &[Slot], share: CacheShare) -> Result<Self, Error> {
+        let mut backlog = Self { share, ..Self::default() };
         for slot in slots {
             rows.scan(&keys::tasks(*slot), Direction::Forward, &mut |key, value| {
                 if let Ok((_, Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. })) =
@@ -36,20 +37,32 @@ impl Backlog {
                     && let Some(task) = decode(value)
                 {
                     let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
-                    let level = backlog.level(QueueKey { namespace_id, name, kind: kind.into() }, priority);
-                    level.admit(Place { scheduled, run_id: run.to_string().into(), event }, task);
+                    let place = Place { scheduled, run_id: run.to_string().into(), event };
+                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, priority, place, task);
                 }
                 ControlFlow::Continue(())
             })?;
         }
-        backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(Level::keep_oldest);
+        backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(|level| level.keep_oldest());
         // The first offers are paced like repeated ones.
-        backlog.changed.clear();
         for queue in backlog.queues.values_mut() {
             queue.is_changed = false;
         }
         backlog.reoffer();
         Ok(backlog)
+    }
+
+    fn recover(&mut self, key: QueueKey, priority: u8, place: Place, task: Task) {
+        let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
+            && self.evicted.priorities(&key).any(|evicted| evicted == priority);
+        if is_evicted && key.name != crate::batch::TASK_QUEUE {
+            return;
+        }
+        self.share.grow(added_bytes(&task));
+        self.level(key, priority).admit(place, task);
+        // It would otherwise name every queue, evicted or not.
+        self.changed.clear();
+        self.trim();
     }
 }
 

@@ -25,6 +25,7 @@ struct Shard {
     /// Read, and not yet handed in.
     under_way: Vec<Refill>,
     reported: BTreeMap<u32, LevelBacklog>,
+    bytes_max: usize,
 }
 
 fn key(priority: u8, number: i64) -> TaskKey {
@@ -34,15 +35,24 @@ fn key(priority: u8, number: i64) -> TaskKey {
 
 impl Shard {
     fn new() -> Self {
+        Self::within(usize::MAX / 2)
+    }
+
+    fn within(bytes_max: usize) -> Self {
+        let backlog = Backlog { share: CacheShare::alone(bytes_max), ..Backlog::default() };
         let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
-        Self { store, backlog: Backlog::default(), under_way: Vec::new(), reported: BTreeMap::new() }
+        Self { store, backlog, under_way: Vec::new(), reported: BTreeMap::new(), bytes_max }
     }
 
     fn write(&mut self, priority: u8, number: i64, fairness_key: Option<&str>) {
         let task = fairness_key.map(|name| record::Task { fairness_key: name.into(), ..record::Task::default() });
-        let (key, mut batch) = (key(priority, number), BatchBuilder::new());
-        self.backlog.row("n", &key, task.clone());
-        let chain = ChainId { namespace_id: "n".into(), ..ChainId::default() };
+        self.write_in("n", key(priority, number), task);
+    }
+
+    fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
+        let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
+        self.backlog.row(namespace, &key, task.clone());
+        let chain = ChainId { namespace_id: namespace.into(), ..ChainId::default() };
         rows::write((number % i64::from(SLOTS)) as Slot, &chain, &Row::Task { key, task }, &mut batch);
         self.store.write(&[batch.finish().unwrap()]).unwrap();
     }
@@ -53,7 +63,8 @@ impl Shard {
 
     fn fail_over(&mut self) {
         self.under_way.clear();
-        self.backlog = Backlog::read(&self.store, &Vec::from_iter(0..SLOTS)).unwrap();
+        self.backlog =
+            Backlog::read(&self.store, &Vec::from_iter(0..SLOTS), CacheShare::alone(self.bytes_max)).unwrap();
     }
 
     /// What is offered after one batch. Rows that are read now come with the next.
@@ -61,14 +72,15 @@ impl Shard {
         for refill in self.under_way.drain(..) {
             self.backlog.refilled(refill);
         }
-        let (mut offers, refills) = self.backlog.pursue(1);
+        let (offers, refills) = self.backlog.pursue(1);
         self.under_way = refills;
         for refill in &mut self.under_way {
             refill.read(&self.store, 0..SLOTS).unwrap();
         }
-        let Some(offer) = offers.pop() else { return Vec::new() };
-        self.reported = offer.backlog;
-        offer.tasks
+        if let Some(offer) = offers.last() {
+            self.reported = offer.backlog.clone();
+        }
+        offers.into_iter().flat_map(|offer| offer.tasks).collect()
     }
 
     /// What is offered until nothing more is read.
@@ -101,7 +113,7 @@ impl Shard {
     }
 
     fn held(&self) -> usize {
-        self.backlog.queues.values().flat_map(|queue| queue.levels.values()).map(Level::held).sum()
+        self.backlog.queues.values().flat_map(|queue| queue.levels.values()).map(|level| level.held()).sum()
     }
 }
 
@@ -184,7 +196,7 @@ fn what_workers_hold_does_not_keep_others_waiting() {
         let offered = shard.numbers();
         assert_eq!(offered, Vec::from_iter((first..).take(OFFERED_MAX)));
         for number in offered {
-            shard.backlog.take("n", key(3, number));
+            shard.backlog.take("n", key(3, number), || None);
         }
     }
     shard.backlog.give_back("r", 7);
@@ -249,4 +261,79 @@ async fn many_queues_are_offered_again_a_few_at_a_time_and_namespaces_take_turns
         offered.push(backlog.pursue(1).0.len());
     }
     assert_eq!(offered, [256, 256, 256, 235]);
+}
+
+fn queue(namespace: &str, name: &str) -> QueueKey {
+    QueueKey { namespace_id: namespace.into(), name: name.into(), kind: task_kind(TaskKind::Workflow).into() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled() {
+    const BYTES_MAX: usize = 200_000;
+    let name = |number: i64| format!("{number:0500}");
+    for fails_over in [false, true] {
+        let mut shard = Shard::within(BYTES_MAX);
+        shard.write_in("quiet", key(3, 0), Some(record::Task::default()));
+        for number in 1..600 {
+            let key = TaskKey { queue: name(number), ..key(1 + (number % 5) as u8, number) };
+            shard.write_in("n", key, Some(record::Task::default()));
+            assert!(shard.numbers().contains(&number), "a new task is always offered");
+            assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
+        }
+        if fails_over {
+            shard.fail_over()
+        } else {
+            shard.backlog.reoffer()
+        }
+        assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
+        assert!(shard.numbers().contains(&0), "the other namespace keeps its queue");
+        assert_eq!(shard.backlog.take_announcement(), ["n"]);
+        for number in 1..600 {
+            shard.backlog.reoffer_queue(&queue("n", &name(number)));
+            shard.backlog.polled(&queue("n", &name(number)));
+            assert_eq!(shard.numbers(), [number]);
+        }
+    }
+}
+
+#[test]
+fn a_long_queue_is_narrowed_and_keeps_its_order() {
+    const BYTES_MAX: usize = 600_000;
+    for fails_over in [false, true] {
+        let mut shard = Shard::within(BYTES_MAX);
+        shard.fill(3, 0..5_000, "");
+        if fails_over {
+            shard.fail_over();
+            assert!(shard.backlog.bytes() <= BYTES_MAX);
+        }
+        assert_eq!(shard.drain(), Vec::from_iter(0..5_000));
+        assert!(!shard.backlog.evicted.has_namespace("n"));
+    }
+}
+
+#[test]
+fn a_queue_that_never_fits_is_drained_by_its_claims() {
+    let mut shard = Shard::within(0);
+    for number in 0..1_500 {
+        shard.write(1 + (number % 2) as u8, number, Some(&(number % 700).to_string()));
+    }
+    shard.backlog.speculative("n", &key(3, 1_500), Some(record::Task::default()));
+    let mut claimed = BTreeSet::new();
+    loop {
+        let tasks = shard.offers();
+        if tasks.is_empty() {
+            break;
+        }
+        for task in tasks {
+            let (priority, number) = (task.priority as u8, task.scheduled_event_id);
+            assert!(claimed.insert(number), "{number} is offered again after its start");
+            shard.backlog.polled(&queue("n", "q"));
+            if number % 10 == 0 {
+                shard.backlog.take("n", key(priority, number), || Some(record::Task::default()));
+            } else {
+                shard.write(priority, number, None);
+            }
+        }
+    }
+    assert_eq!(claimed, BTreeSet::from_iter(0..=1_500));
 }

@@ -5,6 +5,7 @@ use bristlecone_machine::stamp::nanos;
 use bristlecone_proto::chain::{ChainId, Input, QueryTaskToken, reply::Kind as ReplyKind};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{self, QueryDelivery, WorkflowDelivery};
+use bristlecone_proto::record;
 
 use crate::shard::ChainKey;
 use crate::shard::actor::Actor;
@@ -16,13 +17,17 @@ impl Actor {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
+        self.backlog.polled(&claim.queue);
         let Ok((reply, _)) = self.step(key, &chain, input, 0) else {
             let outcome = Outcome::Retry;
             return self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery: None });
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                self.backlog.take(&chain.namespace_id, claim.task_key());
+                self.backlog.take(&chain.namespace_id, claim.task_key(), || {
+                    let run = self.chains.loaded(key)?.chain.runs.get(&claim.task.run_id)?;
+                    (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(&chain))
+                });
                 let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
                 let delivery = WorkflowDelivery { started: Some(started), events: None, queries };
                 (Outcome::Started, Some(Delivery::Workflow(Box::new(delivery))))
@@ -67,6 +72,13 @@ impl Actor {
 }
 
 impl Claim {
+    /// The content of the claimed task's row.
+    fn task_row(&self, chain: &ChainId) -> record::Task {
+        let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
+        let (workflow_id, fairness_key) = (chain.workflow_id.clone(), self.task.fairness_key.clone());
+        record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
+    }
+
     /// The key of the claimed task's row.
     pub fn task_key(&self) -> TaskKey {
         let kind = if self.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };

@@ -44,7 +44,7 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
         proptest::option::of(proptest::collection::vec(proptest::sample::select(vec!["x", "y", "z"]), 0..3)),
         text(&["Hello there", "hello", "THERE you are", "—", "Héllo_there", "he\u{301}llo", "Ḥello"]),
         proptest::option::of(-2..5_i64),
-        proptest::option::of(proptest::sample::select(vec![-0.5, 2.0, 2.5])),
+        proptest::option::of(proptest::sample::select(vec![-0.5, -0.0, 0.0, 2.0, 2.5])),
         proptest::option::of(any::<bool>()),
         proptest::option::of(proptest::sample::select(vec![
             "2020-01-01T00:00:05Z",
@@ -97,7 +97,7 @@ fn run() -> impl Strategy<Value = Visibility> {
     )
 }
 
-const TESTS: [&str; 46] = [
+const TESTS: [&str; 50] = [
     "WorkflowId = 'w1'",
     "WorkflowId IN ('w1', 'w2')",
     "WorkflowId STARTS_WITH 'w'",
@@ -141,6 +141,10 @@ const TESTS: [&str; 46] = [
     "Size BETWEEN -1 AND 2",
     "Size = 2.0",
     "Weight = 2",
+    "Weight = 0",
+    "Weight >= 0",
+    "Weight <= -0.0",
+    "Weight IN (0, 2.5)",
     "Flag = true",
     "At >= '2020-01-01T00:00:06Z'",
     "TemporalNamespaceDivision = 'TemporalScheduler'",

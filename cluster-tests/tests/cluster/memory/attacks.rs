@@ -54,6 +54,21 @@ fn blobs() -> Option<Payloads> {
     Some(Payloads { payloads: vec![blob()] })
 }
 
+pub fn schedule_activity(id: &str, queue_name: &str) -> Command {
+    let schedule = ScheduleActivityTaskCommandAttributes {
+        activity_id: id.to_owned(),
+        activity_type: Some(ActivityType { name: "A".to_owned() }),
+        task_queue: queue(queue_name),
+        start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
+        ..Default::default()
+    };
+    Command {
+        command_type: CommandType::ScheduleActivityTask.into(),
+        attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(schedule)),
+        ..Default::default()
+    }
+}
+
 /// A few kilobytes of gzip that decode to empty commands: too many for any node, and as many as this node takes.
 pub async fn many_commands(hostile: &Hostile) {
     for (commands, count) in [(2_000_000, 3), (15_000, size(96, 300))] {
@@ -61,6 +76,18 @@ pub async fn many_commands(hostile: &Hostile) {
         let send = |n| hostile.send::<RespondWorkflowTaskCompletedRequest>(n, request.clone(), PATIENCE, true);
         storm(count, count, &[InvalidArgument, ResourceExhausted], send).await;
     }
+}
+
+/// Queries that are many times larger once parsed and planned. Some are rejected, and one alone is answered.
+pub async fn large_queries(hostile: &Hostile) {
+    let ids: Vec<String> = (0..60_000).map(|number| format!("'{number}'")).collect();
+    let query = format!("WorkflowId IN ({})", ids.join(","));
+    let count = CountWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query };
+    let calls = size(12, 300);
+    let call = |_| hostile.call(0, &count, PATIENCE);
+    let codes = storm(calls, calls, &[Code::Ok, ResourceExhausted], call).await;
+    assert!(codes.contains_key(&ResourceExhausted), "{codes:?}");
+    hostile.insist::<_, ()>(0, &count).await;
 }
 
 pub async fn many_sort_keys(hostile: &Hostile) {
@@ -356,20 +383,7 @@ fn empty_payloads(count: usize) -> Option<Payloads> {
 
 /// Starts a workflow with `count` running activities, and returns their task tokens.
 async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, count: usize) -> Vec<Bytes> {
-    let command = |number: usize| {
-        let schedule = ScheduleActivityTaskCommandAttributes {
-            activity_id: number.to_string(),
-            activity_type: Some(ActivityType { name: "A".to_owned() }),
-            task_queue: queue(kind),
-            start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
-            ..Default::default()
-        };
-        Command {
-            command_type: CommandType::ScheduleActivityTask.into(),
-            attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(schedule)),
-            ..Default::default()
-        }
-    };
+    let command = |number: usize| schedule_activity(&number.to_string(), kind);
     let namespace = || HOSTILE.to_owned();
     hostile.insist::<_, ()>(node, &start_request(id, kind)).await;
     let task: PollWorkflowTaskQueueResponse = hostile.insist(node, &poll_request(HOSTILE, kind)).await;

@@ -1,0 +1,73 @@
+//! Task queues that do not fit into memory stay in their rows, and are still served.
+
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse,
+    RespondWorkflowTaskCompletedRequest,
+};
+
+use super::attacks::schedule_activity;
+use super::hostile::{HOSTILE, Hostile, PATIENCE, each, poll_request, queue, start_request};
+use super::{Honest, metric};
+
+const WORKFLOWS: usize = 10;
+const QUEUES_OF_WORKFLOW: usize = 500;
+
+fn name(workflow: usize, number: usize) -> String {
+    format!("{workflow}-{number:0500}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
+    let (mut cluster, port) = (Cluster::unstarted("memory-queues", 1), free_port());
+    cluster.node(1).flags.extend(["--memory-limit=256MiB".to_owned(), format!("--metrics-port={port}")]);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let hostile = &Hostile::register(&cluster).await;
+    let honest = Honest::new(cluster.addresses());
+    honest.work_during(each(WORKFLOWS, 1, |workflow| schedule_on_many_queues(hostile, workflow))).await;
+    check_accounts(port, &["backlogs", "brokers"]).await;
+    poll_some(hostile, 0).await;
+
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    honest.work_during(poll_some(hostile, 1)).await;
+    check_accounts(port, &["backlogs"]).await;
+}
+
+async fn schedule_on_many_queues(hostile: &Hostile, workflow: usize) {
+    hostile.insist::<_, ()>(0, &start_request(&workflow.to_string(), "queues")).await;
+    let task: PollWorkflowTaskQueueResponse = hostile.insist(0, &poll_request(HOSTILE, "queues")).await;
+    let commands = (0..QUEUES_OF_WORKFLOW).map(|n| schedule_activity(&n.to_string(), &name(workflow, n))).collect();
+    let (namespace, task_token) = (HOSTILE.to_owned(), task.task_token);
+    let done = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
+    hostile.insist::<_, ()>(0, &done).await;
+}
+
+/// Polls every hundredth queue, beginning with `first`.
+async fn poll_some(hostile: &Hostile, first: usize) {
+    each(WORKFLOWS * QUEUES_OF_WORKFLOW / 100, 10, |n| async move {
+        let (workflow, number) = (n % WORKFLOWS, n / WORKFLOWS * 100 + first);
+        let (namespace, task_queue) = (HOSTILE.to_owned(), queue(&name(workflow, number)));
+        let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
+        let task: PollActivityTaskQueueResponse = hostile.insist(0, &poll).await;
+        assert_eq!(task.activity_id, number.to_string());
+    })
+    .await;
+}
+
+async fn check_accounts(port: u16, accounts: &[&str]) {
+    for account in accounts {
+        let read = |name: &'static str| async move {
+            metric(port, &format!("memory_budget_{name}{{account=\"{account}\"}}")).await.unwrap_or(0.0)
+        };
+        until("evictions that keep the account within its capacity", PATIENCE, || async {
+            let (evictions, used) = (read("evictions").await, read("used_bytes").await);
+            let is_kept = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
+            if is_kept { Ok(()) } else { Err((account, evictions, used)) }
+        })
+        .await;
+    }
+}

@@ -1,0 +1,108 @@
+//! Estimates of the memory that a query takes while it is parsed, kept and searched for.
+
+use super::plan::WordLookups;
+use super::value::Value;
+use super::{Check, Condition, Filter};
+
+/// A token's place in the lexer's list, in the syntax tree and in the filter.
+const TOKEN_BYTES: usize = 128;
+/// A token of a Text value, with the list of its term.
+const WORD_BYTES: usize = 160;
+/// An index lookup without its text: its place in the plan and its key ranges.
+const LOOKUP_BYTES: usize = 384;
+/// Allocator overhead of a short string.
+const STRING_BYTES: usize = 16;
+/// Plans that would take more are not made: the search reads every record instead.
+pub(super) const PLAN_BYTES_MAX: usize = 48 << 20;
+
+/// The most bytes that parsing a query takes at a time.
+pub fn parsing_bytes(query: &str) -> usize {
+    query.len().min(super::syntax::TOKENS_MAX) * TOKEN_BYTES + 3 * query.len()
+}
+
+impl Filter {
+    /// Bytes that the filter takes in memory.
+    pub fn bytes(&self) -> usize {
+        self.condition.as_ref().map_or(0, |condition| sum(condition, &test_bytes))
+    }
+
+    /// The most bytes that one shard's search takes for its copies of the filter and for its plans.
+    pub fn search_bytes(&self) -> usize {
+        let plans = self.plan_bytes();
+        3 * self.bytes() + if plans > PLAN_BYTES_MAX { 0 } else { plans }
+    }
+
+    pub(super) fn plan_bytes(&self) -> usize {
+        let Some(condition) = &self.condition else { return 0 };
+        let words = WordLookups::of(condition);
+        sum(condition, &|name, check| {
+            let (lookups, text) = match check {
+                Check::Matches(query) => (query.token_count() * words.per_word(), query.source().len() * words.letters),
+                Check::In(values) => (values.len(), values.iter().map(text_bytes).sum()),
+                _ => (1, test_bytes(name, check)),
+            };
+            // Name and value are in the plan, and at both ends of a key range. A root is looked up in two indexes.
+            let indexes = if name == "RootWorkflowId" { 2 } else { 1 };
+            indexes * (lookups * (LOOKUP_BYTES + 3 * name.len()) + 3 * text)
+        })
+    }
+}
+
+/// The sum of `weigh` over all tests, which it is given as attribute name and check.
+pub(super) fn sum(condition: &Condition, weigh: &impl Fn(&str, &Check) -> usize) -> usize {
+    match condition {
+        Condition::And(parts) | Condition::Or(parts) => parts.iter().map(|part| sum(part, weigh)).sum(),
+        Condition::Not(inner) => sum(inner, weigh),
+        Condition::Test(attribute, check) => weigh(&attribute.name, check),
+    }
+}
+
+fn test_bytes(name: &str, check: &Check) -> usize {
+    let operands = match check {
+        Check::Matches(query) => query.token_count() * WORD_BYTES + 2 * query.source().len(),
+        Check::In(values) => values.capacity() * size_of::<Value>() + values.iter().map(text_bytes).sum::<usize>(),
+        Check::Equal(value) | Check::Order(_, value) => text_bytes(value),
+        Check::Between(from, to) => text_bytes(from) + text_bytes(to),
+        Check::StartsWith(prefix) => prefix.len(),
+        Check::Present => 0,
+    };
+    2 * size_of::<Condition>() + name.len() + operands
+}
+
+fn text_bytes(value: &Value) -> usize {
+    if let Value::Text(text) = value { STRING_BYTES + text.len() } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+
+    use super::*;
+
+    fn parse(name: &str, kind: Kind, query: &str) -> Filter {
+        Filter::parse(query, &BTreeMap::from([(name.to_owned(), kind.into())])).expect("a valid query")
+    }
+
+    #[test]
+    fn many_words_have_few_lookups_each_and_the_estimate_covers_them() {
+        let words: Vec<String> = (0..1_000).map(|number| format!("{}{number}", "i".repeat(24))).collect();
+        for query in [format!("T = '{}'", words.join(" ")), format!("T = '{}'", words.join("' OR T = '"))] {
+            let filter = parse("T", Kind::Text, &query);
+            let lookups = filter.plans().concat().len();
+            assert!((1_000..=16_000).contains(&lookups), "{lookups}");
+            assert!(filter.search_bytes() >= lookups * LOOKUP_BYTES && filter.bytes() >= 1_000 * WORD_BYTES);
+            assert!(parsing_bytes(&query) >= filter.bytes());
+        }
+    }
+
+    #[test]
+    fn the_longest_list_has_a_plan_unless_a_long_name_would_multiply_it() {
+        let values: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
+        for (name, has_plan) in [("Customer".to_owned(), true), ("n".repeat(900), false)] {
+            let filter = parse(&name, Kind::Keyword, &format!("{name} IN ({})", values.join(",")));
+            assert_eq!(!filter.plans().is_empty(), has_plan);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Keeps the brokers within their account of the memory budget.
+//!
+//! # Contract
+//! Over the limit, the namespace that holds the most loses its least recently used queues. A queue with a poll or a
+//! claim stays, with its most urgent tasks. Whatever is dropped is requested from the shards by the queue's next poll.
+//! Waiting polls are not counted here: they are charged on the node that their worker called.
+
+use bristlecone_proto::chain::Poll;
+use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::{Brokers, Flow, Offered, Queue};
+use crate::memory::{CacheShare, victims};
+
+/// A queue's entry in a table that may be half empty, and the first nodes of its trees.
+const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Queue)>() + 1_024;
+/// A priority or a fairness key: mostly the first node of its tree.
+const BRANCH_BYTES: usize = 1_024;
+/// A shard's report of its backlog.
+const REPORT_BYTES: usize = 512;
+/// A task without its text: its box, its place in a tree, and a second copy of its run id.
+const TASK_BYTES: usize = size_of::<Offered>() + 256;
+/// The rate of a fairness key, with a key of the greatest length.
+const KEY_RATE_BYTES: usize = 192;
+/// Tasks that a polled queue keeps when it has to shrink.
+const TASKS_KEPT: usize = 32;
+
+impl Brokers {
+    /// Brokers that stay within `share`.
+    pub fn new(share: CacheShare) -> Self {
+        Self { share, ..Self::default() }
+    }
+
+    /// A shard has evicted queues of these namespaces, and offers them only on request. Returns the queues to request
+    /// now, because polls wait; the others are requested by their next poll.
+    pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
+        self.capacity.note_overflow(now);
+        let mut polled = Vec::new();
+        for (key, queue) in self.queues.iter_mut().filter(|(key, _)| namespace_ids.contains(&key.namespace_id)) {
+            if queue.polls.is_empty() {
+                queue.lacks_offers = true;
+            } else {
+                polled.push(key.clone());
+            }
+        }
+        polled
+    }
+
+    /// Trims if that is due, and notes that at most `bytes` are about to be added.
+    pub(super) fn reserve(&mut self, bytes: usize, now: Instant) {
+        if self.share.is_due() {
+            self.trim(now);
+        }
+        self.share.grow(bytes);
+    }
+
+    /// Weighs all queues, and evicts what exceeds the limit.
+    pub(super) fn trim(&mut self, now: Instant) {
+        let (mut bytes, mut evictions) = (self.bytes(), 0);
+        if let Some(excess) = self.share.excess(bytes) {
+            let entries = self.queues.iter().map(|(key, queue)| {
+                (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), queue.bytes(key), key)
+            });
+            for key in victims(entries, excess) {
+                self.shrink(&key);
+                evictions += 1;
+            }
+            self.capacity.note_overflow(now);
+            self.queues.shrink_to(self.queues.len() * 3 / 2);
+            bytes = self.bytes();
+        }
+        self.share.settle(bytes, evictions);
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum()
+    }
+
+    /// Evicts a queue, or as much of it as its polls allow.
+    fn shrink(&mut self, key: &QueueKey) {
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else { return self.remove(key) };
+        queue.lacks_offers |= queue.tasks.truncate(TASKS_KEPT);
+        // Live pollers are listed again by their next registration.
+        queue.pollers = Default::default();
+    }
+}
+
+impl Queue {
+    fn is_in_use(&self) -> bool {
+        !(self.polls.is_empty() && self.claimed_tasks.is_empty())
+    }
+
+    fn bytes(&self, key: &QueueKey) -> usize {
+        queue_bytes(key)
+            + self.tasks.branches() * BRANCH_BYTES
+            + self.tasks.values().map(|offered| task_bytes(&offered.task)).sum::<usize>()
+            + self.pollers.values().map(|(_, poll)| poller_bytes(poll)).sum::<usize>()
+            + self.backlogs.len() * REPORT_BYTES
+            + self.flows.len() * size_of::<Flow>()
+            + self.key_rates.len() * KEY_RATE_BYTES
+    }
+}
+
+/// The most that an offer adds.
+pub(super) fn offer_bytes(key: &QueueKey, offer: &Offer) -> usize {
+    let tasks: usize = offer.tasks.iter().map(|task| BRANCH_BYTES + task_bytes(task)).sum();
+    queue_bytes(key) + REPORT_BYTES + offer.backlog.len().max(1) * (BRANCH_BYTES + size_of::<Flow>()) + tasks
+}
+
+/// The most that a registration adds.
+pub(super) fn poll_bytes(key: &QueueKey, poll: &Poll) -> usize {
+    queue_bytes(key) + poller_bytes(poll)
+}
+
+fn queue_bytes(key: &QueueKey) -> usize {
+    QUEUE_BYTES + key.namespace_id.len() + key.name.len()
+}
+
+fn task_bytes(task: &OfferedTask) -> usize {
+    let chain = task.chain.as_ref().map_or(0, |chain| chain.namespace_id.len() + chain.workflow_id.len());
+    TASK_BYTES + chain + task.run_id.len() + task.fairness_key.len()
+}
+
+/// Tables of polls have at least four entries.
+fn poller_bytes(poll: &Poll) -> usize {
+    4 * size_of::<Poll>() + poll.identity.len() + poll.encoded_len()
+}

@@ -1,0 +1,214 @@
+//! Keeps a backlog within its share of the memory budget.
+//!
+//! # Contract
+//! Over its share a backlog first narrows the windows of long queues, then evicts the least recently used queues; both
+//! in the namespace that holds the most. It does so only after offering, so a new task always reaches a waiting poll.
+//!
+//! An evicted queue leaves two bits in a Bloom filter. It is read back from its rows when one of its tasks is claimed,
+//! or when a broker subscribes to it. Brokers subscribe to the polled queues of the namespaces that each round of offers
+//! announces ([`Backlog::take_announcement`]), so a lost request delays a queue by one round at most.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bristlecone_proto::node::QueueKey;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::level::{Level, NARROWING};
+use super::{Backlog, Queue};
+use crate::memory::victims;
+
+/// A queue's entry in the table, and its tree of levels.
+const QUEUE_BYTES: usize = 512;
+/// Queues of one namespace that are read back at a time, and that can wait for it.
+const RELOADING_MAX: usize = 2;
+const RELOADS_WAITING_MAX: usize = 4_096;
+/// Bounds of the filter's size in bytes, which is a 32nd of the shard's share.
+const FILTER_BYTES_MIN: usize = 64;
+const FILTER_BYTES_MAX: usize = 4 << 20;
+
+/// What was evicted in this epoch.
+#[derive(Debug, Default)]
+pub(super) struct Evicted {
+    /// A Bloom filter of queues with a priority; empty until the first eviction.
+    filter: Vec<u8>,
+    /// By namespace id.
+    namespaces: BTreeMap<String, Namespace>,
+}
+
+#[derive(Debug, Default)]
+struct Namespace {
+    /// The priorities that its evicted queues had.
+    priorities: BTreeSet<u8>,
+    waiting: VecDeque<QueueKey>,
+    reloading: Vec<QueueKey>,
+}
+
+impl Evicted {
+    pub fn has_namespace(&self, namespace_id: &str) -> bool {
+        self.namespaces.contains_key(namespace_id)
+    }
+
+    /// The priorities in which a queue may have rows that were evicted.
+    pub fn priorities<'a>(&'a self, key: &'a QueueKey) -> impl Iterator<Item = u8> + 'a {
+        let is_set = |(byte, bit): (usize, u8)| self.filter.get(byte).is_some_and(|byte| byte & bit != 0);
+        let of_namespace = self.namespaces.get(&key.namespace_id).into_iter().flat_map(|it| &it.priorities);
+        of_namespace.copied().filter(move |priority| self.bits(key, *priority).into_iter().all(is_set))
+    }
+
+    pub fn may_contain(&self, key: &QueueKey) -> bool {
+        self.priorities(key).next().is_some()
+    }
+
+    fn insert(&mut self, key: &QueueKey, priority: u8, share_bytes: usize) {
+        if self.filter.is_empty() {
+            self.filter = vec![0; (share_bytes / 32).clamp(FILTER_BYTES_MIN, FILTER_BYTES_MAX)];
+        }
+        self.namespaces.entry(key.namespace_id.clone()).or_default().priorities.insert(priority);
+        for (byte, bit) in self.bits(key, priority) {
+            if let Some(byte) = self.filter.get_mut(byte) {
+                *byte |= bit;
+            }
+        }
+    }
+
+    /// Positions in the filter, as the index of a byte and a mask.
+    fn bits(&self, key: &QueueKey, priority: u8) -> [(usize, u8); 2] {
+        let seed = (u64::from(key.kind.cast_unsigned()) << 8) | u64::from(priority);
+        let hash = xxh3_64_with_seed(key.name.as_bytes(), xxh3_64_with_seed(key.namespace_id.as_bytes(), seed));
+        [hash as u32, (hash >> 32) as u32]
+            .map(|half| ((half >> 3) as usize % self.filter.len().max(1), 1 << (half & 7)))
+    }
+
+    fn bytes(&self) -> usize {
+        self.filter.len() + self.namespaces.values().flat_map(|it| &it.waiting).map(key_bytes).sum::<usize>()
+    }
+}
+
+impl Backlog {
+    /// A worker polls the queue: has its evicted tasks read back.
+    pub fn polled(&mut self, key: &QueueKey) {
+        if !self.evicted.may_contain(key) {
+            return;
+        }
+        let queue = self.queue(key.clone());
+        if !queue.is_partial || queue.awaits_reload {
+            return;
+        }
+        if let Some(namespace) = self.evicted.namespaces.get_mut(&key.namespace_id)
+            && namespace.waiting.len() < RELOADS_WAITING_MAX
+            && let Some(queue) = self.queues.get_mut(key)
+        {
+            queue.awaits_reload = true;
+            namespace.waiting.push_back(key.clone());
+        }
+    }
+
+    /// Once in each round of offers: the ids of the namespaces with evicted queues, for all brokers.
+    pub fn take_announcement(&mut self) -> Vec<String> {
+        if std::mem::take(&mut self.announces) { self.evicted.namespaces.keys().cloned().collect() } else { Vec::new() }
+    }
+
+    /// Begins to read back the queues whose turn it is.
+    pub(super) fn begin_reloads(&mut self) {
+        let mut begun = Vec::new();
+        for namespace in self.evicted.namespaces.values_mut() {
+            namespace.reloading.retain(|key| self.queues.get(key).is_some_and(Queue::is_reading));
+            while namespace.reloading.len() < RELOADING_MAX
+                && let Some(key) = namespace.waiting.pop_front()
+            {
+                if self.queues.get(&key).is_none_or(|queue| queue.is_partial) {
+                    namespace.reloading.push(key.clone());
+                    begun.push(key);
+                }
+            }
+        }
+        for key in begun {
+            let priorities: Vec<u8> = self.evicted.priorities(&key).collect();
+            let queue = self.queue(key);
+            (queue.is_partial, queue.awaits_reload) = (false, false);
+            for priority in priorities {
+                queue.levels.entry(priority).or_default().reload();
+            }
+        }
+    }
+
+    /// Weighs the backlog if that is due, and shrinks it if it exceeds its share.
+    pub(super) fn trim(&mut self) {
+        if !self.share.is_due() {
+            return;
+        }
+        let (mut bytes, mut evictions) = (self.bytes(), 0);
+        // The second pass evicts queues that the first has only narrowed.
+        for _ in 0..2 {
+            let Some(excess) = self.share.excess(bytes) else { break };
+            let entries = self.queues.iter().map(|(key, queue)| {
+                (key.namespace_id.as_str(), (!queue.is_worth_narrowing(), queue.used), queue.bytes(key), key)
+            });
+            for key in victims(entries, excess) {
+                evictions += u64::from(self.shrink(&key));
+            }
+            self.queues.shrink_to_fit();
+            bytes = self.bytes();
+        }
+        self.share.settle(bytes, evictions);
+    }
+
+    /// Gives a narrowed queue its full windows back if they fit. Only one at a time: its rows are charged once read.
+    pub(super) fn widen(&mut self, key: &QueueKey) {
+        let Some(queue) = self.queues.get_mut(key) else { return };
+        if queue.levels.values().any(|level| level.is_narrow())
+            && self.share.bytes() + NARROWING * queue.bytes(key) < self.share.limit() / 2
+        {
+            queue.levels.values_mut().for_each(|level| level.widen());
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.evicted.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
+    }
+
+    /// Narrows or evicts a queue. Returns whether it could.
+    fn shrink(&mut self, key: &QueueKey) -> bool {
+        // Rows that are being read have to be offered first, or a polled queue might never make progress.
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
+        // The server's own workers poll only after an offer.
+        if queue.is_worth_narrowing() || key.name == crate::batch::TASK_QUEUE {
+            queue.levels.values_mut().for_each(|level| level.narrow());
+            return true;
+        }
+        let share_bytes = self.share.equal_part();
+        for (priority, level) in &mut queue.levels {
+            self.evicted.insert(key, *priority, share_bytes);
+            level.evict();
+        }
+        queue.is_partial = true;
+        queue.levels.retain(|_, level| !level.is_empty());
+        if queue.levels.is_empty() {
+            self.queues.remove(key);
+        }
+        true
+    }
+}
+
+impl Queue {
+    fn bytes(&self, key: &QueueKey) -> usize {
+        queue_bytes(key) + self.levels.values().map(Box::as_ref).map(Level::bytes).sum::<usize>()
+    }
+
+    fn is_reading(&self) -> bool {
+        self.levels.values().any(|level| level.is_reading())
+    }
+
+    fn is_worth_narrowing(&self) -> bool {
+        self.levels.values().any(|level| level.is_worth_narrowing())
+    }
+}
+
+/// Bytes of a queue without its levels. A round of offers holds a second copy of its key.
+pub(super) fn queue_bytes(key: &QueueKey) -> usize {
+    QUEUE_BYTES + 2 * key_bytes(key)
+}
+
+fn key_bytes(key: &QueueKey) -> usize {
+    size_of::<QueueKey>() + key.namespace_id.len() + key.name.len()
+}

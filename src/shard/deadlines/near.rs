@@ -1,0 +1,101 @@
+//! The earliest deadline rows, up to a size in bytes.
+//!
+//! # Contract
+//! A row that was inserted and not removed is either held, or is at or after its slot's entry in the *rest*.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::keys::Slot;
+
+use crate::shard::ChainKey;
+
+/// A row without its ids: its place in the set, and the allocations of its key.
+const ROW_BYTES: usize = 128;
+
+/// When an entity is due. Rows sort as their keys do.
+pub(super) type Row = (UnixNanos, ChainKey);
+
+#[derive(Debug)]
+pub(super) struct Near {
+    rows: BTreeSet<Row>,
+    pub bytes: usize,
+    bytes_max: usize,
+    /// The first row of each slot that was evicted, and the earliest time among those.
+    rest: BTreeMap<Slot, Row>,
+    rest_due: Option<UnixNanos>,
+    pub evictions: u64,
+}
+
+impl Near {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { rows: BTreeSet::new(), bytes: 0, bytes_max, rest: BTreeMap::new(), rest_due: None, evictions: 0 }
+    }
+
+    pub fn rows(&self) -> &BTreeSet<Row> {
+        &self.rows
+    }
+
+    pub fn insert(&mut self, row: Row) {
+        let bytes = row_bytes(&row);
+        if self.rows.insert(row) {
+            self.bytes += bytes;
+            self.resize(self.bytes_max);
+        }
+    }
+
+    pub fn remove(&mut self, row: &Row) {
+        if self.rows.remove(row) {
+            self.bytes -= row_bytes(row);
+        }
+    }
+
+    /// Sets the limit, and evicts the latest rows beyond it. More than half stays, or they would be read again at once.
+    pub fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        while self.bytes > bytes_max
+            && self.rows.last().is_some_and(|row| self.bytes - row_bytes(row) > bytes_max / 2)
+            && let Some(row) = self.rows.pop_last()
+        {
+            self.bytes -= row_bytes(&row);
+            self.evictions += 1;
+            self.leave(row);
+        }
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        for row in other.rows {
+            self.insert(row);
+        }
+        for row in other.rest.into_values() {
+            self.leave(row);
+        }
+    }
+
+    pub fn has_rest_in(&self, slot: Slot) -> bool {
+        self.rest.contains_key(&slot)
+    }
+
+    /// Whether evicted rows have to be read: there is room for them, or they are due before all that are held.
+    pub fn wants_rest(&self) -> bool {
+        let is_next = |due| self.rows.first().is_none_or(|(first, _)| due < *first);
+        self.rest_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
+    }
+
+    pub fn take_rest(&mut self) -> BTreeMap<Slot, Row> {
+        self.rest_due = None;
+        std::mem::take(&mut self.rest)
+    }
+
+    fn leave(&mut self, row: Row) {
+        self.rest_due = Some(self.rest_due.map_or(row.0, |due| due.min(row.0)));
+        let slot = row.1.slot();
+        if self.rest.get(&slot).is_none_or(|first| row < *first) {
+            self.rest.insert(slot, row);
+        }
+    }
+}
+
+fn row_bytes((_, chain): &Row) -> usize {
+    ROW_BYTES + chain.namespace_id().len() + chain.workflow_id().len()
+}
