@@ -46,6 +46,7 @@ const FREE_MIN: u64 = 1 << 30;
 
 /// What openraft passes on as a snapshot's content.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "one exists per snapshot in transfer")]
 pub enum SnapshotData {
     /// The rows of this node, to be cut when they are needed.
     Rows(Arc<Shared>),

@@ -88,7 +88,7 @@ impl Dynamic {
             let outcome = tasks.blocking(move || dynamic.reload(&file, content)).await;
             match &outcome {
                 Ok(()) if is_rejected => {
-                    tracing::info!(file = %path.display(), "the dynamic configuration is valid again")
+                    tracing::info!(file = %path.display(), "the dynamic configuration is valid again");
                 }
                 Ok(()) => {}
                 Err(error) => {

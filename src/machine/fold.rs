@@ -43,7 +43,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowTaskScheduledEventAttributes(a) => workflow_task::scheduled(run, event, a),
         A::WorkflowTaskStartedEventAttributes(a) => workflow_task::started(run, event, a),
         A::WorkflowTaskCompletedEventAttributes(a) => {
-            workflow_task::completed(run, event, a, limits, &mut deferred.builds)
+            workflow_task::completed(run, event, a, limits, &mut deferred.builds);
         }
         A::WorkflowTaskFailedEventAttributes(a) => workflow_task::failed_event(run, a, limits),
         A::WorkflowTaskTimedOutEventAttributes(a) => workflow_task::timed_out_event(run, a, limits),

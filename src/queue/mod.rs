@@ -223,7 +223,7 @@ impl Queues {
 
     /// A shard on this node has evicted queues of these namespaces: brokers have to ask for those that are polled.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
-        let members = self.inner.members.read().clone();
+        let members = self.inner.members.read().live.clone();
         for node in members {
             self.tell(node, notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
         }

@@ -280,7 +280,7 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
         while drips && writer.write_all(b"a").await.is_ok() {
             pass(Duration::from_millis(200)).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     let mut received = Vec::new();
     tokio::select! {

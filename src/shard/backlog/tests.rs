@@ -281,9 +281,9 @@ async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled
             assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
         }
         if fails_over {
-            shard.fail_over()
+            shard.fail_over();
         } else {
-            shard.backlog.reoffer()
+            shard.backlog.reoffer();
         }
         assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
         assert!(shard.numbers().contains(&0), "the other namespace keeps its queue");
