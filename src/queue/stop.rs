@@ -8,7 +8,7 @@
 //! 2. `flush_deliveries`: as shard leaders they finish their deliveries, and confirm that those have arrived.
 //!
 //! A shard that is about to lose its quorum starts no task: the entry could commit after the restart, when its poll is
-//! long gone.
+//! long gone. For the same reason a stopping node also waits for the starts that other members are taking back.
 
 use std::time::Duration;
 
@@ -80,8 +80,11 @@ impl Queues {
     /// Serves `flush_deliveries` for a stopping node.
     pub async fn serve_flush(&self, node: u64, deadline: Instant) {
         self.inner.starts.barrier().await;
-        // Deliveries travel on this node's connection to the caller, and the response on another one.
-        drop(self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline).await);
+        // Deliveries travel on this node's own connections, and the response on another one.
+        let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
+        let (_, ()) = tokio::join!(to_caller, self.ask_others(request::Kind::Ping(Done {})));
+        // An undo may need the caller's vote. One that these deliveries cause is awaited by the caller's next flush.
+        self.inner.undos.barrier().await;
     }
 
     /// Records the phase that another node announced. Its queues move at once when it withdraws.
