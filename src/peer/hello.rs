@@ -261,7 +261,9 @@ pub(super) async fn accept(
     };
     writer.close().await;
     let is_copy = is_own_copy || matches!(refused.code, Refusal::OlderCopy | Refusal::Superseded | Refusal::Fork);
-    if !is_copy && (hello.probe || refused.code == Refusal::NotYet) {
+    // Addresses are out of date while nodes join or move. The dialler reports it if that lasts.
+    let is_misaddressed = refused.code == Refusal::Unspecified && ![0, me.node_id].contains(&hello.expected_node_id);
+    if !is_copy && (hello.probe || is_misaddressed || refused.code == Refusal::NotYet) {
         return Err(Unserved::Left);
     }
     let reason = if is_own_copy { "REFUSAL_RUNNING" } else { refused.code.as_str_name() };

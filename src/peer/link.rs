@@ -47,6 +47,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A connection that lived shorter than this counts as a failed one.
 const YOUNG: Duration = BACKOFF_MAX;
+/// A peer that is starting, joining or moving refuses connections for a moment. Only a longer refusal is a warning.
+const REFUSAL_GRACE: Duration = Duration::from_secs(3);
 
 /// What all links of a node share.
 #[derive(Debug)]
@@ -191,6 +193,7 @@ impl Link {
     /// Dials when there is something to send, until the peer is removed.
     async fn run(&self) {
         let mut failures = 0;
+        let mut refused_since = None;
         loop {
             tokio::select! {
                 biased;
@@ -202,6 +205,7 @@ impl Link {
             let error = match self.dial(address.as_ref()).await {
                 Ok(connection) => {
                     let connected = Instant::now();
+                    refused_since = None;
                     self.context.tell(self.lane, Change::Connected);
                     let broken = self.converse(connection).await;
                     self.context.tell(self.lane, Change::Lost(self.facts.node_id));
@@ -215,7 +219,11 @@ impl Link {
                         self.facts.miss();
                     }
                     if let (PeerError::Refused(why), Some(address)) = (&error, &address) {
-                        self.context.reports.connection(address, why);
+                        if refused_since.get_or_insert(start).elapsed() >= REFUSAL_GRACE {
+                            self.context.reports.connection(address, why);
+                        } else {
+                            tracing::debug!(node = self.facts.node_id, lane = ?self.lane, "connection refused: {why}");
+                        }
                     } else if failures == 0 && self.facts.stop_phase() == StopPhase::Running {
                         tracing::warn!(node = self.facts.node_id, lane = ?self.lane, "cannot connect: {error}");
                     }

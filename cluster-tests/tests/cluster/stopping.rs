@@ -183,7 +183,7 @@ async fn no_kind_of_stop_strands_an_activity() {
 
     // All nodes at once, and then one after another, so that the last has no quorum.
     for at_once in [true, false] {
-        backlog.begin(if at_once { &[1, 2, 3] } else { &[3] }).await;
+        backlog.begin(&[1, 2, 3]).await;
         for number in 1..=3 {
             cluster.node(number).signal(if at_once { Signal::INT } else { Signal::TERM });
             if !at_once {
