@@ -17,6 +17,9 @@ use crate::world::World;
 
 /// Orders that are kept in mind for one workflow id; with more the id counts as not checked.
 const ORDERS_MAX: usize = 20_000;
+/// Orders that are carried from one moment to the next, summed over all moments of an id. Without this limit an id that
+/// dozens of clients share takes minutes.
+const CARRIED_MAX: usize = 200_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct State {
@@ -93,7 +96,12 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
     moments.sort_unstable();
     let mut under_way = BTreeSet::new();
     let mut orders: BTreeSet<Order> = BTreeSet::from([Order::default()]);
+    let mut carried = 0;
     for (_, index, begins) in moments {
+        carried += orders.len();
+        if carried > CARRIED_MAX {
+            return Ok(false);
+        }
         let Some(op) = ops.get(index) else { continue };
         if begins {
             if op.returned.is_some() || matters(op, ops) {
