@@ -109,6 +109,12 @@ impl Stage {
             Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, if python.is_some() { PYTHON_QUEUE } else { QUEUE }]);
         let status = cluster.status().await.expect("a healthy cluster answers");
         let probes = Probes::start(name, clients, &status).await;
+        if python.is_some() {
+            // The Python worker exits if its node is down while it connects, so no fault may begin before it works.
+            let first = Load::start(&format!("{name}-python"), clients, &[PYTHON_QUEUE]);
+            first.wait_for(1).await;
+            first.finish(clients).await;
+        }
         load.wait_for(PROGRESS).await;
         Self {
             times: Times::default(),
