@@ -82,18 +82,16 @@ fn planted_bugs_are_found() {
 fn usual_finder(bug: Bug) -> u64 {
     match bug {
         Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
-        Bug::LostTailAccepted | Bug::CopyAdmitted => 3,
-        Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
-        Bug::SnapshotCutShort => 5,
-        Bug::OutboxForgotten
-        | Bug::OfferedOnce
-        | Bug::ShortPages
-        | Bug::TermResumed
-        | Bug::BrokerKept
-        | Bug::ReceiptsLost => 6,
+        Bug::CopyAdmitted => 3,
+        Bug::RunOwnerUnchecked | Bug::StepNotMeasured | Bug::BrokerKept => 4,
+        Bug::OutboxForgotten | Bug::SnapshotCutShort | Bug::ReceiptsLost => 6,
+        Bug::RetriedAsNew => 7,
+        Bug::OfferedOnce => 8,
         Bug::HoleApplied => 10,
-        Bug::StaleMetadataFinal | Bug::RetriedAsNew => 12,
-        Bug::LostMemoryApplied => 54,
+        Bug::StaleMetadataFinal => 12,
+        Bug::TermResumed => 14,
+        Bug::ShortPages => 16,
+        Bug::LostTailAccepted => 39,
         Bug::WallClock => 56,
         Bug::ReadWithoutBarrier => 80,
         _ => 1,
