@@ -6,24 +6,24 @@
 
 #![forbid(unsafe_code)]
 
-pub mod batch;
+pub mod jobs;
 pub mod bench;
 pub mod cli;
-pub mod cluster;
+pub mod routing;
 pub mod config_file;
-pub mod dynamic;
-pub mod filter;
-pub mod grpc;
+pub mod config;
+pub mod query;
+pub mod frontend;
 pub mod health;
 pub mod in_flight;
 pub mod listen;
 pub mod memory;
-pub mod meta;
+pub mod metadata;
 pub mod metrics;
 pub mod node;
-pub mod peer;
+pub mod transport;
 pub mod process;
-pub mod queue;
+pub mod matching;
 pub mod shard;
 pub mod stdio;
 pub mod token;

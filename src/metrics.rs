@@ -16,7 +16,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use self::server::Renderer;
-use crate::cluster::Cluster;
+use crate::routing::Cluster;
 use crate::listen::FileBudget;
 
 /// How often gauges that nobody pushes are read, and histograms are tidied up.

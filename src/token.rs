@@ -11,7 +11,7 @@
 //! belongs to what the caller may touch (its namespace). Tokens are not encrypted.
 //!
 //! # Used by
-//! `src/grpc` (opens what clients bring, seals pages), and whoever answers polls (seals tasks).
+//! `src/frontend` (opens what clients bring, seals pages), and whoever answers polls (seals tasks).
 
 use bristlecone_proto::chain::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bytes::{BufMut, Bytes, BytesMut};

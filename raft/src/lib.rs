@@ -11,7 +11,7 @@
 //! `proto` (records), `storage` (log, rows, runtime), openraft.
 //!
 //! # Used by
-//! `src`: shard actors propose and read, the node opens and places groups, `src/peer` is the transport.
+//! `src`: shard actors propose and read, the node opens and places groups, `src/transport` is the transport.
 
 #![forbid(unsafe_code)]
 

@@ -6,7 +6,7 @@
 //! asking for it again.
 //!
 //! # Used by
-//! Placement in `src/cluster`, operators' commands.
+//! Placement in `src/routing`, operators' commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -10,7 +10,7 @@
 //!   groups may share one write.
 //!
 //! # Used by
-//! `network.rs`; implemented by `src/peer` and by the tests' model network.
+//! `network.rs`; implemented by `src/transport` and by the tests' model network.
 
 use std::fmt::Debug;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use super::cluster::Output;
 use super::say::say;
 use super::settings::Settings;
 use super::{Outcome, logging};
-use crate::dynamic::{self, Problem, Setting, Severity};
+use crate::config::{self, Problem, Setting, Severity};
 
 const EXIT_CODES: &str = "Exit codes: 0 valid, perhaps with notes; 1 errors: a node would not start; \
 2 warnings: a node would start, but probably not as intended.";
@@ -121,7 +121,7 @@ fn check(args: Args) -> Report {
     dynamic_files.extend(dynamic_config);
     dynamic_files.dedup();
     for path in dynamic_files {
-        report.add(path.display().to_string(), dynamic::check_file(&path));
+        report.add(path.display().to_string(), config::check_file(&path));
     }
     report
 }
@@ -157,7 +157,7 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
             }
             Err(cause) if names().any(|name| name == key) => problems.push(error(Some(line), &key, cause.message())),
             Err(_) => {
-                let nearest = dynamic::nearest(&key, names()).unwrap_or_default();
+                let nearest = config::nearest(&key, names()).unwrap_or_default();
                 problems.push(error(Some(line), &key, &format!("unknown key: the nearest known key is {nearest}")));
             }
         }
@@ -204,7 +204,7 @@ fn first_error(flags: &Settings, file: &Table) -> Option<String> {
 
 fn check_set(given: &[String], line: Option<usize>) -> Vec<Problem> {
     let check = |text: &String| match text.parse::<Setting>() {
-        Ok(setting) => dynamic::set_all(&mut dynamic::Settings::default(), &[setting]),
+        Ok(setting) => config::set_all(&mut config::Settings::default(), &[setting]),
         Err(message) => vec![Problem::new(Severity::Error, None, "set", message)],
     };
     given.iter().flat_map(check).map(|problem| Problem { line, ..problem }).collect()

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::cluster::{Output, table};
 use super::say::say;
 use super::{Outcome, rows};
-use crate::grpc::{RpcStatus, rpc_table};
+use crate::frontend::{RpcStatus, rpc_table};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {

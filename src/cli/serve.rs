@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::Outcome;
 use super::signals::Signals;
-use crate::dynamic::Dynamic;
+use crate::config::Dynamic;
 use crate::node::{self, Ending, Env, Node, NodeConfig};
 
 /// How long a start may continue after a signal. A node that is nearly up already has roles in the cluster, and can give

@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 
 use super::logging::LogFormat;
-use crate::dynamic;
+use crate::config;
 use crate::memory::Plan;
 use crate::node::{NodeConfig, Role};
 
@@ -156,10 +156,10 @@ impl Settings {
         require_loopback("--listen", listen, insecure)?;
         require_loopback("--internal-listen", internal_listen, insecure)?;
         let role = self.role()?;
-        let given: Result<Vec<dynamic::Setting>, String> =
+        let given: Result<Vec<config::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
-        let mut settings = dynamic::Settings::default();
-        dynamic::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
+        let mut settings = config::Settings::default();
+        config::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
         Ok(NodeConfig {
             data_dir: Some(data_dir),
             node_name: self.node_name.unwrap_or_default(),
@@ -225,7 +225,7 @@ pub(super) fn require_loopback(flag: &str, address: SocketAddr, insecure: bool) 
 fn shutdown_delay(text: &str) -> anyhow::Result<Duration> {
     // A bare number would be read as nanoseconds.
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
-    let nanos = crate::filter::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
+    let nanos = crate::query::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).with_context(|| format!("--shutdown-delay {text:?} is not a duration such as 5s"))
 }
 

@@ -13,7 +13,7 @@ use super::logging::{self, LogFormat};
 use super::settings::require_loopback;
 use super::signals::Signals;
 use super::{Cli, Outcome, serve};
-use crate::dynamic::{self, Setting};
+use crate::config::{self, Setting};
 use crate::node::{Node, NodeConfig, Role};
 use crate::stdio::{self, Urgency};
 
@@ -124,7 +124,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         ..NodeConfig::development(listen)
     };
-    dynamic::apply(&mut config.settings, &args.dynamic_config_value)?;
+    config::apply(&mut config.settings, &args.dynamic_config_value)?;
     Ok(config)
 }
 

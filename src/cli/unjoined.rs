@@ -1,12 +1,12 @@
 //! A node with an empty data directory that was not told what to become: it waits for `cluster join`.
 //!
 //! # Depends on
-//! `crate::grpc::admin_service` (the one RPC that it answers).
+//! `crate::frontend::admin_service` (the one RPC that it answers).
 
 use anyhow::Context;
 
 use super::signals::Signals;
-use crate::grpc::admin_service::unjoined;
+use crate::frontend::admin_service::unjoined;
 use crate::node::NodeConfig;
 
 /// Whether no node has used the data directory yet.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::dynamic::Settings;
+use crate::config::Settings;
 use crate::memory::Plan;
 
 /// Settings of one node.

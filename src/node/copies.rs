@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::health::Health;
-use crate::meta::MetaView;
-use crate::peer::{Found, Peers};
+use crate::metadata::MetaView;
+use crate::transport::{Found, Peers};
 
 /// How long a probe waits. An address that drops packets delays a start by this much.
 const PROBE_TIME: Duration = Duration::from_millis(500);

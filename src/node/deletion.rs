@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecuti
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, interval};
 
-use crate::cluster::{Cluster, Result};
+use crate::routing::{Cluster, Result};
 
 /// Pause between two passes.
 const PASS: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use super::config::NodeConfig;
 use super::disk::Disk;
 use super::identity::DataDir;
 use crate::listen::FileBudget;
-use crate::peer::{Network, TcpNetwork};
+use crate::transport::{Network, TcpNetwork};
 
 #[derive(Debug, Clone)]
 pub struct Env {

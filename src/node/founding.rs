@@ -19,8 +19,8 @@ use super::config::{NodeConfig, Role};
 use super::env::Env;
 use super::identity::FORMAT;
 use super::namespaces;
-use crate::meta::{META_GROUP, MetaView, decide};
-use crate::peer::Peers;
+use crate::metadata::{META_GROUP, MetaView, decide};
+use crate::transport::Peers;
 
 /// How long a node asks to be taken in.
 const JOIN_TIME: Duration = Duration::from_secs(60);

@@ -21,9 +21,9 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
 use super::{clocks, deletion, pulse, readiness};
-use crate::cluster::{Cluster, Parts};
-use crate::meta::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
-use crate::peer::Found;
+use crate::routing::{Cluster, Parts};
+use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
+use crate::transport::Found;
 use crate::shard::freshness::is_behind_fence;
 
 /// Pause between two passes.

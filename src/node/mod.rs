@@ -48,16 +48,16 @@ pub use config::{NodeConfig, Role};
 pub use disk::Disk;
 pub use env::{Env, SystemEntropy, Tuning};
 
-use crate::cluster::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
-use crate::dynamic::Dynamic;
-use crate::grpc::admin_service::Admin;
-use crate::grpc::{ApiService, Edge};
+use crate::routing::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
+use crate::config::Dynamic;
+use crate::frontend::admin_service::Admin;
+use crate::frontend::{ApiService, Edge};
 use crate::health::Health;
 use crate::in_flight::InFlight;
 use crate::memory::{Budget, CacheShare};
-use crate::meta::{META_GROUP, Meta, MetaObserver};
-use crate::peer::{Identity, Peers, Policy};
-use crate::queue::Queues;
+use crate::metadata::{META_GROUP, Meta, MetaObserver};
+use crate::transport::{Identity, Peers, Policy};
+use crate::matching::Queues;
 use crate::shard::{Shards, Surroundings};
 use crate::token::Tokens;
 
@@ -96,7 +96,7 @@ struct Who {
     /// Which node of another cluster was looked for here, before this one had an identity.
     missed: RwLock<Option<String>>,
     boot: u64,
-    meta: OnceLock<tokio::sync::watch::Receiver<Arc<crate::meta::MetaView>>>,
+    meta: OnceLock<tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>>,
 }
 
 impl Policy for Who {
@@ -266,7 +266,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let api_service = ApiService::new(Edge::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
     let batch_workers = InFlight::default();
-    let batch_work = crate::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work, batch_workers.clone());
+    let batch_work = crate::jobs::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work, batch_workers.clone());
     env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();
@@ -275,7 +275,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let (listening, listener) = oneshot::channel();
     if let Some(api) = api {
         env.tasks.spawn(async move {
-            crate::grpc::serve(api, api_service, stopped).await;
+            crate::frontend::serve(api, api_service, stopped).await;
             drop(listening);
         });
     }
@@ -327,10 +327,10 @@ fn assemble(
     known: founding::Known,
     groups: Groups,
     peers: Peers,
-    view: tokio::sync::watch::Receiver<Arc<crate::meta::MetaView>>,
+    view: tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>,
     (api_address, internal_address): (String, String),
     fatal: mpsc::UnboundedSender<String>,
-) -> (Cluster, crate::meta::MetaActor) {
+) -> (Cluster, crate::metadata::MetaActor) {
     let me = known.identity.node_id;
     let group = groups.group(META_GROUP).expect("the node was just given its replica of the meta group");
     let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), Arc::clone(&env.clock));

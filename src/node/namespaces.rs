@@ -17,8 +17,8 @@ use bristlecone_storage::runtime::{Entropy, UnixNanos};
 use tokio::time::Instant;
 
 use super::config::{NodeConfig, Role};
-use crate::cluster::Cluster;
-use crate::meta::SYSTEM_NAMESPACE;
+use crate::routing::Cluster;
+use crate::metadata::SYSTEM_NAMESPACE;
 
 /// Retention of the namespaces created here: one day, in nanoseconds.
 const RETENTION: i64 = 86_400_000_000_000;

@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Env, Node, failure, keeper};
-use crate::cluster::Cluster;
-use crate::grpc::Edge;
+use crate::routing::Cluster;
+use crate::frontend::Edge;
 use crate::in_flight::{InFlight, wait_until};
 
 // Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.

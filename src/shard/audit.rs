@@ -7,7 +7,7 @@
 //! deleted has no record any more; then its older runs are known by being listed.
 //!
 //! # Used by
-//! `src/cluster/check.rs` (to find), `mend.rs` (what the rows should be).
+//! `src/routing/check.rs` (to find), `mend.rs` (what the rows should be).
 
 #[cfg(test)]
 mod tests;

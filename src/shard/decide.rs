@@ -23,7 +23,7 @@ use super::mailbox::{Body, Mail, QueryNews, Respond};
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
 use super::{CallError, ChainKey, memory};
-use crate::meta::NamespaceEntry;
+use crate::metadata::NamespaceEntry;
 
 /// Readers that wait for one chain's histories to grow.
 const WAITERS_MAX: usize = 10_000;

@@ -21,7 +21,7 @@ use bristlecone_storage::planted::{self, Bug};
 use super::actor::{Actor, Event, is_wake};
 use super::mailbox::{Body, Mail, Respond};
 use super::{CallError, ChainKey};
-use crate::meta::{Meta, MetaView};
+use crate::metadata::{Meta, MetaView};
 
 /// The metadata for one step. Records whether the step relied on something being absent.
 #[derive(Debug)]

@@ -5,7 +5,7 @@
 //! that there is, so no change gets lost. Doing it twice changes nothing more.
 //!
 //! # Used by
-//! `actor.rs`; asked for by `src/cluster/check.rs`.
+//! `actor.rs`; asked for by `src/routing/check.rs`.
 
 use std::ops::ControlFlow;
 

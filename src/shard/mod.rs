@@ -82,12 +82,12 @@ pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
 pub use search::{SearchError, page_bytes, rows_in_page, search};
 pub use tally::announce_counters;
 
-use crate::cluster::Cluster;
-use crate::dynamic::Dynamic;
+use crate::routing::Cluster;
+use crate::config::Dynamic;
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
-use crate::meta::MetaView;
+use crate::metadata::MetaView;
 use crate::node::Clocks;
-use crate::queue::Queues;
+use crate::matching::Queues;
 use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
 
 /// Names a chain within its shard; clones share the text.

@@ -7,7 +7,7 @@
 //! Counts by status, type and division alone come from the counters.
 //!
 //! # Used by
-//! `src/cluster/list.rs`.
+//! `src/routing/list.rs`.
 
 mod lookup;
 mod scan;
@@ -29,7 +29,7 @@ use prost::Message;
 
 use self::lookup::Lookup;
 use super::visibility::order_of;
-use crate::filter::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
+use crate::query::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 use crate::memory::weigh_encoded;
 
 /// Ranges and rows between two looks at the clock.
@@ -408,7 +408,7 @@ enum Place {
 
 fn count(page: &mut ListPage, status: Status, runs: i64) {
     page.count += runs;
-    *page.groups.entry(filter::status_name(status)).or_default() += runs;
+    *page.groups.entry(query::status_name(status)).or_default() += runs;
 }
 
 /// Sorts as a listing does: the latest close first (open ones before all), then the latest start.

@@ -12,7 +12,7 @@ use bristlecone_machine::{Chain, Row, Run, Step};
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::dynamic::Thresholds;
+use crate::config::Thresholds;
 
 const QUIET: Duration = Duration::from_secs(10);
 

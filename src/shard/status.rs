@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::Shard;
 use super::actor::Over;
 use super::quarantine::Quarantined;
-use crate::meta::MetaView;
+use crate::metadata::MetaView;
 
 /// How long a leader may be without an actor: as long as calls wait for a leader.
 const NO_ACTOR_MAX: Duration = Duration::from_secs(2);

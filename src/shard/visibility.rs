@@ -21,7 +21,7 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
 
-use crate::filter::{NAMESPACE_DIVISION, Value, decode_payload, index_value, words};
+use crate::query::{NAMESPACE_DIVISION, Value, decode_payload, index_value, words};
 
 /// Moves a run's rows from what a listing showed before to what it shows now.
 pub fn write(

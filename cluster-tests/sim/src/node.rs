@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use bristlecone::cluster::Cluster;
-use bristlecone::dynamic::Settings;
-use bristlecone::grpc::ApiService;
+use bristlecone::routing::Cluster;
+use bristlecone::config::Settings;
+use bristlecone::frontend::ApiService;
 use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
-use bristlecone::peer::Model;
+use bristlecone::transport::Model;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
 use bristlecone_storage::runtime::{Entropy, Tasks};

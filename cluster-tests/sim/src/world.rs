@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bristlecone::peer::Model;
+use bristlecone::transport::Model;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};

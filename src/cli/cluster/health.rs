@@ -99,7 +99,7 @@ pub(super) mod tests {
     use bristlecone_proto::raft::GroupStatus;
     use bristlecone_proto::record::{Cluster, Member, Shard, member::State};
 
-    use crate::meta::META_GROUP;
+    use crate::metadata::META_GROUP;
 
     /// Three nodes; node 1 leads the one shard, node 2 the meta group.
     pub(in super::super) fn three_nodes() -> ClusterStatusResponse {

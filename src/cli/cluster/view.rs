@@ -15,7 +15,7 @@ use comfy_table::Table;
 use serde::Serialize;
 
 use super::{health, table};
-use crate::meta::META_GROUP;
+use crate::metadata::META_GROUP;
 
 /// A replica that lacks more entries is far behind: a busy shard commits about this many in a second.
 const LAG_ENTRIES_MAX: u64 = 1_000;

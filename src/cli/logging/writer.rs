@@ -43,7 +43,7 @@ impl Lines {
 
     fn admit(&self, statement: &Metadata<'_>) -> bool {
         // Only the operator causes these, and wants all of them.
-        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::dynamic") {
+        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::config") {
             return true;
         }
         let now = Instant::now();

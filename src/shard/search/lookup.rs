@@ -13,7 +13,7 @@ use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Cursor, Direction, KeyRange};
 
 use super::{SEEK_COST, Search, SearchError};
-use crate::filter::{Access, Probe, Value};
+use crate::query::{Access, Probe, Value};
 
 /// Plans up to this length are used as they are: narrowing costs one more seek for each range that has rows.
 const SHORT_PLAN: usize = 8;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Lookup, Search, SearchError, choose};
-use crate::filter::{Attribute, Check, Filter, Order, Sort, Value};
+use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 
 /// Scans from the requested position until a page is full, the shard or the scan ends, or time is up. A position outside
 /// the shard's `slots` gets a page without `next`.

@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
-use bristlecone::peer::frame::{Decoder, Kind};
-use bristlecone::peer::{ByteStream, Listener, ModelNetwork, Network};
+use bristlecone::transport::frame::{Decoder, Kind};
+use bristlecone::transport::{ByteStream, Listener, ModelNetwork, Network};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

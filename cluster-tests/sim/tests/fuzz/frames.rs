@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone::peer::frame::{self, Decoder, Frame, Kind};
+use bristlecone::transport::frame::{self, Decoder, Frame, Kind};
 use bristlecone_proto::chain::{ChainId, Input, Reply, input, reply};
 use bristlecone_proto::node::{
     ChainCall, Hello, Notice, Offer, OfferedTask, QueueKey, Request, Response, notice, request, response,

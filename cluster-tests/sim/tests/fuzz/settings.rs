@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bristlecone::dynamic::{Dynamic, Settings, TaskType};
+use bristlecone::config::{Dynamic, Settings, TaskType};
 
 use crate::target::{Answer, Target};
 

@@ -1,0 +1,168 @@
+//! Whether every group keeps a quorum without a node, checked before that node is removed for good.
+//!
+//! # Contract
+//! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
+//! voters that respond count towards the quorum: one that is down may be the next to be declared dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bristlecone_proto::raft::GroupStatus;
+use futures::future::join_all;
+
+use super::Admin;
+use crate::metadata::META_GROUP;
+
+/// How long a node may take to report its groups. A busy node that misses it counts as down.
+const REPORT_TIME: Duration = Duration::from_secs(2);
+
+/// The replicas that the members report, and where the shard map wants them.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// By the id of each node that responded.
+    reports: BTreeMap<u64, Vec<GroupStatus>>,
+    /// By group id, including the metadata group.
+    placements: BTreeMap<u64, Vec<u64>>,
+}
+
+impl Survey {
+    /// Asks all members.
+    pub(super) async fn take(admin: &Admin) -> Self {
+        let view = admin.cluster.meta();
+        let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
+            admin.cluster.status_of(node, REPORT_TIME).await.map(|status| (node, status.groups))
+        });
+        let reports = join_all(asked).await.into_iter().flatten().collect();
+        let shards = view.shards().map(|shard| (shard.group_id, shard.replicas.clone()));
+        Self { reports, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
+    }
+
+    pub(super) fn responds(&self, node: u64) -> bool {
+        self.reports.contains_key(&node)
+    }
+
+    /// The nodes other than `node` that responded: the ones that a verdict on `node` relies on.
+    pub(super) fn others(&self, node: u64) -> Vec<u64> {
+        self.reports.keys().copied().filter(|other| *other != node).collect()
+    }
+
+    /// Ids of the groups that would have no quorum of responding voters without `node`.
+    pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
+        let needing = self.placements.iter().filter(|(group, placement)| self.needs(**group, placement, node));
+        needing.map(|(group, _)| *group).collect()
+    }
+
+    fn needs(&self, group: u64, placement: &[u64], node: u64) -> bool {
+        let reported = self.reports.iter().filter_map(|(reporter, groups)| {
+            groups.iter().find(|status| status.group_id == group).map(|status| (*reporter, status))
+        });
+        let replicas: BTreeMap<u64, &GroupStatus> = reported.collect();
+        let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
+        let leader = leaders.map(|(_, status)| *status).max_by_key(|status| status.term);
+        if leader.is_none() && replicas.values().all(|status| status.voters.is_empty()) {
+            // The shard map runs ahead of the real membership, so it cannot rule the node out.
+            return true;
+        }
+
+        // The leader's newest membership may be uncommitted, so those of its voters matter too.
+        let is_current = |reporter: u64| leader.is_none_or(|leader| leader.voters.contains(&reporter));
+        let current = replicas.iter().filter(|(reporter, _)| is_current(**reporter));
+        let mut voter_sets: Vec<&[u64]> = current.flat_map(|(_, status)| voter_sets(status)).collect();
+        // A node that is up may become a voter at any moment; without a leader the reports may be stale.
+        if leader.is_none() || self.responds(node) {
+            voter_sets.push(placement);
+        }
+
+        let quarantined: BTreeSet<u64> = replicas.values().flat_map(|status| &status.quarantined).copied().collect();
+        let counts = |voter: &&u64| {
+            let is_sound = replicas.get(*voter).is_some_and(|status| status.role != "quarantined");
+            **voter != node && is_sound && !quarantined.contains(*voter)
+        };
+        let loses_quorum = |voters: &[u64]| voters.iter().filter(counts).count() <= voters.len() / 2;
+        voter_sets.into_iter().any(|voters| voters.contains(&node) && loses_quorum(voters))
+    }
+}
+
+/// Each set of voters of which a majority is needed: two during a membership change.
+fn voter_sets(status: &GroupStatus) -> Vec<&[u64]> {
+    if status.joint_configs.is_empty() {
+        return vec![status.voters.as_slice()];
+    }
+    status.joint_configs.iter().map(|config| config.voters.as_slice()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::raft::membership::Config;
+
+    use super::*;
+
+    const SHARD: u64 = 2;
+
+    /// One shard with these voters, of which those in `up` respond; `leader` is 0 when there is none.
+    fn survey(voters: &[u64], up: &[u64], leader: u64) -> Survey {
+        let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
+        let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
+        Survey { reports: up.iter().map(report).collect(), placements: [(SHARD, voters.to_vec())].into() }
+    }
+
+    fn change(mut survey: Survey, change: impl Fn(u64, &mut GroupStatus)) -> Survey {
+        for (node, groups) in &mut survey.reports {
+            for status in groups {
+                change(*node, status);
+            }
+        }
+        survey
+    }
+
+    fn is_needed(survey: &Survey, node: u64) -> bool {
+        survey.groups_needing(node) == [SHARD]
+    }
+
+    #[test]
+    fn a_voter_may_go_only_while_a_majority_of_the_others_responds() {
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 3));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2, 3], 1), 1));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 0), 3), "an election is no obstacle");
+        assert!(is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 2));
+        assert!(is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 2));
+        assert!(is_needed(&survey(&[1, 2], &[1, 2], 1), 2));
+        assert!(is_needed(&survey(&[1], &[1, 2], 1), 1));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 4), "it is no voter");
+    }
+
+    #[test]
+    fn a_shard_of_which_no_replica_responds_may_need_any_node() {
+        assert!(is_needed(&survey(&[1], &[2], 0), 1));
+        assert!(is_needed(&survey(&[1], &[2], 0), 3));
+    }
+
+    #[test]
+    fn both_halves_of_a_joint_membership_need_a_quorum() {
+        let joint = change(survey(&[1, 2, 3], &[1, 3], 1), |_, status| {
+            status.joint_configs = vec![Config { voters: vec![1, 2, 3] }, Config { voters: vec![1, 2] }];
+        });
+        assert!(is_needed(&joint, 2));
+    }
+
+    #[test]
+    fn a_quarantined_voter_does_not_count() {
+        let all_up = || survey(&[1, 2, 3], &[1, 2, 3], 1);
+        let known_to_leader = change(all_up(), |_, status| status.quarantined = vec![2]);
+        assert!(is_needed(&known_to_leader, 3) && !is_needed(&known_to_leader, 2));
+        let known_to_itself = change(all_up(), |node, status| {
+            if node == 2 {
+                status.role = "quarantined".to_string();
+            }
+        });
+        assert!(is_needed(&known_to_itself, 3));
+    }
+
+    #[test]
+    fn a_learner_may_go_when_it_is_down_but_not_when_it_is_about_to_be_needed() {
+        for (up, needed) in [(&[1][..], false), (&[1, 2][..], true)] {
+            let growing = Survey { placements: [(SHARD, vec![1, 2])].into(), ..survey(&[1], up, 1) };
+            assert_eq!(is_needed(&growing, 2), needed);
+        }
+    }
+}

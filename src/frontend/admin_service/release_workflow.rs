@@ -1,0 +1,25 @@
+//! `ReleaseWorkflow`: a workflow that was put out of service, because steps of it failed, goes on.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
+use bristlecone_proto::chain::{Release, input};
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+use crate::frontend::namespaces::chain_id;
+
+pub(super) async fn release_workflow(
+    admin: &Admin,
+    request: ReleaseWorkflowRequest,
+    by: Instant,
+) -> Result<ReleaseWorkflowResponse> {
+    let ReleaseWorkflowRequest { namespace, workflow_id } = request;
+    admin.cluster.parts().meta.catch_up().await?;
+    let view = admin.cluster.meta();
+    let known = view.namespace(&namespace);
+    let known = known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?;
+    let chain = chain_id(&known.record, &workflow_id);
+    admin.cluster.call(&chain, input::Kind::Release(Release {}), by).await?;
+    Ok(ReleaseWorkflowResponse {})
+}

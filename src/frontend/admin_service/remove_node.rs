@@ -1,0 +1,48 @@
+//! `RemoveNode`: a dead node is a member no more, and its id never comes back.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+use super::quorum::Survey;
+use crate::metadata::META_GROUP;
+
+pub(super) async fn remove_node(admin: &Admin, request: RemoveNodeRequest, by: Instant) -> Result<RemoveNodeResponse> {
+    let node_id = request.node_id;
+    admin.member_state(node_id)?;
+    admin.require_another(node_id)?;
+    let survey = Survey::take(admin).await;
+    if !request.force && survey.responds(node_id) {
+        return Err(reply::failed_precondition(format!(
+            "node {node_id} answers: let it leave, or force its removal if its replicas may go at once"
+        )));
+    }
+    let needing = survey.groups_needing(node_id);
+    // Without the metadata group the whole cluster is lost, so there is nothing to gain from accepting that.
+    if needing.contains(&META_GROUP) || !(needing.is_empty() || request.accept_data_loss) {
+        return Err(reply::failed_precondition(refusal(node_id, &needing, &survey)));
+    }
+    admin.remove(node_id, &survey, by).await?;
+    if !needing.is_empty() {
+        tracing::warn!(node = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
+    }
+    Ok(RemoveNodeResponse {})
+}
+
+fn refusal(node_id: u64, needing: &[u64], survey: &Survey) -> String {
+    let name = |group: &u64| if *group == META_GROUP { "the metadata group".into() } else { format!("shard {group}") };
+    let groups = needing.iter().map(name).collect::<Vec<String>>().join(", ");
+    let others = survey.others(node_id);
+    let advice = if survey.responds(node_id) {
+        "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"
+    } else if needing.contains(&META_GROUP) {
+        "Start the nodes that are down"
+    } else {
+        "Start the nodes that are down. If they are lost for good, --accept-data-loss gives these shards up"
+    };
+    format!(
+        "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"
+    )
+}

@@ -1,0 +1,233 @@
+//! Checks of requests that need no workflow, beside those that the state machine makes anyway.
+
+use bristlecone_machine::{Limits, reply, standalone, validate};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
+use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
+use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkerVersioningMode};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bytes::Bytes;
+
+use super::{Result, search_attributes};
+use crate::config::Settings;
+use crate::metadata::MetaView;
+
+/// The execution that a request is about; an empty run id is the current run.
+pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) -> Result<&'a WorkflowExecution> {
+    let execution = execution.ok_or_else(|| reply::invalid_argument("Execution is not set on request."))?;
+    workflow_id(&execution.workflow_id, limits)?;
+    run_id(&execution.run_id)?;
+    Ok(execution)
+}
+
+/// The execution whose activities an operator's request is about: without one, its id is what is missing.
+pub fn operated<'a>(execution: &'a mut Option<WorkflowExecution>, limits: &Limits) -> Result<&'a WorkflowExecution> {
+    self::execution(Some(execution.get_or_insert_default()), limits)
+}
+
+/// The run that an operator changes, in the words of a server that looks at its ids only when it looks for it.
+pub fn changed_run(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<()> {
+    if workflow_id.is_empty() {
+        return Err(reply::invalid_argument("Can't load workflow execution.  WorkflowId not set."));
+    }
+    self::workflow_id(workflow_id, limits)?;
+    self::run_id(run_id).map_err(|_| reply::invalid_argument("RunId is not valid UUID."))
+}
+
+pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
+    validate::required(workflow_id, "WorkflowId", limits).map_err(reply::invalid_argument)?;
+    match standalone::activity_id(workflow_id) {
+        None => Ok(()),
+        Some(_) => Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server.")),
+    }
+}
+
+/// Empty, or a UUID.
+pub fn run_id(run_id: &str) -> Result<()> {
+    if run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok() {
+        Ok(())
+    } else {
+        Err(reply::invalid_argument("Invalid RunId."))
+    }
+}
+
+pub fn identity(identity: &str, limits: &Limits) -> Result<()> {
+    validate::length(identity, "Identity", limits).map_err(reply::invalid_argument)
+}
+
+/// The queue of a poll or a description, with its kind filled in.
+pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueue> {
+    let queue = validate::task_queue(queue, "", limits).map_err(reply::invalid_argument)?;
+    if queue.kind() == TaskQueueKind::Sticky || queue.normal_name.is_empty() {
+        return Ok(queue);
+    }
+    let TaskQueue { name, normal_name, .. } = queue;
+    let message = format!("only sticky queues can have normal name. tq: {name}, normal name: {normal_name}");
+    Err(reply::invalid_argument(message))
+}
+
+/// Nobody but the server starts workflows on its own queue.
+pub fn start_queue(queue: Option<&TaskQueue>) -> Result<()> {
+    validate::own_queue(queue.map_or("", |queue| &queue.name), "").map_err(reply::invalid_argument)
+}
+
+/// What a worker says of its version: `(build id, whether it uses versioning)`, and its deployment.
+pub fn versioning(
+    build: Option<(&str, bool)>,
+    deployment: Option<&WorkerDeploymentOptions>,
+    queue: Option<&TaskQueue>,
+    settings: &Settings,
+) -> Result<()> {
+    let (build_id, uses_versioning) = build.unwrap_or_default();
+    let invalid = |text: &str| Err(reply::invalid_argument(text));
+    let is_sticky = queue.is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky && queue.normal_name.is_empty());
+    if is_sticky && (uses_versioning || deployment.is_some()) {
+        return invalid(
+            "NormalName must be set on sticky queue when UseVersioning is true or DeploymentOptions are set.",
+        );
+    }
+    if uses_versioning && build_id.is_empty() {
+        return invalid("WorkerVersionStamp must be present if UseVersioning is true.");
+    }
+    if build_id.len() > settings.edge.build_id_bytes_max {
+        return invalid("Build ID exceeds configured limit.workerBuildIdSize, use a shorter build ID.");
+    }
+    let versioned = deployment.filter(|options| options.worker_versioning_mode() == WorkerVersioningMode::Versioned);
+    let Some(options) = versioned else { return Ok(()) };
+    if options.deployment_name.is_empty() || options.build_id.is_empty() {
+        return invalid("Both deployment name and build id must be set when versioning is enabled.");
+    }
+    deployment_version(&options.deployment_name, &options.build_id, settings.core.id_bytes_max)
+        .map_err(reply::invalid_argument)
+}
+
+/// The two parts of a version are also written as one text, with a dot or a colon between them: so the first has none.
+fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::result::Result<(), String> {
+    const BEFORE_BOTH: usize = "temporal-sys-worker-deployment-version:".len();
+    let most = id_bytes_max.saturating_sub(BEFORE_BOTH) / 2;
+    if name.len() > most {
+        return Err("size of WorkerDeploymentName larger than the maximum allowed".into());
+    }
+    if let Some(sign) = ['.', ':'].into_iter().find(|sign| name.contains(*sign)) {
+        return Err(format!("worker deployment name cannot contain '{sign}'"));
+    }
+    if name.starts_with("__") {
+        return Err("WorkerDeploymentName cannot start with '__'".into());
+    }
+    if build_id.len() > most {
+        return Err("size of BuildID larger than the maximum allowed".into());
+    }
+    if build_id.starts_with("__") {
+        return Err("BuildID cannot start with '__'".into());
+    }
+    Ok(())
+}
+
+/// Adds the registered type to each value that names none, because readers of histories decode by it. A type that the
+/// caller sent is kept: it is part of a typed key in some SDKs.
+pub fn note_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
+    let Some(attributes) = attributes else { return };
+    for (name, payload) in &mut attributes.indexed_fields {
+        if let Some(kind) = search_attributes::type_of(name, namespace) {
+            payload.metadata.entry("type".to_owned()).or_insert_with(|| Bytes::from(format!("{kind:?}")));
+        }
+    }
+}
+
+/// The same for whatever search attributes a worker's commands set. A child goes by its own namespace.
+pub fn note_types_in_commands(commands: &mut [Command], namespace: &record::Namespace, meta: &MetaView) {
+    for command in commands {
+        let attributes = match &mut command.attributes {
+            Some(Attributes::UpsertWorkflowSearchAttributesCommandAttributes(upsert)) => {
+                upsert.search_attributes.as_mut()
+            }
+            Some(Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(next)) => next.search_attributes.as_mut(),
+            Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) => {
+                #[expect(deprecated, reason = "it is the only way to name another namespace")]
+                let of_child = meta.namespace(&child.namespace).map_or(namespace, |entry| &entry.record);
+                note_types(child.search_attributes.as_mut(), of_child);
+                continue;
+            }
+            _ => None,
+        };
+        note_types(attributes, namespace);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bristlecone_proto::temporal::api::common::v1::Payload;
+    use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+
+    fn run(workflow_id: &str, run_id: &str) -> WorkflowExecution {
+        WorkflowExecution { workflow_id: workflow_id.into(), run_id: run_id.into() }
+    }
+
+    #[test]
+    fn executions_are_named_properly() {
+        let limits = Limits::default();
+        let check = |run: Option<&WorkflowExecution>| execution(run, &limits).map(|_| ()).map_err(|r| r.message);
+        assert_eq!(check(None), Err("Execution is not set on request.".into()));
+        assert_eq!(check(Some(&run("", ""))), Err("WorkflowId is not set on request.".into()));
+        assert_eq!(check(Some(&run(&"w".repeat(1001), ""))), Err("WorkflowId length exceeds limit.".into()));
+        assert_eq!(check(Some(&run("w", "1"))), Err("Invalid RunId.".into()));
+        assert_eq!(check(Some(&run("w", "32049b68-7872-4094-8e63-d0dd59896a83"))), Ok(()));
+        assert_eq!(check(Some(&run("w", ""))), Ok(()));
+        let changed =
+            |workflow_id: &str, run_id: &str| changed_run(workflow_id, run_id, &limits).map_err(|r| r.message);
+        assert_eq!(changed("", ""), Err("Can't load workflow execution.  WorkflowId not set.".into()));
+        assert_eq!(changed("w", "1"), Err("RunId is not valid UUID.".into()));
+        assert_eq!(changed("w", ""), Ok(()));
+    }
+
+    #[test]
+    fn versions_are_complete() {
+        let long = "b".repeat(256);
+        let sticky = TaskQueue { name: "s".into(), kind: TaskQueueKind::Sticky.into(), normal_name: String::new() };
+        let versioned = |name: &str, build_id: &str| WorkerDeploymentOptions {
+            deployment_name: name.into(),
+            build_id: build_id.into(),
+            worker_versioning_mode: WorkerVersioningMode::Versioned.into(),
+        };
+        let is_ok = |build, deployment: Option<&WorkerDeploymentOptions>, queue| {
+            versioning(build, deployment, queue, &Settings::default()).is_ok()
+        };
+        assert!(is_ok(None, None, Some(&sticky)));
+        assert!(is_ok(Some(("b", true)), Some(&versioned("d", "b")), None));
+        assert!(is_ok(None, Some(&WorkerDeploymentOptions::default()), None));
+        assert!(!is_ok(Some(("b", true)), None, Some(&sticky)));
+        assert!(!is_ok(None, Some(&versioned("d", "b")), Some(&sticky)));
+        assert!(!is_ok(Some(("", true)), None, None));
+        assert!(!is_ok(Some((long.as_str(), false)), None, None));
+        assert!(!is_ok(None, Some(&versioned("", "b")), None));
+        assert!(!is_ok(None, Some(&versioned("d", "")), None));
+    }
+
+    #[test]
+    fn only_sticky_queues_belong_to_others_and_only_the_server_has_its_own() {
+        let limits = Limits::default();
+        let queue = |kind: TaskQueueKind| TaskQueue { name: "a".into(), kind: kind.into(), normal_name: "b".into() };
+        assert!(task_queue(Some(&queue(TaskQueueKind::Sticky)), &limits).is_ok());
+        let error = task_queue(Some(&queue(TaskQueueKind::Normal)), &limits).expect_err("it is not sticky");
+        assert_eq!(error.message, "only sticky queues can have normal name. tq: a, normal name: b");
+        assert_eq!(start_queue(Some(&queue(TaskQueueKind::Normal))), Ok(()));
+        let own = TaskQueue { name: validate::OWN_QUEUE.into(), ..TaskQueue::default() };
+        let error = start_queue(Some(&own)).expect_err("it is the server's");
+        assert_eq!(error.message, "cannot use internal per-namespace task queue:temporal-sys-per-ns-tq");
+    }
+
+    #[test]
+    fn values_are_noted_with_their_types() {
+        let namespace = record::Namespace {
+            search_attributes: [("Amount".to_owned(), IndexedValueType::Int.into())].into(),
+            ..record::Namespace::default()
+        };
+        let fields = ["Amount", "BuildIds", "Unknown"].map(|name| (name.to_owned(), Payload::default()));
+        let mut attributes = SearchAttributes { indexed_fields: fields.into() };
+        note_types(Some(&mut attributes), &namespace);
+        let noted: Vec<_> = attributes.indexed_fields.values().map(|payload| payload.metadata.get("type")).collect();
+        assert_eq!(noted, [Some(&Bytes::from("Int")), Some(&Bytes::from("KeywordList")), None]);
+    }
+}

@@ -1,0 +1,191 @@
+//! Keeps a stale copy of the metadata from producing a final answer.
+//!
+//! # Contract
+//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that show or change
+//! metadata, or parse a query with it, pass a read barrier first. All others use the local copy at no cost, and pass
+//! the barrier only before they report that a namespace is missing or in the wrong state. A rejection that cannot be
+//! confirmed, or that turns out to be outdated, becomes UNAVAILABLE, which clients retry.
+//!
+//! A barrier is a round trip to a quorum, so a call is admitted before it may start one. Calls that no rate limit
+//! covers, such as those for unknown namespaces, share [`PacedBarriers`] and one tenant's share of memory.
+
+use std::time::Duration;
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
+use bristlecone_storage::planted::{self, Bug};
+use parking_lot::Mutex;
+use prost::{Message, Name};
+use tokio::time::Instant;
+
+use super::{Edge, Result};
+use crate::memory::{self, Priority};
+
+/// Time between two rounds of [`PacedBarriers`].
+const BARRIER_PAUSE: Duration = Duration::from_millis(20);
+/// The memory tenant of all calls that wait for such a round. No namespace has this id.
+const UNADMITTED: &str = "unadmitted";
+
+/// RPCs that change metadata based on what they read. They fail if the barrier does.
+const WRITERS: [&str; 11] = [
+    "RegisterNamespace",
+    "UpdateNamespace",
+    "DeprecateNamespace",
+    "DeleteNamespace",
+    "AddSearchAttributes",
+    "RemoveSearchAttributes",
+    "CreateWorkflowRule",
+    "DeleteWorkflowRule",
+    "CreateNexusEndpoint",
+    "UpdateNexusEndpoint",
+    "DeleteNexusEndpoint",
+];
+
+/// RPCs that show metadata or parse a query. If the barrier fails they may still succeed with the local copy.
+const READERS: [&str; 15] = [
+    "DescribeNamespace",
+    "ListNamespaces",
+    "ListSearchAttributes",
+    "DescribeWorkflowRule",
+    "ListWorkflowRules",
+    "GetNexusEndpoint",
+    "ListNexusEndpoints",
+    "ListWorkflowExecutions",
+    "ScanWorkflowExecutions",
+    "CountWorkflowExecutions",
+    "ListActivityExecutions",
+    "CountActivityExecutions",
+    "ListSchedules",
+    "CountSchedules",
+    "StartBatchOperation",
+];
+
+/// What one call knows about the age of this node's metadata.
+pub(super) enum Freshness {
+    /// It shows every change that was acknowledged before the call.
+    Current,
+    /// The barrier failed.
+    Unconfirmed(Rejection),
+    Unchecked,
+}
+
+/// Gathers calls into rounds that share a barrier, so that the load on the meta group does not grow with their number.
+#[derive(Debug, Default)]
+pub(super) struct PacedBarriers {
+    latest_round: Mutex<Option<Instant>>,
+}
+
+impl Freshness {
+    /// Passes the read barrier if the RPC needs it up front. `namespace` is `None` for an RPC that has none.
+    ///
+    /// # Errors
+    /// UNAVAILABLE: the barrier failed and the RPC changes metadata. RESOURCE_EXHAUSTED: the call is not admitted.
+    pub async fn before(rpc: &'static str, edge: &Edge, namespace: Option<&str>) -> Result<Self> {
+        let writes = WRITERS.contains(&rpc);
+        if planted::has(Bug::StaleMetadataFinal) {
+            return Ok(Self::Current);
+        }
+        if !writes && !READERS.contains(&rpc) {
+            return Ok(Self::Unchecked);
+        }
+        match namespace.map(|name| edge.find_namespace(name)) {
+            None => {}
+            Some(Ok(namespace)) if !namespace.is_deleted() => edge.admit_to(&namespace)?,
+            Some(_) => edge.paced_barriers().next_round().await?,
+        }
+        match edge.cluster().parts().meta.catch_up().await {
+            Ok(()) => Ok(Self::Current),
+            Err(unavailable) if writes => Err(unavailable),
+            Err(unavailable) => Ok(Self::Unconfirmed(unavailable)),
+        }
+    }
+
+    /// Returns the handler's rejection, or UNAVAILABLE if stale metadata may have caused it.
+    pub async fn confirm(self, edge: &Edge, rejection: Rejection) -> Rejection {
+        let may_be_stale =
+            matches!(rejection.code, code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION);
+        match self {
+            Self::Unconfirmed(unavailable) if may_be_stale => unavailable,
+            Self::Unchecked if may_be_stale => confirm_namespace(edge, rejection).await,
+            Self::Current | Self::Unconfirmed(_) | Self::Unchecked => rejection,
+        }
+    }
+}
+
+impl PacedBarriers {
+    /// Waits until the caller may start a barrier: at once, unless there was a round a moment ago.
+    ///
+    /// # Errors
+    /// RESOURCE_EXHAUSTED: such calls hold their share of memory.
+    async fn next_round(&self) -> Result<()> {
+        memory::assign(UNADMITTED, Some(Priority::Waiter))?;
+        let now = Instant::now();
+        let round = {
+            let mut latest = self.latest_round.lock();
+            let next = latest.map_or(now, |latest| if latest > now { latest } else { now.max(latest + BARRIER_PAUSE) });
+            *latest.insert(next)
+        };
+        if round > now {
+            tokio::time::sleep_until(round).await;
+        }
+        Ok(())
+    }
+}
+
+/// Checks a rejection that is about a namespace against current metadata.
+async fn confirm_namespace(edge: &Edge, rejection: Rejection) -> Rejection {
+    let missing = detail::<NamespaceNotFoundFailure>(&rejection).map(|detail| (detail.namespace, None));
+    let wrong_state =
+        || detail::<NamespaceInvalidStateFailure>(&rejection).map(|detail| (detail.namespace, Some(detail.state)));
+    let Some((name, reported_state)) = missing.or_else(wrong_state) else { return rejection };
+    if let Err(exhausted) = edge.paced_barriers().next_round().await {
+        return exhausted;
+    }
+    let cluster = edge.cluster();
+    if let Err(unavailable) = cluster.parts().meta.catch_up().await {
+        return unavailable;
+    }
+    let view = cluster.meta();
+    let state = view.namespace(&name).or_else(|| view.namespace_by_id(&name)).map(|entry| entry.record.state);
+    let still_holds = match reported_state {
+        // Shards report a deleted namespace as missing.
+        None => state.is_none_or(|state| state == i32::from(NamespaceState::Deleted)),
+        Some(reported) => state == Some(reported),
+    };
+    if still_holds {
+        return rejection;
+    }
+    reply::plain(code::UNAVAILABLE, format!("namespace {name} has just changed; retry"))
+}
+
+fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
+    let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
+    M::decode(detail.value.as_slice()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::rpcs::RPCS;
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_arrive_between_two_rounds_share_the_next() {
+        let (barriers, begun) = (PacedBarriers::default(), Instant::now());
+        let call = async |arrival_ms| {
+            tokio::time::sleep(Duration::from_millis(arrival_ms)).await;
+            barriers.next_round().await.expect("no memory is charged");
+            begun.elapsed().as_millis()
+        };
+        let rounds = futures::future::join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await;
+        assert_eq!(rounds, [0, 20, 20, 20, 40, 40, 100]);
+    }
+
+    #[test]
+    fn every_listed_name_is_an_rpc() {
+        for name in WRITERS.iter().chain(&READERS) {
+            assert!(RPCS.iter().any(|rpc| rpc.name == *name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! When a connection to the API port gets GOAWAY, and when it is closed. Does no I/O.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::connections::Progress;
+use crate::config::ConnectionSettings;
+
+/// Time for the client's preface and SETTINGS frame to arrive.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
+/// Time that a client has to read one response.
+const UNREAD_TIME_MAX: Duration = Duration::from_secs(30);
+/// Longest time between two checks. Changes of the settings reach open connections within it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Default of `frontend.shutdownDrainDuration`.
+const DRAIN_TIME: Duration = Duration::from_secs(10);
+/// Least time that a stopping node waits for a client to react to GOAWAY.
+const DRAIN_TIME_MIN: Duration = Duration::from_secs(1);
+/// Long polls return this long before the grace ends, so that their responses arrive.
+const RESPONSE_TIME: Duration = Duration::from_secs(1);
+/// Represents "no limit" without overflowing an `Instant`.
+const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// The timers of one connection.
+#[derive(Debug)]
+pub(super) struct Lifetime {
+    accepted: Instant,
+    /// Scales the maximum age, so that connections which began together do not end together.
+    jitter: f64,
+    /// When GOAWAY was sent.
+    goaway: Option<Instant>,
+}
+
+/// What to do with a connection. The strings are reasons, for metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    ServeUntil(Instant),
+    GoAway(&'static str),
+    Close(&'static str),
+}
+
+impl Lifetime {
+    /// `jitter` is the factor on the maximum age.
+    pub fn new(accepted: Instant, jitter: f64) -> Self {
+        Self { accepted, jitter, goaway: None }
+    }
+
+    /// Decides the next step. `stopping` is when the node began to close its connections.
+    pub fn step(
+        &mut self,
+        now: Instant,
+        settings: &ConnectionSettings,
+        progress: &Progress,
+        stopping: Option<Instant>,
+    ) -> Step {
+        let is_open = self.goaway.is_none();
+        let is_idle = progress.requests == 0 && progress.unread_since.is_none();
+        // A client that does not react to GOAWAY delays the stop only while it may still have a response to read.
+        let drained = stopping.map(|since| {
+            let last_use = if is_idle { progress.last_call.map(|at| at.min(since)) } else { Some(since) };
+            last_use.map_or(since, |at| at + drain_time(settings)).max(since + DRAIN_TIME_MIN)
+        });
+        let idle_since = progress.last_call.unwrap_or(self.accepted);
+        // An operator's call, such as a drain, may outlast any grace.
+        let graced = self.goaway.filter(|_| progress.admin_requests == 0);
+        let timers = [
+            ((!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME), Step::Close("handshake_timeout")),
+            (progress.unread_since.map(|since| since + UNREAD_TIME_MAX), Step::Close("unread_response")),
+            (stopping.filter(|_| is_open), Step::GoAway("shutdown")),
+            (drained, Step::Close("drain_timeout")),
+            (is_open.then(|| self.expiry(settings)), Step::GoAway("age")),
+            ((is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)), Step::GoAway("idle")),
+            (graced.map(|at| at + limit(settings.grace_ms)), Step::Close("grace_timeout")),
+        ];
+        // A connection that is in use now may be idle in a moment.
+        let mut next = now + CHECK_INTERVAL.min(limit(settings.idle_ms).max(DRAIN_TIME_MIN));
+        for (at, step) in timers {
+            match at {
+                Some(at) if at <= now => {
+                    self.goaway.get_or_insert(now);
+                    return step;
+                }
+                Some(at) => next = next.min(at),
+                None => {}
+            }
+        }
+        Step::ServeUntil(next)
+    }
+
+    /// When long polls on this connection must return. If the end of the grace cut one, the task that it was about to
+    /// deliver would be lost.
+    pub fn polls_end(&self, settings: &ConnectionSettings) -> Instant {
+        let grace = limit(settings.grace_ms);
+        self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2))
+    }
+
+    fn expiry(&self, settings: &ConnectionSettings) -> Instant {
+        self.accepted + limit(settings.age_ms).mul_f64(self.jitter)
+    }
+}
+
+/// How long calls may go on after the GOAWAY of a stopping node.
+pub(super) fn drain_time(settings: &ConnectionSettings) -> Duration {
+    if settings.drain_ms == 0 { DRAIN_TIME } else { limit(settings.drain_ms).max(DRAIN_TIME_MIN) }
+}
+
+/// A setting in milliseconds, of which zero means no limit.
+pub(super) fn limit(milliseconds: i64) -> Duration {
+    if milliseconds == 0 { NEVER } else { Duration::from_millis(milliseconds.unsigned_abs()).min(NEVER) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDLE: Progress =
+        Progress { has_handshake: true, requests: 0, admin_requests: 0, last_call: None, unread_since: None };
+    const BUSY: Progress = Progress { requests: 1, ..IDLE };
+
+    /// The steps of a connection's first hour, each with its second.
+    fn steps(
+        settings: ConnectionSettings,
+        progress: impl Fn(Instant) -> Progress,
+        stop_second: Option<u64>,
+    ) -> Vec<(u64, Step)> {
+        let start = Instant::now();
+        let stop = stop_second.map(|second| start + Duration::from_secs(second));
+        let (mut lifetime, mut now, mut steps) = (Lifetime::new(start, 1.0), start, Vec::new());
+        while now - start < Duration::from_secs(3_600) && !matches!(steps.last(), Some((_, Step::Close(_)))) {
+            match lifetime.step(now, &settings, &progress(start), stop.filter(|at| *at <= now)) {
+                Step::ServeUntil(until) => now = stop.filter(|at| *at > now).map_or(until, |at| at.min(until)),
+                step => steps.push(((now - start).as_secs(), step)),
+            }
+        }
+        steps
+    }
+
+    #[test]
+    fn every_connection_ends_by_default() {
+        let of = |progress: Progress| steps(ConnectionSettings::default(), |_| progress, None);
+        assert_eq!(of(Progress { has_handshake: false, ..IDLE }), [(5, Step::Close("handshake_timeout"))]);
+        assert_eq!(of(IDLE), [(120, Step::GoAway("idle")), (250, Step::Close("grace_timeout"))]);
+        assert_eq!(of(BUSY), [(300, Step::GoAway("age")), (430, Step::Close("grace_timeout"))]);
+        assert_eq!(of(Progress { admin_requests: 1, ..BUSY }), [(300, Step::GoAway("age"))]);
+        let unread = |start| Progress { unread_since: Some(start), ..IDLE };
+        assert_eq!(steps(ConnectionSettings::default(), unread, None), [(30, Step::Close("unread_response"))]);
+    }
+
+    #[test]
+    fn zero_and_huge_values_mean_no_limit() {
+        for value in [0, i64::MAX] {
+            let settings = ConnectionSettings { age_ms: value, idle_ms: value, ..Default::default() };
+            assert_eq!(steps(settings, |_| IDLE, None), []);
+            let settings = ConnectionSettings { grace_ms: value, ..Default::default() };
+            assert_eq!(steps(settings, |_| BUSY, None), [(300, Step::GoAway("age"))]);
+        }
+    }
+
+    #[test]
+    fn a_stop_waits_for_calls_and_recent_responses_only() {
+        let default = ConnectionSettings::default();
+        let closed_at = |second| [(20, Step::GoAway("shutdown")), (second, Step::Close("drain_timeout"))];
+        let called_at = |second| move |start| Progress { last_call: Some(start + Duration::from_secs(second)), ..IDLE };
+        assert_eq!(steps(default, |_| BUSY, Some(20)), closed_at(30));
+        assert_eq!(steps(ConnectionSettings { drain_ms: 45_000, ..default }, |_| BUSY, Some(20)), closed_at(65));
+        assert_eq!(steps(default, called_at(17), Some(20)), closed_at(27));
+        assert_eq!(steps(default, called_at(2), Some(20)), closed_at(21));
+        assert_eq!(steps(default, |_| IDLE, Some(20)), closed_at(21));
+    }
+
+    #[test]
+    fn polls_end_between_goaway_and_the_end_of_the_grace() {
+        let start = Instant::now();
+        for (grace_ms, end_ms) in [(3_000, 6_000), (500, 4_250)] {
+            let settings = ConnectionSettings { age_ms: 4_000, grace_ms, ..Default::default() };
+            assert_eq!(Lifetime::new(start, 1.0).polls_end(&settings) - start, Duration::from_millis(end_ms));
+        }
+    }
+}

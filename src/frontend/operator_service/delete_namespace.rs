@@ -1,0 +1,96 @@
+//! DeleteNamespace: it is marked as deleted and renamed, so that its name is free at once. Until its delay is over it
+//! can be undeleted; deleting it again with another delay changes when that is.
+
+use bristlecone_machine::reply;
+use bristlecone_machine::stamp::{duration, duration_nanos, timestamp};
+use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, DeleteNamespaceResponse};
+use bristlecone_storage::planted::{self, Bug};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result, errors};
+use crate::metadata::{DELETED_INFIX, SYSTEM_NAMESPACE};
+
+pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> Result<DeleteNamespaceResponse> {
+    let mut namespace = match (request.namespace.as_str(), request.namespace_id.as_str()) {
+        ("", "") => return Err(errors::namespace_not_set()),
+        (name, "") => edge.any_namespace(name)?.record.clone(),
+        ("", id) => edge.namespace_by_id(id)?.record.clone(),
+        _ => return Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
+    };
+    if namespace.name == SYSTEM_NAMESPACE {
+        return Err(reply::failed_precondition("unable to delete system namespace"));
+    }
+    let cluster = edge.cluster();
+    let settings = cluster.settings();
+    if settings.edge.protected_namespaces.contains(&namespace.name) {
+        let message = format!("namespace {} is protected from deletion", namespace.name);
+        return Err(reply::failed_precondition(message));
+    }
+    if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
+        let delay_default = || duration(settings.edge.delete_delay_ms.saturating_mul(1_000_000));
+        let delay = request.namespace_delete_delay.unwrap_or_else(delay_default);
+        let now = record::FormerNamespace { name: namespace.name.clone(), state: namespace.state };
+        let former = namespace.former.take().unwrap_or(now);
+        namespace.former = (duration_nanos(Some(&delay)) > 0).then_some(former);
+        namespace.set_state(NamespaceState::Deleted);
+        namespace.deleted = Some(timestamp(cluster.wall()));
+        namespace.delete_delay = Some(delay);
+        let allow_targets = settings.edge.delete_endpoint_targets;
+        let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
+        cluster.meta_call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;
+    }
+    let meta = cluster.meta();
+    let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
+    if new_name != namespace.name {
+        // Otherwise a stale leader could acknowledge writes that are meant for the name's next owner.
+        if !planted::has(Bug::NameFreedEarly) {
+            cluster.fence_shards(&namespace.id, call.answer_by()).await?;
+        }
+        let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
+        match cluster.meta_call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
+            // An empty namespace can be removed completely before it is renamed.
+            Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Ok(DeleteNamespaceResponse { deleted_namespace: new_name })
+}
+
+/// The name with a part of the id that makes it unique; a name that has one already stays.
+fn deleted_name(namespace: &record::Namespace, is_taken: impl Fn(&str) -> bool) -> Result<String> {
+    const SHORTEST: usize = 5;
+    for length in SHORTEST..=namespace.id.len() {
+        let suffix = format!("{DELETED_INFIX}{}", namespace.id.get(..length).unwrap_or_default());
+        if namespace.name.ends_with(&suffix) {
+            return Ok(namespace.name.clone());
+        }
+        let name = format!("{}{suffix}", namespace.name);
+        if !is_taken(&name) {
+            return Ok(name);
+        }
+    }
+    let message = format!("unable to generate new name for deleted namespace {}", namespace.name);
+    Err(reply::plain(reply::code::INTERNAL, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deleted_namespace_gets_a_name_of_its_own() {
+        let id = "32049b68-7872-4094-8e63-d0dd59896a83".to_owned();
+        let mut namespace = record::Namespace { id, name: "shop".into(), ..record::Namespace::default() };
+        let free = deleted_name(&namespace, |_| false).expect("a name");
+        assert_eq!(free, "shop-deleted-32049");
+        let longer = deleted_name(&namespace, |name| name == free).expect("a name");
+        assert_eq!(longer, "shop-deleted-32049b");
+        namespace.name = longer;
+        assert_eq!(deleted_name(&namespace, |_| false), Ok("shop-deleted-32049b-deleted-32049".to_owned()));
+        namespace.name = free.clone();
+        assert_eq!(deleted_name(&namespace, |_| false), Ok(free));
+    }
+}

@@ -1,0 +1,34 @@
+//! RemoveSearchAttributes: stored values stay, and nothing finds them any more. Unknown names are ignored.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::temporal::api::operatorservice::v1::{
+    RemoveSearchAttributesRequest, RemoveSearchAttributesResponse,
+};
+
+use crate::query;
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result, errors};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: RemoveSearchAttributesRequest,
+) -> Result<RemoveSearchAttributesResponse> {
+    let namespace = edge.named_namespace(&request.namespace)?;
+    if request.search_attributes.is_empty() {
+        return Err(reply::invalid_argument("SearchAttributes are not set on request."));
+    }
+    let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
+    let before = namespace.search_attributes.len();
+    for name in &request.search_attributes {
+        if namespace.search_attributes.remove(name).is_none() && query::type_of(name).is_some() {
+            let message = format!("Unable to remove non-custom search attributes: {name}.");
+            return Err(reply::invalid_argument(message));
+        }
+    }
+    if namespace.search_attributes.len() < before {
+        edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+    }
+    Ok(RemoveSearchAttributesResponse {})
+}

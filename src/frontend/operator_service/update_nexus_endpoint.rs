@@ -1,0 +1,21 @@
+//! UpdateNexusEndpoint: another spec for an endpoint, if nobody has changed it meanwhile.
+
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
+use bristlecone_proto::temporal::api::operatorservice::v1::{UpdateNexusEndpointRequest, UpdateNexusEndpointResponse};
+
+use super::create_nexus_endpoint::check;
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: UpdateNexusEndpointRequest,
+) -> Result<UpdateNexusEndpointResponse> {
+    let spec = request.spec.unwrap_or_default();
+    check(&spec, &edge.cluster().settings())?;
+    let endpoint = Endpoint { id: request.id, version: request.version, spec: Some(spec), ..Endpoint::default() };
+    let reply = edge.cluster().meta_call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
+    Ok(UpdateNexusEndpointResponse { endpoint: reply.endpoint })
+}

@@ -1,0 +1,338 @@
+//! How many requests a second a node takes, in all and of one namespace; those that can wait are refused first.
+//!
+//! # Contract
+//! ```text
+//! frontend.rps                    all that is in the table below, on this node
+//! frontend.namespaceRPS           likewise of one namespace; bursts of so many seconds: frontend.namespaceBurstRatio
+//! frontend.namespaceRPS.visibility                        lists and counts of one namespace
+//! frontend.namespaceRPS.namespaceReplicationInducingAPIs  changes of the namespace itself and of its queues' limits
+//! ```
+//! A rate of 0, the default, is no limit. The same keys with `global` (frontend.globalRPS, frontend.globalNamespaceRPS…)
+//! are for the whole cluster: each node has its share of them, and what they say goes before what is said of a node. Each level of urgency has a bucket, and what is taken from one is taken from
+//! those of all less urgent levels too: a namespace at its limit has its polls refused before its completions.
+//! Urgency as in Temporal's server, service/frontend/configs/quotas.go. Health and reflection are never refused.
+//!
+//! A call takes a token from its namespace and from the node, or from neither.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+use super::{Result, errors};
+use crate::config::EdgeSettings;
+
+/// Levels of urgency, 0 the most urgent.
+const LEVELS: usize = 6;
+/// One for each level, one for visibility and one for metadata.
+const BUCKETS: usize = LEVELS + 2;
+/// The node's burst in seconds, as a namespace has it by default.
+const NODE_BURST: f64 = 2.0;
+/// Namespaces whose rates are kept; beyond, all begin anew.
+const NAMESPACES_MAX: usize = 10_000;
+
+/// Which limit an RPC falls under.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quota {
+    /// With its level.
+    Execution(usize),
+    Visibility,
+    /// Changes of what all nodes know.
+    Metadata,
+}
+
+impl Quota {
+    /// Clients that wait for news: they are refused before the polls of workers.
+    pub const READER: Self = Self::Execution(LEVELS - 1);
+
+    /// The buckets that a call takes from; the first one decides.
+    fn buckets(self) -> Range<usize> {
+        match self {
+            Self::Execution(level) => level..LEVELS,
+            Self::Visibility => LEVELS..LEVELS + 1,
+            Self::Metadata => LEVELS + 1..BUCKETS,
+        }
+    }
+
+    /// Of an RPC by its name.
+    pub fn of(rpc: &str) -> Self {
+        match rpc {
+            "RegisterNamespace" | "UpdateNamespace" | "UpdateTaskQueueConfig" => Self::Metadata,
+            "ListWorkers"
+            | "CountWorkers"
+            | "DescribeWorker"
+            | "ListSchedules"
+            | "CountSchedules"
+            | "ListBatchOperations" => Self::Visibility,
+            _ if rpc.ends_with("WorkflowExecutions") || rpc.ends_with("ActivityExecutions") => Self::Visibility,
+            "GetClusterInfo"
+            | "GetSystemInfo"
+            | "GetSearchAttributes"
+            | "DescribeNamespace"
+            | "ListNamespaces"
+            | "DeprecateNamespace" => Self::Execution(0),
+            "SignalWorkflowExecution"
+            | "SignalWithStartWorkflowExecution"
+            | "StartWorkflowExecution"
+            | "UpdateWorkflowExecution"
+            | "ExecuteMultiOperation"
+            | "CreateSchedule"
+            | "StartBatchOperation"
+            | "StartActivityExecution"
+            | "RecordActivityTaskHeartbeat"
+            | "RecordActivityTaskHeartbeatById"
+            | "RespondActivityTaskCompleted"
+            | "RespondActivityTaskCompletedById"
+            | "RespondWorkflowTaskCompleted"
+            | "RespondQueryTaskCompleted" => Self::Execution(1),
+            "QueryWorkflow"
+            | "DescribeWorkflowExecution"
+            | "DescribeActivityExecution"
+            | "DescribeTaskQueue"
+            | "ListTaskQueuePartitions"
+            | "DescribeSchedule"
+            | "ListScheduleMatchingTimes"
+            | "DescribeBatchOperation" => Self::Execution(3),
+            _ if rpc.starts_with("Respond") => Self::Execution(3),
+            _ if rpc.starts_with("Poll") => Self::Execution(4),
+            "ResetStickyTaskQueue"
+            | "ShutdownWorker"
+            | "GetWorkflowExecutionHistoryReverse"
+            | "RecordWorkerHeartbeat" => Self::Execution(4),
+            // What changes something, and reading a history, which workers need for replays.
+            _ => Self::Execution(2),
+        }
+    }
+}
+
+/// The rates of a node.
+#[derive(Debug)]
+pub(super) struct Rates {
+    begun: Instant,
+    node: Arc<Buckets>,
+    namespaces: RwLock<HashMap<String, Arc<Buckets>>>,
+}
+
+/// What an admitted call took from its namespace's limit and the node's. Dropping it keeps the tokens used.
+#[derive(Debug)]
+pub(super) struct Tokens([Option<Taken>; 2]);
+
+#[derive(Debug, Default)]
+struct Buckets([Bucket; BUCKETS]);
+
+#[derive(Debug)]
+struct Taken {
+    buckets: Arc<Buckets>,
+    /// Which of them had a token.
+    from: [bool; BUCKETS],
+    token_nanos: u64,
+}
+
+impl Default for Rates {
+    fn default() -> Self {
+        Self { begun: Instant::now(), node: Arc::default(), namespaces: RwLock::default() }
+    }
+}
+
+impl Rates {
+    /// Counts a call against the limit of its namespace, if it has one, and against the node's.
+    ///
+    /// # Errors
+    /// RESOURCE_EXHAUSTED: one of them is reached, and nothing is counted. The namespace's is reported first.
+    pub fn admit(
+        &self,
+        namespace: Option<&str>,
+        quota: Quota,
+        settings: &EdgeSettings,
+        nodes: impl Fn() -> usize,
+    ) -> Result<Tokens> {
+        let (rate, burst, node_quota) = match quota {
+            Quota::Execution(_) => (settings.namespace_rps, settings.namespace_burst, quota),
+            Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
+            Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
+        };
+        let of_namespace = namespace.zip(rate.of_node(&nodes)).map(|(namespace, rate)| {
+            self.take(self.buckets(namespace), quota, rate, burst).ok_or_else(|| {
+                metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
+                errors::namespace_rate_exceeded()
+            })
+        });
+        let of_namespace = of_namespace.transpose()?;
+        let Some(rate) = settings.rps.of_node(&nodes) else { return Ok(Tokens([of_namespace, None])) };
+        let Some(of_node) = self.take(Arc::clone(&self.node), node_quota, rate, NODE_BURST) else {
+            Tokens([of_namespace, None]).refund();
+            metrics::counter!("service_rate_limited", "scope" => "node").increment(1);
+            return Err(errors::service_rate_exceeded());
+        };
+        Ok(Tokens([of_namespace, Some(of_node)]))
+    }
+
+    /// `rate` is per second; `burst` is what a bucket holds, in seconds of the rate, and one token at least.
+    fn take(&self, buckets: Arc<Buckets>, quota: Quota, rate: f64, burst: f64) -> Option<Taken> {
+        let now = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let token_nanos = (1e9 / rate) as u64;
+        let holds = ((burst * 1e9) as u64).max(token_nanos);
+        let mut from = [false; BUCKETS];
+        for index in quota.buckets() {
+            let took = buckets.0.get(index)?.take(now, token_nanos, holds);
+            // That less urgent levels have nothing left is no reason to reject this call.
+            if !took && index == quota.buckets().start {
+                return None;
+            }
+            *from.get_mut(index)? = took;
+        }
+        Some(Taken { buckets, from, token_nanos })
+    }
+
+    fn buckets(&self, namespace: &str) -> Arc<Buckets> {
+        if let Some(known) = self.namespaces.read().get(namespace) {
+            return Arc::clone(known);
+        }
+        let mut namespaces = self.namespaces.write();
+        if namespaces.len() >= NAMESPACES_MAX {
+            namespaces.clear();
+        }
+        Arc::clone(namespaces.entry(namespace.to_string()).or_default())
+    }
+}
+
+impl Tokens {
+    /// Puts the tokens back, for a call that another limit has rejected.
+    pub fn refund(self) {
+        for Taken { buckets, from, token_nanos } in self.0.into_iter().flatten() {
+            for (bucket, _) in buckets.0.iter().zip(from).filter(|(_, took)| *took) {
+                bucket.0.fetch_sub(token_nanos, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+/// A token bucket as one number: when it will be full again, in nanoseconds since the rates began (the generic cell
+/// rate algorithm). A change of the rate holds from the next request on.
+#[derive(Debug, Default)]
+struct Bucket(AtomicU64);
+
+impl Bucket {
+    /// Takes one token if there is one. All arguments are in nanoseconds.
+    fn take(&self, now: u64, token: u64, holds: u64) -> bool {
+        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
+            let full_at = full_at.max(now).saturating_add(token);
+            (full_at - now <= holds).then_some(full_at)
+        });
+        taken.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::config::Allowance;
+    use crate::frontend::rpcs::RPCS;
+
+    fn settings() -> EdgeSettings {
+        EdgeSettings {
+            namespace_rps: Allowance { node: 10.0, cluster: 0.0 },
+            namespace_burst: 2.0,
+            ..EdgeSettings::default()
+        }
+    }
+
+    fn count(rates: &Rates, level: usize, settings: &EdgeSettings) -> usize {
+        (0..1_000).filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok()).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rate_holds_after_its_burst() {
+        let (rates, settings) = (Rates::default(), settings());
+        assert_eq!(count(&rates, 1, &settings), 20);
+        let refused = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
+        assert_eq!(refused, errors::namespace_rate_exceeded());
+        tokio::time::advance(Duration::from_millis(500)).await;
+        assert_eq!(count(&rates, 1, &settings), 5);
+        assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
+        assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
+        // Another rate holds at once.
+        let more = EdgeSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 0.0 }, ..settings };
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(count(&rates, 1, &more) >= 990);
+        assert_eq!(count(&rates, 1, &EdgeSettings::default()), 1_000, "no limit by default");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_can_wait_is_refused_first() {
+        let (rates, settings) = (Rates::default(), settings());
+        assert_eq!(count(&rates, 4, &settings), 20);
+        assert_eq!(count(&rates, 1, &settings), 20, "polls take nothing from completions");
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(count(&rates, 1, &settings), 10);
+        assert_eq!(count(&rates, 4, &settings), 0, "completions take from polls");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_node_has_its_share_of_what_the_cluster_takes() {
+        let rates = Rates::default();
+        let of_cluster = EdgeSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 30.0 }, ..settings() };
+        assert_eq!(count(&rates, 1, &of_cluster), 20, "of 30 a second a third, two seconds' worth at once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_has_a_rate_for_all_namespaces() {
+        let settings = EdgeSettings { rps: Allowance { node: 5.0, cluster: 0.0 }, ..EdgeSettings::default() };
+        let rates = Rates::default();
+        assert_eq!(count(&rates, 1, &settings), 10);
+        let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
+        assert_eq!(rejection(Quota::Visibility), Some(errors::service_rate_exceeded()));
+        assert_eq!(rejection(Quota::Execution(0)), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_over_a_namespaces_limit_cost_the_node_nothing() {
+        let (node, cluster) = (Allowance { node: 30.0, cluster: 0.0 }, Allowance { node: 0.0, cluster: 90.0 });
+        let one = Allowance { node: 1.0, cluster: 0.0 };
+        for (rps, quota, admitted) in
+            [(node, Quota::Execution(1), 20), (cluster, Quota::Visibility, 1), (node, Quota::Metadata, 10)]
+        {
+            let rates = Rates::default();
+            let settings = EdgeSettings { rps, visibility_rps: one, metadata_rps: one, ..settings() };
+            let flood =
+                |namespace, quota| (0..1_000).flat_map(|_| rates.admit(namespace, quota, &settings, || 3)).count();
+            assert_eq!(flood(Some("n"), quota), admitted, "{quota:?}");
+            assert_eq!(flood(None, Quota::READER), 60 - admitted, "{quota:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_over_the_nodes_limit_cost_their_namespace_nothing() {
+        let rates = Rates::default();
+        assert_eq!(count(&rates, 1, &EdgeSettings { rps: Allowance { node: 2.0, cluster: 0.0 }, ..settings() }), 4);
+        assert_eq!(count(&rates, 4, &settings()), 16);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refund_returns_only_what_was_taken() {
+        let rates = Rates::default();
+        let settings = EdgeSettings { rps: Allowance { node: 10.0, cluster: 0.0 }, ..settings() };
+        assert_eq!(count(&rates, 4, &settings), 20);
+        for _ in 0..100 {
+            rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect("the last one was refunded").refund();
+        }
+        assert_eq!((count(&rates, 4, &settings), count(&rates, 1, &settings)), (0, 20));
+    }
+
+    #[test]
+    fn urgency_is_as_in_the_servers_table() {
+        let of = |name| Quota::of(name);
+        assert_eq!(of("RespondWorkflowTaskCompleted"), Quota::Execution(1));
+        assert_eq!(of("RespondActivityTaskCanceledById"), Quota::Execution(3));
+        assert_eq!(of("PollWorkflowTaskQueue"), Quota::Execution(4));
+        assert_eq!(of("GetWorkflowExecutionHistory"), Quota::Execution(2));
+        assert_eq!(of("ListOpenWorkflowExecutions"), Quota::Visibility);
+        assert_eq!(of("CountActivityExecutions"), Quota::Visibility);
+        assert!(RPCS.iter().all(|rpc| !matches!(of(rpc.name), Quota::Execution(level) if level >= LEVELS)));
+    }
+}

@@ -1,0 +1,241 @@
+//! The listener of the API port.
+//!
+//! # Contract
+//! - Connections are limited by the memory budget and by the file descriptor budget. When all of them have a call
+//!   running, a few more are accepted for health checks and operators; API calls on those get `UNAVAILABLE`.
+//! - Clients may ping as often as they like, with and without calls under way. A connection that does not
+//!   answer the server's own pings is closed. Its other time limits are in `lifetime.rs`.
+//! - GOAWAY has two phases (RFC 9113, section 6.8): the second frame follows the client's response to a ping, so a call
+//!   that was sent before the client saw the first one is still served.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_storage::runtime::Tasks;
+use futures::FutureExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::ApiService;
+use super::connections::{Client, Socket};
+use super::lifetime::{Lifetime, Step, drain_time, limit};
+use crate::config::{ConnectionSettings, Dynamic};
+use crate::listen::{FileBudget, Pool, Slot};
+
+/// Calls under way on one connection. A worker has one connection and as many calls as pollers and
+/// running activities.
+const STREAMS_MAX: u32 = 4_096;
+/// Bytes that a client may send ahead, for one call and for all.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
+/// Connections that are reserved for health checks and operators.
+const RESERVED_CONNECTIONS: usize = 8;
+/// Their maximum age in milliseconds: short, so that an SDK which got one soon tries another node.
+const RESERVED_AGE_MS: i64 = 2_000;
+/// Connections that a stopping node still takes from the kernel's queue.
+const LAST_ACCEPTS_MAX: usize = 128;
+
+/// Serves the API until `shutdown` completes. Then closes the port, sends GOAWAY, and returns when all connections are
+/// closed: after ten seconds at most, or `frontend.shutdownDrainDuration`. The caller ends long polls beforehand.
+pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Future<Output = ()>) {
+    let edge = service.edge().clone();
+    let parts = edge.cluster().parts();
+    let limit = FileBudget::current().api.min(parts.memory.plan.connections_max());
+    tokio::select! {
+        () = serve_with(listener, service, limit, Arc::clone(&parts.dynamic), &parts.tasks, shutdown) => {}
+        () = edge.follow_readiness(parts.health.watch_ready()) => {}
+    }
+}
+
+/// A gRPC service that can be served on the API port.
+pub(super) trait GrpcService:
+    tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> GrpcService for S where
+    S: tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
+        + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// As [`serve`], for any service that is always ready, with at most `connections_max` connections.
+pub(super) async fn serve_with<S: GrpcService>(
+    listener: TcpListener,
+    service: S,
+    connections_max: usize,
+    dynamic: Arc<Dynamic>,
+    tasks: &Tasks,
+    shutdown: impl Future<Output = ()>,
+) {
+    let regular = Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS));
+    let reserved = Pool::new("api_reserved", RESERVED_CONNECTIONS);
+    // Each connection holds a receiver.
+    let stopping = watch::Sender::new(None);
+    let admit = async |stream: TcpStream| {
+        let (slot, is_reserved) = match regular.admit().await {
+            Some(slot) => (Some(slot), false),
+            None => {
+                metrics::counter!("service_connections_refused").increment(1);
+                (reserved.admit().await, true)
+            }
+        };
+        if let Some(slot) = slot {
+            let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
+            let connection = Connection { service, dynamic, is_reserved, stopping: stopping.subscribe() };
+            tasks.spawn_request(connection.run(stream, slot));
+        }
+    };
+    let accept_all = async {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => admit(stream).await,
+                Err(error) => regular.accept_failed(&error).await,
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown => {}
+        () = accept_all => {}
+    }
+    // Closing the port resets the connections in its queue, whose clients may have sent calls already.
+    for _ in 0..LAST_ACCEPTS_MAX {
+        let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
+        admit(stream).now_or_never();
+    }
+    drop(listener);
+    stopping.send_replace(Some(Instant::now()));
+    stopping.closed().await;
+}
+
+/// What the task of one connection needs.
+struct Connection<S> {
+    service: S,
+    dynamic: Arc<Dynamic>,
+    is_reserved: bool,
+    /// When the listener stopped.
+    stopping: watch::Receiver<Option<Instant>>,
+}
+
+impl<S: GrpcService> Connection<S> {
+    async fn run(mut self, stream: TcpStream, slot: Slot) {
+        if slot.run(self.serve(stream, &slot)).await.is_none() {
+            metrics::counter!("memory_budget_evictions", "account" => "connections").increment(1);
+        }
+    }
+
+    async fn serve(&mut self, stream: TcpStream, slot: &Slot) {
+        let client = Client::new(slot.usage().clone());
+        let mut socket = Socket::new(stream, client.clone());
+        if self.serve_calls(&mut socket, &client, slot).await {
+            let since = self.stopping.borrow().unwrap_or_else(Instant::now);
+            socket.linger(since + drain_time(&self.settings())).await;
+        }
+    }
+
+    /// Serves HTTP/2 until the connection ends; `true` if it ended gracefully.
+    async fn serve_calls(&mut self, socket: &mut Socket, client: &Client, slot: &Slot) -> bool {
+        let (service, caller, is_reserved) = (self.service.clone(), client.clone(), self.is_reserved);
+        let service = hyper::service::service_fn(move |request| call(service.clone(), &caller, is_reserved, request));
+        let mut http = pin!(builder(&self.settings()).serve_connection(TokioIo::new(socket), service));
+        let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
+        loop {
+            let (settings, stopping) = (self.settings(), *self.stopping.borrow_and_update());
+            client.set_polls_end(lifetime.polls_end(&settings));
+            let progress = client.progress();
+            match lifetime.step(Instant::now(), &settings, &progress, stopping) {
+                Step::ServeUntil(until) => {
+                    // The timers come first, so that a client which never stops sending cannot starve them.
+                    tokio::select! {
+                        biased;
+                        () = sleep_until(until) => {}
+                        Ok(()) = self.stopping.changed() => {}
+                        ended = &mut http => return ended.is_ok(),
+                    }
+                    // If this process was paused, what the client sent in time may not have been read yet.
+                    if let std::task::Poll::Ready(ended) = futures::poll!(&mut http) {
+                        return ended.is_ok();
+                    }
+                }
+                Step::GoAway(reason) => {
+                    metrics::counter!("listener_goaways", "reason" => reason).increment(1);
+                    http.as_mut().graceful_shutdown();
+                }
+                Step::Close(reason) => {
+                    slot.count_closed(reason);
+                    if progress.unread_since.is_some() {
+                        metrics::counter!("memory_budget_evictions", "account" => "responses").increment(1);
+                    }
+                    if progress.requests > 0 && stopping.is_some() {
+                        tracing::warn!(
+                            calls = progress.requests,
+                            "closed a connection whose calls did not finish in time"
+                        );
+                    }
+                    return false;
+                }
+            }
+        }
+    }
+
+    fn settings(&self) -> ConnectionSettings {
+        let settings = self.dynamic.all().edge.connections;
+        if self.is_reserved { ConnectionSettings { age_ms: RESERVED_AGE_MS, ..settings } } else { settings }
+    }
+}
+
+fn call<S: GrpcService>(
+    mut service: S,
+    client: &Client,
+    is_reserved: bool,
+    request: http::Request<Incoming>,
+) -> impl Future<Output = Result<http::Response<Body>, Infallible>> + Send + use<S> {
+    let path = request.uri().path();
+    let pending = client.begin_request(path.starts_with("/bristlecone."));
+    let is_rejected = is_reserved && path.starts_with("/temporal.");
+    let mut request = request.map(Body::new);
+    request.extensions_mut().insert(client.clone());
+    let response = (!is_rejected).then(|| service.call(request));
+    async move {
+        let _pending = pending;
+        match response {
+            Some(response) => response.await,
+            None => Ok(Status::unavailable("this node has reached its connection limit; retry on another").into_http()),
+        }
+    }
+}
+
+fn builder(settings: &ConnectionSettings) -> http2::Builder<TokioExecutor> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        // By default twenty calls that were given up before they were read pass for an attack, and end the connection
+        // with all its other calls. A node that stood still for a moment finds many more.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        // Likewise for calls that are rejected before their message has arrived.
+        .max_local_error_reset_streams(None)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEADER_LIST_BYTES_MAX)
+        .keep_alive_interval(limit(settings.ping_after_ms).max(Duration::from_secs(1)))
+        .keep_alive_timeout(limit(settings.ping_timeout_ms));
+    builder
+}

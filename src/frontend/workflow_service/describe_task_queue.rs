@@ -1,0 +1,226 @@
+//! DescribeTaskQueue: who polls it, and how much waits in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_machine::{Limits, reply};
+use bristlecone_proto::node::{QueueDescription, QueueKey, TaskKind};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::{
+    BuildIdTaskReachability, DescribeTaskQueueMode, TaskQueueKind, TaskQueueType,
+};
+use bristlecone_proto::temporal::api::taskqueue::v1::{
+    PollerInfo, TaskQueue, TaskQueueStats, TaskQueueStatus, TaskQueueTypeInfo, TaskQueueVersionInfo,
+    TaskQueueVersioningInfo,
+};
+use bristlecone_proto::temporal::api::workflowservice::v1::describe_task_queue_response::EffectiveRateLimit;
+use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeTaskQueueRequest, DescribeTaskQueueResponse};
+use prost_types::{Duration, Timestamp};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result, check};
+
+/// Builds of which one request may ask whether they are in use.
+const BUILDS_MAX: usize = 5;
+
+pub async fn handle(edge: Edge, call: Call, request: DescribeTaskQueueRequest) -> Result<DescribeTaskQueueResponse> {
+    let namespace = edge.namespace(&request.namespace)?;
+    let is_enhanced = request.api_mode() == DescribeTaskQueueMode::Enhanced;
+    let settings = edge.cluster().settings();
+    let (queue, is_part) = if is_enhanced {
+        (check::task_queue(request.task_queue.as_ref(), &settings.core)?, false)
+    } else {
+        queue_or_part(request.task_queue.clone(), &settings.core)?
+    };
+    check_builds(&request)?;
+    let is_sticky = queue.kind() == TaskQueueKind::Sticky;
+    if is_enhanced {
+        if is_sticky {
+            return Err(reply::invalid_argument(
+                "Enhanced DescribeTaskQueue is not valid for a sticky queue, use api_mode=UNSPECIFIED or a normal queue.",
+            ));
+        }
+        return by_version(&edge, &call, &namespace.record, &queue.name, &request).await;
+    }
+    if request.report_stats && (is_sticky || is_part) {
+        let text = "DescribeTaskQueue stats are only supported for the root partition";
+        return Err(reply::invalid_argument(text));
+    }
+    let mut described = describe(&edge, &call, &namespace.record, &queue.name, request.task_queue_type()).await?;
+    if is_part {
+        // A queue is one piece here: nobody is at the others.
+        described = QueueDescription { pollers: Vec::new(), stats: None, ..described };
+    }
+    let kind = kind_of(request.task_queue_type());
+    let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
+    let config = edge.cluster().meta().queue_config(&key).map(|config| (**config).clone());
+    let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
+        requests_per_second,
+        rate_limit_source: described.rate_source,
+    });
+    let stats = described.stats.unwrap_or_default();
+    let status = TaskQueueStatus {
+        backlog_count_hint: stats.approximate_backlog_count,
+        rate_per_second: described.rate.map_or(0.0, f64::from),
+        ..TaskQueueStatus::default()
+    };
+    Ok(DescribeTaskQueueResponse {
+        pollers: described.pollers,
+        stats: request.report_stats.then_some(stats),
+        stats_by_priority_key: if request.report_stats { described.stats_by_priority } else { Default::default() },
+        config: config.filter(|_| request.report_config),
+        effective_rate_limit: effective,
+        versioning_info: (!is_sticky).then(unversioned),
+        task_queue_status: request.include_task_queue_status.then_some(status),
+        ..DescribeTaskQueueResponse::default()
+    })
+}
+
+/// The queue that is asked for, and whether by the name of one of the parts into which other servers divide it.
+fn queue_or_part(mut asked: Option<TaskQueue>, limits: &Limits) -> Result<(TaskQueue, bool)> {
+    let mut is_part = false;
+    if let Some(queue) = &mut asked
+        && let Some(whole) = whole_of(&queue.name)?
+    {
+        queue.name = whole;
+        is_part = true;
+    }
+    Ok((check::task_queue(asked.as_ref(), limits)?, is_part))
+}
+
+/// The queue of which `/_sys/QUEUE/NUMBER` is a part; `None`: the name is not of this form.
+fn whole_of(name: &str) -> Result<Option<String>> {
+    let Some(part) = name.strip_prefix("/_sys/") else { return Ok(None) };
+    let is_number = |number: &str| number.parse::<u32>().is_ok_and(|number| number > 0);
+    match part.rsplit_once('/') {
+        Some((whole, number)) if !whole.is_empty() && is_number(number) => Ok(Some(whole.to_owned())),
+        _ => Err(reply::invalid_argument(format!("invalid task queue partition name {name}"))),
+    }
+}
+
+fn check_builds(request: &DescribeTaskQueueRequest) -> Result<()> {
+    let builds = request.versions.as_ref().map_or(0, |versions| versions.build_ids.len());
+    if !request.report_task_reachability || builds <= BUILDS_MAX {
+        return Ok(());
+    }
+    Err(reply::invalid_argument(format!(
+        "Too many build ids queried at once with ReportTaskReachability==true, limit: {BUILDS_MAX}"
+    )))
+}
+
+/// What is told of a queue without versions: so it has been since the first day of the first year.
+fn unversioned() -> TaskQueueVersioningInfo {
+    const FIRST_DAY: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+    TaskQueueVersioningInfo {
+        current_version: "__unversioned__".into(),
+        update_time: Some(FIRST_DAY),
+        ..TaskQueueVersioningInfo::default()
+    }
+}
+
+/// Every task counts as unversioned; a worker belongs to the build that it says.
+async fn by_version(
+    edge: &Edge,
+    call: &Call,
+    namespace: &record::Namespace,
+    queue: &str,
+    request: &DescribeTaskQueueRequest,
+) -> Result<DescribeTaskQueueResponse> {
+    let asked: Vec<TaskQueueType> = request.task_queue_types().collect();
+    let types = if asked.is_empty() { vec![TaskQueueType::Workflow, TaskQueueType::Activity] } else { asked };
+    let mut infos: BTreeMap<String, TaskQueueVersionInfo> =
+        builds(request).into_iter().map(|build| (build, TaskQueueVersionInfo::default())).collect();
+    for queue_type in types {
+        let described = describe(edge, call, namespace, queue, queue_type).await?;
+        for (build, info) in &mut infos {
+            let stats = if build.is_empty() { described.stats } else { Some(nothing()) };
+            let of_build = described.pollers.iter().filter(|poller| build_of(poller) == build);
+            let of_type = TaskQueueTypeInfo {
+                pollers: if request.report_pollers { of_build.cloned().collect() } else { Vec::new() },
+                stats: stats.filter(|_| request.report_stats),
+            };
+            info.types_info.insert(queue_type.into(), of_type);
+        }
+    }
+    if request.report_task_reachability {
+        for (build, info) in &mut infos {
+            info.set_task_reachability(if build.is_empty() {
+                BuildIdTaskReachability::Reachable
+            } else {
+                BuildIdTaskReachability::Unreachable
+            });
+        }
+    }
+    Ok(DescribeTaskQueueResponse { versions_info: infos.into_iter().collect(), ..DescribeTaskQueueResponse::default() })
+}
+
+/// The builds that are asked for; the empty one stands for no version.
+fn builds(request: &DescribeTaskQueueRequest) -> BTreeSet<String> {
+    let Some(versions) = &request.versions else { return [String::new()].into() };
+    versions.build_ids.iter().cloned().chain(versions.unversioned.then(String::new)).collect()
+}
+
+fn build_of(poller: &PollerInfo) -> &str {
+    let version = poller.worker_version_capabilities.as_ref().filter(|version| version.use_versioning);
+    version.map_or("", |version| &version.build_id)
+}
+
+fn nothing() -> TaskQueueStats {
+    TaskQueueStats { approximate_backlog_age: Some(Duration::default()), ..TaskQueueStats::default() }
+}
+
+async fn describe(
+    edge: &Edge,
+    call: &Call,
+    namespace: &record::Namespace,
+    queue: &str,
+    queue_type: TaskQueueType,
+) -> Result<QueueDescription> {
+    edge.cluster().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
+}
+
+pub(super) fn kind_of(queue_type: TaskQueueType) -> TaskKind {
+    match queue_type {
+        TaskQueueType::Unspecified | TaskQueueType::Workflow => TaskKind::Workflow,
+        TaskQueueType::Activity => TaskKind::Activity,
+        TaskQueueType::Nexus => TaskKind::Nexus,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueVersionSelection;
+
+    #[test]
+    fn parts_are_known_by_their_names() {
+        let of = |name: &str| {
+            let queue = TaskQueue { name: name.into(), ..TaskQueue::default() };
+            let found = queue_or_part(Some(queue), &Limits::default());
+            found.map(|(queue, is_part)| (queue.name, is_part)).map_err(|error| error.message)
+        };
+        assert_eq!(of("a/b"), Ok(("a/b".into(), false)));
+        assert_eq!(of("/_sys/a/b/3"), Ok(("a/b".into(), true)));
+        for wrong in ["/_sys/a", "/_sys/a/0", "/_sys/a/b", "/_sys//1"] {
+            assert_eq!(of(wrong), Err(format!("invalid task queue partition name {wrong}")));
+        }
+        assert_eq!(of("/_sys//_sys/a/1/1"), Err("task queue name cannot start with reserved prefix /_sys/".into()));
+    }
+
+    #[test]
+    fn builds_are_those_that_are_named() {
+        let asked = |build_ids: &[&str], unversioned| {
+            let build_ids = build_ids.iter().map(|&build| build.to_owned()).collect();
+            let versions = TaskQueueVersionSelection { build_ids, unversioned, ..TaskQueueVersionSelection::default() };
+            DescribeTaskQueueRequest {
+                versions: Some(versions),
+                report_task_reachability: true,
+                ..DescribeTaskQueueRequest::default()
+            }
+        };
+        assert_eq!(builds(&DescribeTaskQueueRequest::default()), [String::new()].into());
+        assert_eq!(builds(&asked(&["1"], true)), ["1".to_owned(), String::new()].into());
+        assert!(builds(&asked(&[], false)).is_empty());
+        assert_eq!(check_builds(&asked(&["1"; 5], true)), Ok(()));
+        assert!(check_builds(&asked(&["1"; 6], true)).is_err());
+    }
+}

@@ -1,0 +1,13 @@
+//! GetSearchAttributes (deprecated): the server's own attributes, and the fields to which namespaces give names. These
+//! names are listed by the operator's service.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::{GetSearchAttributesRequest, GetSearchAttributesResponse};
+
+use crate::query::{PREDEFINED, SYSTEM};
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result, search_attributes};
+
+pub async fn handle(_: Edge, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
+    let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
+    Ok(GetSearchAttributesResponse { keys: own.chain(search_attributes::fields()).collect() })
+}

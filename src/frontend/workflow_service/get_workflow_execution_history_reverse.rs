@@ -1,0 +1,23 @@
+//! GetWorkflowExecutionHistoryReverse: newest first.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryReverseRequest;
+
+use crate::frontend::call::Call;
+use crate::frontend::history::{HistoryResponse, Reading};
+use crate::frontend::namespaces::chain_id;
+use crate::frontend::{Edge, Result, check};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: GetWorkflowExecutionHistoryReverseRequest,
+) -> Result<HistoryResponse> {
+    let namespace = edge.namespace(&request.namespace)?;
+    let cluster = edge.cluster();
+    let settings = cluster.settings_of(&request.namespace);
+    let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
+    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let known = (cluster.tokens(), &*settings);
+    let reading = Reading::begin(chain, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    reading.backward(&edge, &call, cluster.tokens()).await
+}

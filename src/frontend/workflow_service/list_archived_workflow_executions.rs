@@ -1,0 +1,24 @@
+//! ListArchivedWorkflowExecutions: there are no archives, which is said of a request that makes sense.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ListArchivedWorkflowExecutionsRequest, ListArchivedWorkflowExecutionsResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result};
+
+/// Rows of one page.
+const PAGE_ROWS_MAX: i32 = 10_000;
+
+pub async fn handle(
+    edge: Edge,
+    _: Call,
+    request: ListArchivedWorkflowExecutionsRequest,
+) -> Result<ListArchivedWorkflowExecutionsResponse> {
+    edge.namespace(&request.namespace)?;
+    if request.page_size > PAGE_ROWS_MAX {
+        return Err(reply::invalid_argument(format!("PageSize is larger than allowed {PAGE_ROWS_MAX}.")));
+    }
+    Err(reply::invalid_argument("Cluster is not configured for visibility archival."))
+}

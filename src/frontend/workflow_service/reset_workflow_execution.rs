@@ -1,0 +1,34 @@
+//! ResetWorkflowExecution: a run begins anew from a point of another's history.
+
+use bristlecone_machine::reply;
+use bristlecone_machine::validate;
+use bristlecone_proto::temporal::api::enums::v1::ResetReapplyType;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::namespaces::chain_id;
+use crate::frontend::{Edge, Result, check};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: ResetWorkflowExecutionRequest,
+) -> Result<ResetWorkflowExecutionResponse> {
+    let namespace = edge.namespace(&request.namespace)?;
+    let settings = edge.cluster().settings();
+    let limits = &settings.core;
+    if request.request_id.is_empty() {
+        return Err(reply::invalid_argument("RequestId is not set on request."));
+    }
+    validate::length(&request.request_id, "RequestId", limits).map_err(reply::invalid_argument)?;
+    let execution = check::execution(request.workflow_execution.as_ref(), limits)?;
+    let reapply_type = request.reset_reapply_type;
+    if ResetReapplyType::try_from(reapply_type).is_err() {
+        // Temporal reports INTERNAL, which SDKs retry.
+        return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
+    }
+    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    edge.cluster().reset_workflow(&chain, request, call.answer_by()).await
+}

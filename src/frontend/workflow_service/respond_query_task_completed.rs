@@ -1,0 +1,30 @@
+//! RespondQueryTaskCompleted: a worker's answer to a query that was handed to it by itself.
+
+use bristlecone_machine::validate;
+use bristlecone_proto::chain::QueryTaskToken;
+use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    RespondQueryTaskCompletedRequest, RespondQueryTaskCompletedResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    mut request: RespondQueryTaskCompletedRequest,
+) -> Result<RespondQueryTaskCompletedResponse> {
+    let token: QueryTaskToken = edge.open_task(&request.task_token, &request.namespace)?;
+    let namespace = edge.token_namespace(&token.namespace_id, &request.namespace)?;
+    let settings = edge.cluster().settings_of(&namespace.record.name);
+    if !validate::payloads_fit(request.query_result.as_ref(), &settings.core) {
+        request = RespondQueryTaskCompletedRequest {
+            completed_type: QueryResultType::Failed.into(),
+            error_message: validate::BLOB_TOO_LARGE.to_owned(),
+            ..RespondQueryTaskCompletedRequest::default()
+        };
+    }
+    edge.cluster().respond_query(token, request, call.answer_by()).await?;
+    Ok(RespondQueryTaskCompletedResponse {})
+}

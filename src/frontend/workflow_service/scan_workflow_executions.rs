@@ -1,0 +1,18 @@
+//! ScanWorkflowExecutions (deprecated): the same as a listing.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ScanWorkflowExecutionsRequest, ScanWorkflowExecutionsResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: ScanWorkflowExecutionsRequest,
+) -> Result<ScanWorkflowExecutionsResponse> {
+    let (namespace, query) = (&request.namespace, &request.query);
+    let page = edge.list_by_query(&call, namespace, query, request.page_size, &request.next_page_token).await?;
+    Ok(ScanWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
+}

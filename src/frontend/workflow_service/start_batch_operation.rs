@@ -1,0 +1,62 @@
+//! StartBatchOperation: one operation on many executions begins.
+
+use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
+
+use crate::jobs::batch;
+use crate::query::{self, FilterError, Query};
+use crate::frontend::call::Call;
+use crate::frontend::namespaces::chain_id;
+use crate::frontend::{Edge, Result, check, errors};
+use crate::memory;
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: StartBatchOperationRequest,
+) -> Result<StartBatchOperationResponse> {
+    let cluster = edge.cluster();
+    let settings = cluster.settings_of(&request.namespace);
+    let limits = &settings.core;
+    let namespace = edge.namespace(&request.namespace)?;
+    edge.check_batches(&request.namespace)?;
+    batch::check(&request)?;
+    let most = settings.edge.batch_executions_max;
+    if request.executions.len() > most {
+        return Err(invalid_argument(format!("a batch names at most {most} executions: use a query")));
+    }
+    check_query(&request.visibility_query)?;
+    check::workflow_id(&request.job_id, limits)?;
+    let open = edge.count_by_query(&call, &request.namespace, batch::OPEN_JOBS).await?.count;
+    if open >= limits.batch_jobs_max {
+        return Err(errors::too_many_batches());
+    }
+    let chain = chain_id(&namespace.record, &request.job_id);
+    let start = batch::start_request(&request, cluster.new_id());
+    cluster.start_workflow(&chain, start, call.answer_by()).await?;
+    Ok(StartBatchOperationResponse {})
+}
+
+/// A query that cannot be read is refused; one that asks for what there is not fails its job.
+fn check_query(query: &str) -> Result<()> {
+    let _parsing = memory::scratch(query::parsing_bytes(query))?;
+    let Err(error @ (FilterError::Malformed { .. } | FilterError::TooLarge { .. })) = Query::parse(query) else {
+        return Ok(());
+    };
+    let error = error.to_string();
+    let error = error.strip_prefix("malformed SQL query: ").unwrap_or(&error);
+    Err(invalid_argument(format!("invalid visibility query: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_is_read_before_its_job_begins() {
+        assert_eq!(check_query(""), Ok(()));
+        assert_eq!(check_query("WorkflowType = 'T' AND NoSuchAttribute = 1"), Ok(()));
+        let error = check_query("()").expect_err("it cannot be read").message;
+        assert!(error.starts_with("invalid visibility query: syntax error at position"), "{error}");
+    }
+}

@@ -1,0 +1,30 @@
+//! StartWorkflowExecution.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::namespaces::chain_id;
+use crate::frontend::starts::Start;
+use crate::frontend::{Edge, Result, check};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    mut request: StartWorkflowExecutionRequest,
+) -> Result<StartWorkflowExecutionResponse> {
+    let namespace = edge.open_namespace(&request.namespace)?;
+    let start = edge.admit_start(&request.namespace, &call).await?;
+    check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
+    check::start_queue(request.task_queue.as_ref())?;
+    if !edge.cluster().settings_of(&request.namespace).edge.eager_start {
+        request.request_eager_execution = false;
+    }
+    if request.request_id.is_empty() {
+        request.request_id = edge.cluster().new_id();
+    }
+    check::note_types(request.search_attributes.as_mut(), &namespace.record);
+    let chain = chain_id(&namespace.record, &request.workflow_id);
+    Start::finish(start, edge.cluster().start_workflow(&chain, request, call.answer_by()).await)
+}

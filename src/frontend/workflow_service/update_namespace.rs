@@ -1,0 +1,100 @@
+//! UpdateNamespace: what the request names is changed, the rest stays.
+
+use bristlecone_machine::reply;
+use bristlecone_machine::stamp::timestamp;
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::{NamespaceState as State, ReplicationState};
+use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNamespaceInfo};
+use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateNamespaceResponse};
+
+use crate::frontend::call::Call;
+use crate::frontend::{Edge, Result, errors, namespaces, search_attributes};
+
+pub async fn handle(edge: Edge, call: Call, request: UpdateNamespaceRequest) -> Result<UpdateNamespaceResponse> {
+    let before = &edge.namespace(&request.namespace)?.record;
+    let mut namespace = before.clone();
+    if let Some(info) = request.update_info.clone() {
+        update_info(&mut namespace, info)?;
+    }
+    if let Some(config) = request.config.clone() {
+        update_config(&mut namespace, config, &edge)?;
+    }
+    let bad_binary = &request.delete_bad_binary;
+    if !bad_binary.is_empty() && namespace.bad_binaries.remove(bad_binary).is_none() {
+        return Err(reply::invalid_argument(format!("Bad binary checksum {bad_binary} doesn't exists.")));
+    }
+    check_replication(before, &request)?;
+    if namespace != *before {
+        let call = edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
+        namespace = call.await?.namespace.ok_or_else(errors::unexpected_reply)?;
+    }
+    let described = edge.describe_namespace(&namespace);
+    Ok(UpdateNamespaceResponse {
+        namespace_info: described.namespace_info,
+        config: described.config,
+        replication_config: described.replication_config,
+        failover_version: described.failover_version,
+        is_global_namespace: described.is_global_namespace,
+    })
+}
+
+fn check_replication(namespace: &record::Namespace, request: &UpdateNamespaceRequest) -> Result<()> {
+    let wanted = request.replication_config.clone().unwrap_or_default();
+    if wanted.state() == ReplicationState::Handover {
+        let message = match namespace.state() {
+            State::Registered => "Handover can only be set for global namespace".to_owned(),
+            state => format!(
+                "update ReplicationState is only supported when namespace is in Registered state, current state: {state:?}"
+            ),
+        };
+        return Err(reply::invalid_argument(message));
+    }
+    namespaces::check_clusters(&wanted.active_cluster_name, &wanted.clusters)?;
+    if request.promote_namespace {
+        let message = "global namespace is not enabled on this cluster, cannot update global namespace or promote \
+                       local namespace: ";
+        return Err(reply::invalid_argument(format!("{message}{}", request.namespace)));
+    }
+    Ok(())
+}
+
+fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo) -> Result<()> {
+    let wanted = info.state();
+    if !info.description.is_empty() {
+        namespace.description = info.description;
+    }
+    if !info.owner_email.is_empty() {
+        namespace.owner_email = info.owner_email;
+    }
+    namespace.data.extend(info.data);
+    if wanted == State::Unspecified || wanted == namespace.state() {
+        return Ok(());
+    }
+    match (namespace.state(), wanted) {
+        (State::Registered, State::Deprecated | State::Deleted) | (State::Deprecated, State::Deleted) => {
+            namespace.set_state(wanted);
+            Ok(())
+        }
+        _ => Err(reply::invalid_argument("Invalid namespace state update.")),
+    }
+}
+
+fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, edge: &Edge) -> Result<()> {
+    let settings = edge.cluster().settings_of(&namespace.name);
+    if config.workflow_execution_retention_ttl.is_some() {
+        namespace.retention = Some(namespaces::check_retention(config.workflow_execution_retention_ttl, &settings)?);
+    }
+    if let Some(bad) = config.bad_binaries {
+        let created = Some(timestamp(edge.cluster().wall()));
+        namespace.bad_binaries.extend(bad.binaries.into_iter().map(|(checksum, binary)| {
+            (checksum, record::BadBinary { reason: binary.reason, operator: binary.operator, created })
+        }));
+        let most = settings.edge.bad_binaries_max;
+        if namespace.bad_binaries.len() > most {
+            let message = format!("Total resetBinaries cannot exceed the max limit: {most}");
+            return Err(reply::invalid_argument(message));
+        }
+    }
+    search_attributes::rename(&mut namespace.search_attributes, &config.custom_search_attribute_aliases)
+}

@@ -1,0 +1,23 @@
+//! UpdateWorkflowExecution: answered when the update has come as far as its caller wants, or after a while.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    UpdateWorkflowExecutionRequest, UpdateWorkflowExecutionResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::namespaces::chain_id;
+use crate::frontend::updates::{no_wait, prepared};
+use crate::frontend::{Edge, Result};
+
+pub async fn handle(
+    edge: Edge,
+    call: Call,
+    request: UpdateWorkflowExecutionRequest,
+) -> Result<UpdateWorkflowExecutionResponse> {
+    let namespace = edge.namespace(&request.namespace)?;
+    let (request, workflow_id) = prepared(&edge, request)?;
+    let chain = chain_id(&namespace.record, &workflow_id);
+    let _place = edge.wait_in(&request.namespace)?;
+    let update = |request| edge.cluster().update_workflow(&chain, request, call.answer_by());
+    edge.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
+}

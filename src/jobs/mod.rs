@@ -1,0 +1,3 @@
+//! Background jobs that run on top of the frontend and the router.
+
+pub mod batch;

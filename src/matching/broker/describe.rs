@@ -1,0 +1,165 @@
+//! What is told of a queue: who polls it, what waits in it, how fast tasks come and go.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_machine::stamp::{duration, timestamp};
+use bristlecone_proto::node::{QueueDescription, QueueKey};
+use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
+use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::Instant;
+
+use super::{Brokers, LATELY, MEMORY, Queue, config_of};
+use crate::matching::pace::Meter;
+
+/// The level of tasks that ask for none: it is told of even when nothing waits.
+pub(super) const LEVEL_DEFAULT: u32 = 3;
+/// Tasks a second that stand for no limit.
+const RATE_MAX: f64 = 100_000.0;
+
+impl Brokers {
+    /// A queue that nobody used is told of as an empty one.
+    pub fn describe(&self, key: &QueueKey, now: Instant, wall: UnixNanos) -> QueueDescription {
+        if let Some(queue) = self.queues.get(key) {
+            return queue.describe(now, wall);
+        }
+        let mut queue = Queue::new(now);
+        queue.configure(config_of(&self.configs, key), now);
+        queue.describe(now, wall)
+    }
+}
+
+impl Queue {
+    fn describe(&self, now: Instant, wall: UnixNanos) -> QueueDescription {
+        let by_priority = self.by_priority(now, wall);
+        let sum = |rate: fn(&TaskQueueStats) -> f32| by_priority.values().map(rate).sum();
+        let (rate, source) = match self.effective_rate() {
+            (Some(rate), source) if rate < RATE_MAX => (rate, source),
+            _ => (RATE_MAX, RateLimitSource::System),
+        };
+        QueueDescription {
+            pollers: self.pollers_lately(wall),
+            stats: Some(TaskQueueStats {
+                tasks_add_rate: sum(|stats| stats.tasks_add_rate),
+                tasks_dispatch_rate: sum(|stats| stats.tasks_dispatch_rate),
+                rate_limiting_active: self.limited.is_some_and(|at| now.duration_since(at) < Meter::SPAN),
+                ..self.waiting(|_| true, wall)
+            }),
+            stats_by_priority: by_priority,
+            rate: Some(rate as f32),
+            rate_source: source.into(),
+            polled_lately: self.polled && now.duration_since(self.last_poll) < LATELY,
+        }
+    }
+
+    /// Workers without a name are not told of.
+    #[allow(deprecated, reason = "workers before deployments are shown as they present themselves")]
+    fn pollers_lately(&self, wall: UnixNanos) -> Vec<PollerInfo> {
+        let oldest = wall - i64::try_from(MEMORY.as_nanos()).unwrap_or(i64::MAX);
+        let lately = self.pollers.iter().filter(|(identity, (at, _))| !identity.is_empty() && *at >= oldest);
+        let told = lately.map(|(identity, (at, poll))| PollerInfo {
+            last_access_time: Some(timestamp(*at)),
+            identity: identity.clone(),
+            rate_per_second: poll.tasks_per_second_max.unwrap_or(RATE_MAX),
+            worker_version_capabilities: poll.version.clone(),
+            deployment_options: poll.deployment.clone(),
+        });
+        told.collect()
+    }
+
+    /// Of every level that had a task lately.
+    fn by_priority(&self, now: Instant, wall: UnixNanos) -> BTreeMap<i32, TaskQueueStats> {
+        let levels: BTreeSet<u32> = self.flows.keys().copied().chain([LEVEL_DEFAULT]).collect();
+        let stats = levels.into_iter().map(|level| {
+            let rate =
+                |of: fn(&super::Flow) -> &Meter| self.flows.get(&level).map_or(0.0, |flow| of(flow).per_second(now));
+            let stats = TaskQueueStats {
+                tasks_add_rate: rate(|flow| &flow.added),
+                tasks_dispatch_rate: rate(|flow| &flow.dispatched),
+                ..self.waiting(|priority| priority == level, wall)
+            };
+            (i32::try_from(level).unwrap_or(i32::MAX), stats)
+        });
+        stats.collect()
+    }
+
+    /// What waits of some priorities. A queue that holds nothing has no backlog, whatever a shard said while its last
+    /// tasks went.
+    fn waiting(&self, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
+        let levels = || self.said().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
+        let count: u64 = levels().map(|(_, level)| level.count).sum();
+        let age = levels().map(|(_, level)| wall.saturating_sub(level.oldest)).fold(0, i64::max);
+        TaskQueueStats {
+            approximate_backlog_count: i64::try_from(count).unwrap_or(i64::MAX),
+            approximate_backlog_age: Some(duration(age)),
+            ..TaskQueueStats::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bristlecone_proto::chain::Poll;
+    use bristlecone_proto::node::claim_result::Outcome;
+    use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister};
+
+    fn key() -> QueueKey {
+        QueueKey { namespace_id: "ns".into(), name: "q".into(), kind: 2 }
+    }
+
+    fn poll(poll_id: u64, identity: &str, tasks_per_second_max: Option<f64>) -> PollRegister {
+        let poll = Poll { node_id: 7, poll_id, identity: identity.into(), tasks_per_second_max, ..Poll::default() };
+        PollRegister { queue: Some(key()), poll: Some(poll), left_ms: 60_000 }
+    }
+
+    #[test]
+    fn an_unused_queue_is_told_of_as_an_empty_one() {
+        let described = Brokers::default().describe(&key(), Instant::now(), 0);
+        assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
+        assert_eq!(described.stats_by_priority.into_keys().collect::<Vec<_>>(), [3]);
+        let stats = described.stats.expect("there are stats");
+        assert_eq!((stats.approximate_backlog_count, stats.approximate_backlog_age), (0, Some(duration(0))));
+    }
+
+    #[test]
+    fn levels_are_told_apart_also_when_their_tasks_are_gone() {
+        let now = Instant::now();
+        let mut brokers = Brokers::default();
+        let task = |run: &str, priority| OfferedTask { run_id: run.into(), priority, ..OfferedTask::default() };
+        let offer = |added, tasks: Vec<OfferedTask>| {
+            let backlog =
+                tasks.iter().map(|task| (task.priority, LevelBacklog { count: 1, oldest: 0, added })).collect();
+            Offer { queue: Some(key()), group_id: 2, backlog, tasks }
+        };
+        brokers.offer(1, offer(1, vec![task("a", 1), task("b", 5)]), now);
+        for matched in brokers.register(poll(1, "worker", None), now, 0) {
+            brokers.settle(matched, Outcome::Started, now);
+        }
+        brokers.offer(1, offer(0, vec![task("b", 5)]), now);
+        let described = brokers.describe(&key(), now, 0);
+        let told = described.stats_by_priority.iter().map(|(level, stats)| {
+            (*level, stats.approximate_backlog_count, stats.tasks_add_rate, stats.tasks_dispatch_rate)
+        });
+        assert_eq!(told.collect::<Vec<_>>(), [(1, 0, 1.0, 1.0), (3, 0, 0.0, 0.0), (5, 1, 1.0, 0.0)]);
+        let stats = described.stats.expect("there are stats");
+        assert_eq!((stats.tasks_add_rate, stats.tasks_dispatch_rate), (2.0, 1.0));
+    }
+
+    #[test]
+    fn pollers_tell_their_rate_and_the_latest_holds() {
+        let now = Instant::now();
+        let mut brokers = Brokers::default();
+        brokers.register(poll(1, "slow", Some(5.0)), now, 0);
+        assert_eq!(brokers.describe(&key(), now, 0).rate, Some(5.0));
+        brokers.register(poll(2, "", None), now, 0);
+        // What waits already is registered again from time to time, and says nothing new.
+        brokers.register(poll(1, "slow", Some(5.0)), now, 0);
+        let described = brokers.describe(&key(), now, 0);
+        assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
+        let told = described.pollers.iter().map(|poller| (poller.identity.as_str(), poller.rate_per_second));
+        assert_eq!(told.collect::<Vec<_>>(), [("slow", 5.0)]);
+        brokers.forget_poller(&key(), "slow");
+        assert!(brokers.describe(&key(), now, 0).pollers.is_empty());
+    }
+}

@@ -1,0 +1,44 @@
+//! Takes back the start of a task that reached this node after its poll had ended.
+
+use std::time::Duration;
+
+use bristlecone_machine::reply::code;
+use bristlecone_proto::chain::Input;
+use bristlecone_proto::node::Undelivered;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::Cluster;
+use crate::in_flight::Operation;
+
+/// How long an undo is retried. After that the task is left to its timeouts.
+const UNDO_TIME: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+impl Cluster {
+    /// Sends each undo from [`crate::matching::Queues::undos`] to the current leader of its shard. Runs until the node stops.
+    pub async fn undo_starts(self, mut undos: mpsc::Receiver<(Box<Undelivered>, Operation)>) {
+        while let Some((undelivered, operation)) = undos.recv().await {
+            let cluster = self.clone();
+            self.inner.tasks.spawn(async move {
+                cluster.undo_start(undelivered).await;
+                drop(operation);
+            });
+        }
+    }
+
+    async fn undo_start(&self, undelivered: Box<Undelivered>) {
+        let Undelivered { chain: Some(chain), undo: Some(Input { kind: Some(undo), .. }), .. } = &*undelivered else {
+            return;
+        };
+        let deadline = Instant::now() + UNDO_TIME;
+        while let Err(rejection) = self.call(chain, undo.clone(), deadline).await
+            && matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
+        {
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return metrics::counter!("task_undos_failed").increment(1);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
