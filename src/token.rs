@@ -13,7 +13,7 @@
 //! # Used by
 //! `src/frontend` (opens what clients bring, seals pages), and whoever answers polls (seals tasks).
 
-use bristlecone_proto::chain::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
 use prost::Message;

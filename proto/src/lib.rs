@@ -16,7 +16,7 @@ mod own {
 
 pub use bristlecone_api::{API_DESCRIPTORS, google, temporal};
 pub use bristlecone_raft_proto::record as raft;
-pub use own::bristlecone::{admin::v1 as admin, chain::v1 as chain, node::v1 as node, record::v1 as record};
+pub use own::bristlecone::{admin::v1 as admin, entity::v1 as entity, node::v1 as node, record::v1 as record};
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].
 pub const OWN_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/own_descriptors.bin"));

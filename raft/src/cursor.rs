@@ -70,8 +70,8 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
         }
         Kind::Decision => {
             if planted::has(Bug::LostMemoryApplied) {
-                let chain = xxh3_64_with_seed(raw, cursor.chain);
-                return Ok(record::Cursor { number: entry.number, time: entry.time, chain, ..*cursor });
+                let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
+                return Ok(record::Cursor { number: entry.number, time: entry.time, hash_chain, ..*cursor });
             }
             if entry.epoch != current {
                 return Err(Refusal::Epoch);
@@ -86,9 +86,9 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
             (entry.number, entry.time)
         }
     };
-    let chain = xxh3_64_with_seed(raw, cursor.chain);
+    let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
     let meta_index = cursor.meta_index.max(entry.meta_index);
-    Ok(record::Cursor { term: entry.epoch.term, restart: entry.epoch.restart, number, time, chain, meta_index })
+    Ok(record::Cursor { term: entry.epoch.term, restart: entry.epoch.restart, number, time, hash_chain, meta_index })
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     }
 
     fn at(term: u64, restart: u64, number: u64, time: i64) -> record::Cursor {
-        record::Cursor { term, restart, number, time, chain: 7, meta_index: 0 }
+        record::Cursor { term, restart, number, time, hash_chain: 7, meta_index: 0 }
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         for (term, restart) in [(3, 3), (4, 1)] {
             let next = advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b"").expect("greater");
             assert_eq!((next.term, next.restart, next.number, next.time), (term, restart, 0, 50));
-            assert_ne!(next.chain, cursor.chain);
+            assert_ne!(next.hash_chain, cursor.hash_chain);
         }
     }
 
@@ -136,6 +136,6 @@ mod tests {
         assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""), Err(Refusal::Time));
         let next = advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"x").expect("the next one");
         assert_eq!((next.number, next.time), (10, 50));
-        assert_ne!(next.chain, advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y").expect("ok").chain);
+        assert_ne!(next.hash_chain, advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y").expect("ok").hash_chain);
     }
 }

@@ -266,7 +266,7 @@ impl Group {
             end_slot: extent.end_slot,
             generation: extent.generation,
             matched,
-            state_hash: applied.cursor.chain,
+            state_hash: applied.cursor.hash_chain,
             quarantined,
             joint_configs,
         }

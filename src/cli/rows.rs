@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use bristlecone_storage::state::keys::{ChainRow, Key};
+use bristlecone_storage::state::keys::{EntityRow, Key};
 use bristlecone_storage::state::{Direction, KeyRange, Read, RocksOptions, RocksStore};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 use serde_json::json;
@@ -84,10 +84,10 @@ fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Resul
 /// The table of a row, and the namespaces that it names.
 fn about(key: &Key<'_>) -> (&'static str, Vec<String>) {
     match key {
-        Key::Chain { namespace, row: ChainRow::Receipt { namespace: sender, .. }, .. } => {
+        Key::Entity { namespace, row: EntityRow::Receipt { namespace: sender, .. }, .. } => {
             ("receipts", vec![namespace.to_string(), sender.to_string()])
         }
-        Key::Chain { namespace, .. } => ("chains", vec![namespace.to_string()]),
+        Key::Entity { namespace, .. } => ("chains", vec![namespace.to_string()]),
         Key::Run { .. } => ("runs", Vec::new()),
         Key::History { .. } => ("history", Vec::new()),
         Key::Task { namespace, .. } => ("tasks", vec![namespace.to_string()]),

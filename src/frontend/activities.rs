@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bristlecone_machine::stamp::{duration, nanos};
 use bristlecone_machine::{reply, standalone};
-use bristlecone_proto::chain::{ChainId, HistoryEnd, HistoryHead, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, input, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
@@ -21,22 +21,22 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::Instant;
 
 use super::history::Histories;
-use super::namespaces::chain_id;
+use super::namespaces::entity_id;
 use super::{Call, Edge, Result, errors};
 use crate::query::{self, Filter, NAMESPACE_DIVISION};
 use crate::memory;
 use crate::token::{ActivityChangeToken, BadToken};
 
 /// The chain of a standalone activity.
-pub(super) fn chain(namespace: &record::Namespace, activity_id: &str) -> ChainId {
-    chain_id(namespace, &standalone::chain_workflow_id(activity_id))
+pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> EntityId {
+    entity_id(namespace, &standalone::entity_workflow_id(activity_id))
 }
 
 /// The execution that an operator's request means, as the requests for a workflow's activities name it: a
 /// standalone activity when no workflow is named.
 pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> WorkflowExecution {
     let workflow_id =
-        if workflow_id.is_empty() { standalone::chain_workflow_id(activity_id) } else { workflow_id.to_owned() };
+        if workflow_id.is_empty() { standalone::entity_workflow_id(activity_id) } else { workflow_id.to_owned() };
     WorkflowExecution { workflow_id, run_id: run_id.to_owned() }
 }
 
@@ -48,7 +48,7 @@ impl Edge {
         workflow_id: &str,
         activity_id: &str,
         run_id: &str,
-    ) -> Result<(ChainId, WorkflowExecution)> {
+    ) -> Result<(EntityId, WorkflowExecution)> {
         let namespace = self.namespace(namespace)?;
         if activity_id.is_empty() {
             return Err(reply::invalid_argument("activity ID is required"));
@@ -58,22 +58,22 @@ impl Edge {
             super::check::workflow_id(workflow_id, &self.cluster().settings().core)?;
         }
         let execution = execution(workflow_id, activity_id, run_id);
-        Ok((chain_id(&namespace.record, &execution.workflow_id), execution))
+        Ok((entity_id(&namespace.record, &execution.workflow_id), execution))
     }
 
     pub(super) async fn describe_standalone(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: DescribeActivityExecutionRequest,
         by: Instant,
     ) -> Result<DescribeActivityExecutionResponse> {
-        let mut response = match self.cluster().call(chain, input::Kind::DescribeStandalone(request), by).await? {
+        let mut response = match self.cluster().call(entity, input::Kind::DescribeStandalone(request), by).await? {
             ReplyKind::DescribeStandalone(response) => *response,
             _ => return Err(errors::unexpected_reply()),
         };
         response.long_poll_token = self.cluster().tokens().seal(&ActivityChangeToken {
-            namespace_id: chain.namespace_id.clone(),
-            activity_id: standalone::activity_id(&chain.workflow_id).unwrap_or_default().to_owned(),
+            namespace_id: entity.namespace_id.clone(),
+            activity_id: standalone::activity_id(&entity.workflow_id).unwrap_or_default().to_owned(),
             run_id: response.run_id.clone(),
             transitions: response.info.as_ref().map_or(0, |info| info.state_transition_count),
         });
@@ -81,12 +81,12 @@ impl Edge {
     }
 
     /// The number of transitions that the token's holder knows of.
-    pub(super) fn open_change(&self, chain: &ChainId, run_id: &str, token: &[u8]) -> Result<i64> {
+    pub(super) fn open_change(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
         let opened = self.cluster().tokens().open(token);
         let token: ActivityChangeToken =
             opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
-        let same = token.namespace_id == chain.namespace_id
-            && standalone::activity_id(&chain.workflow_id) == Some(&token.activity_id)
+        let same = token.namespace_id == entity.namespace_id
+            && standalone::activity_id(&entity.workflow_id) == Some(&token.activity_id)
             && token.run_id == run_id;
         if same {
             Ok(token.transitions)
@@ -98,19 +98,19 @@ impl Edge {
     /// Where the run is, once it has more transitions than that or is closed, or when the time is up.
     pub(super) async fn await_change(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         run_id: &str,
         after: i64,
         call: &Call,
     ) -> Result<HistoryEnd> {
-        let run = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: run_id.to_owned() };
+        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run_id.to_owned() };
         let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
-        self.end(chain, head, Some(after), self.wait_until(chain, call)).await
+        self.end(entity, head, Some(after), self.wait_until(entity, call)).await
     }
 
     /// Lets the time of a reader pass to whom nothing new will ever be said.
-    pub(super) async fn await_nothing(&self, chain: &ChainId, call: &Call) {
-        self.unless_draining(tokio::time::sleep_until(self.wait_until(chain, call))).await;
+    pub(super) async fn await_nothing(&self, entity: &EntityId, call: &Call) {
+        self.unless_draining(tokio::time::sleep_until(self.wait_until(entity, call))).await;
     }
 
     pub(super) fn activity_filter(&self, query: &str, namespace: &record::Namespace) -> Result<Filter> {
@@ -118,8 +118,8 @@ impl Edge {
         Filter::parse_for_activities(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
     }
 
-    fn wait_until(&self, chain: &ChainId, call: &Call) -> Instant {
-        let settings = self.cluster().settings_of(&chain.namespace);
+    fn wait_until(&self, entity: &EntityId, call: &Call) -> Instant {
+        let settings = self.cluster().settings_of(&entity.namespace);
         let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
         let longest = call.started + time(settings.edge.activity_wait_ms);
         let tail = time(settings.edge.activity_wait_tail_ms);
@@ -170,7 +170,7 @@ mod tests {
     use prost_types::Timestamp;
 
     #[test]
-    fn a_listing_shows_an_activity_and_not_its_chain() {
+    fn a_listing_shows_an_activity_and_not_its_entity() {
         let at = |seconds| Some(Timestamp { seconds, nanos: 0 });
         let fields = [NAMESPACE_DIVISION, "Mine"].map(|name| (name.to_owned(), Payload::default()));
         let shown = listed(WorkflowExecutionInfo {

@@ -2,7 +2,7 @@
 
 pub use bristlecone_machine::reply::namespace_not_found;
 use bristlecone_machine::reply::{code, failed_precondition, invalid_argument, plain, with_detail};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1::{

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use bristlecone_machine::reply::{self, code};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
 use bristlecone_storage::planted::{self, Bug};

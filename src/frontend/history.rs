@@ -26,7 +26,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{ChainId, HistoryEnd, HistoryHead, HistoryPageToken};
+use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken};
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EncodingType, HistoryEventFilterType};
@@ -62,7 +62,7 @@ pub(super) trait Histories: Sync {
     /// or the time is up.
     fn end(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         head: HistoryHead,
         wait_after: Option<i64>,
         by: Instant,
@@ -71,7 +71,7 @@ pub(super) trait Histories: Sync {
     /// Whole batches of `[token.next_event_id, token.end_event_id)`.
     fn events(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
         reverse: bool,
@@ -81,7 +81,7 @@ pub(super) trait Histories: Sync {
 
 /// What a reader asks for.
 pub(super) struct Reading {
-    pub chain: ChainId,
+    pub entity: EntityId,
     pub execution: WorkflowExecution,
     pub page_events: u32,
     /// The token that the reader brings; `None` on its first call.
@@ -103,16 +103,16 @@ struct Page {
 impl Reading {
     /// Checks what both directions have in common; the execution is one that can be.
     pub fn begin(
-        chain: ChainId,
+        entity: EntityId,
         execution: WorkflowExecution,
         page_size: i32,
         token: &[u8],
         (tokens, settings): (&Tokens, &Settings),
     ) -> Result<Self> {
-        let token = if token.is_empty() { None } else { Some(open(&chain, &execution.run_id, token, tokens)?) };
+        let token = if token.is_empty() { None } else { Some(open(&entity, &execution.run_id, token, tokens)?) };
         let page_events = u32::try_from(page_size).ok().filter(|size| *size > 0);
         Ok(Self {
-            chain,
+            entity,
             execution,
             page_events: page_events.unwrap_or(settings.edge.history_page_default).clamp(1, PAGE_EVENTS_MAX),
             token,
@@ -141,11 +141,11 @@ impl Reading {
             Some(token) => token,
             None => {
                 let head = HistoryHead { with_start: true, ..head(&self.execution) };
-                let end = source.end(&self.chain, head, None, call.answer_by()).await?;
-                token_at(&self.chain, &end, 1)
+                let end = source.end(&self.entity, head, None, call.answer_by()).await?;
+                token_at(&self.entity, &end, 1)
             }
         };
-        let page = source.events(&self.chain, &token, self.page_events, true, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, self.page_events, true, call.answer_by()).await?;
         let mut events = Vec::new();
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|_| damaged())?;
@@ -163,15 +163,15 @@ impl Reading {
             Some(token) => token,
             None => {
                 let head = HistoryHead { with_start: true, with_virtual_events: with_virtual, ..head(&self.execution) };
-                let end = source.end(&self.chain, head, None, call.answer_by()).await?;
-                let token = token_at(&self.chain, &end, 1);
+                let end = source.end(&self.entity, head, None, call.answer_by()).await?;
+                let token = token_at(&self.entity, &end, 1);
                 virtual_events = Some(end.virtual_events);
                 token
             }
         };
         if token.next_event_id >= token.end_event_id && token.running && self.wait {
             let known = token.end_event_id;
-            let end = source.end(&self.chain, head_of(&token), Some(known), call.wait_until(self.wait_max)).await?;
+            let end = source.end(&self.entity, head_of(&token), Some(known), call.wait_until(self.wait_max)).await?;
             token.end_event_id = end.next_event_id.max(known);
             token.running = end.running;
         }
@@ -179,7 +179,7 @@ impl Reading {
             let next = token.running.then_some(token);
             return Ok(Page { batches: Vec::new(), next });
         }
-        let page = source.events(&self.chain, &token, self.page_events, false, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, self.page_events, false, call.answer_by()).await?;
         let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
@@ -192,7 +192,7 @@ impl Reading {
                 Some(events) => events,
                 None => {
                     let head = HistoryHead { with_start: true, with_virtual_events: true, ..head_of(&token) };
-                    let end = source.end(&self.chain, head, None, call.answer_by()).await?;
+                    let end = source.end(&self.entity, head, None, call.answer_by()).await?;
                     if end.next_event_id > token.end_event_id {
                         // More was written while the reader took its pages: this was not the last one.
                         token.end_event_id = end.next_event_id;
@@ -213,18 +213,18 @@ impl Reading {
         if let Some(execution) = head.execution.as_mut().filter(|execution| execution.run_id.is_empty()) {
             // The run that is the current one now is meant, whichever follows it while the reader waits.
             let current = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-            execution.run_id = source.end(&self.chain, current, None, call.answer_by()).await?.run_id;
+            execution.run_id = source.end(&self.entity, current, None, call.answer_by()).await?.run_id;
         }
         let end = if self.wait || self.token.is_none() {
-            source.end(&self.chain, head, Some(i64::MAX), call.wait_until(self.wait_max)).await?
+            source.end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max)).await?
         } else {
-            source.end(&self.chain, head, None, call.answer_by()).await?
+            source.end(&self.entity, head, None, call.answer_by()).await?
         };
-        let token = token_at(&self.chain, &end, end.last_batch_id);
+        let token = token_at(&self.entity, &end, end.last_batch_id);
         if end.running {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
-        let page = source.events(&self.chain, &token, PAGE_EVENTS_MAX, false, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.answer_by()).await?;
         let last = page.batches.into_iter().next_back().ok_or_else(damaged)?;
         if self.raw {
             // As in Temporal 1.31: the whole batch, of which clients take the last event.
@@ -239,34 +239,34 @@ impl Reading {
 impl Histories for Edge {
     async fn end(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         head: HistoryHead,
         wait_after: Option<i64>,
         by: Instant,
     ) -> Result<HistoryEnd> {
-        let waiting = self.cluster().history_end(chain, head.clone(), wait_after, by);
+        let waiting = self.cluster().history_end(entity, head.clone(), wait_after, by);
         match self.unless_draining(waiting).await {
             Some(end) => end,
-            None => self.cluster().history_end(chain, head, None, by).await,
+            None => self.cluster().history_end(entity, head, None, by).await,
         }
     }
 
     async fn events(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
         reverse: bool,
         by: Instant,
     ) -> Result<EventPage> {
         let (first, end) = (token.next_event_id, token.end_event_id);
-        self.cluster().read_events(chain, &token.run_id, first, end, events_max, reverse, by).await
+        self.cluster().read_events(entity, &token.run_id, first, end, events_max, reverse, by).await
     }
 }
 
-fn open(chain: &ChainId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<HistoryPageToken> {
+fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<HistoryPageToken> {
     let token: HistoryPageToken = tokens.open(token).map_err(|BadToken| errors::bad_history_token())?;
-    if token.namespace_id != chain.namespace_id || token.workflow_id != chain.workflow_id {
+    if token.namespace_id != entity.namespace_id || token.workflow_id != entity.workflow_id {
         return Err(errors::bad_history_token());
     }
     if !run_id.is_empty() && token.run_id != run_id {
@@ -298,14 +298,14 @@ fn head_of(token: &HistoryPageToken) -> HistoryHead {
     HistoryHead { execution: Some(run), ..HistoryHead::default() }
 }
 
-fn token_at(chain: &ChainId, end: &HistoryEnd, next_event_id: i64) -> HistoryPageToken {
+fn token_at(entity: &EntityId, end: &HistoryEnd, next_event_id: i64) -> HistoryPageToken {
     HistoryPageToken {
         run_id: end.run_id.clone(),
         next_event_id,
         end_event_id: end.next_event_id,
         running: end.running,
-        namespace_id: chain.namespace_id.clone(),
-        workflow_id: chain.workflow_id.clone(),
+        namespace_id: entity.namespace_id.clone(),
+        workflow_id: entity.workflow_id.clone(),
         virtual_events: Vec::new(),
     }
 }
@@ -321,7 +321,7 @@ fn encode(events: Vec<HistoryEvent>) -> Bytes {
 }
 
 /// A batch that doesn't decode, or is missing.
-fn damaged() -> bristlecone_proto::chain::Rejection {
+fn damaged() -> bristlecone_proto::entity::Rejection {
     reply::plain(reply::code::DATA_LOSS, "a batch of the workflow's history cannot be read")
 }
 

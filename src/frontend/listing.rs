@@ -6,7 +6,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::stamp;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowExecution, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};

@@ -54,11 +54,11 @@ mod waits;
 mod workers;
 pub(crate) mod workflow_service;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 
 pub use call::Call;
 pub use edge::Edge;
-pub(crate) use namespaces::chain_id;
+pub(crate) use namespaces::entity_id;
 pub use rpcs::{RpcStatus, rpc_table};
 pub use serve::serve;
 pub use service::ApiService;

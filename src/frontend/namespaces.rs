@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_machine::stamp::duration_nanos;
 use bristlecone_machine::{Limits, reply, validate};
-use bristlecone_proto::chain::{ChainId, Rejection};
+use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
 use bristlecone_proto::temporal::api::namespace::v1::{
@@ -111,8 +111,8 @@ impl Edge {
 }
 
 /// The chain of a workflow id.
-pub(crate) fn chain_id(namespace: &record::Namespace, workflow_id: &str) -> ChainId {
-    ChainId {
+pub(crate) fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> EntityId {
+    EntityId {
         namespace_id: namespace.id.clone(),
         workflow_id: workflow_id.to_owned(),
         namespace: namespace.name.clone(),

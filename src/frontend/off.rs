@@ -3,7 +3,7 @@
 //! server does not have.
 
 use bristlecone_machine::reply::{code, not_found, permission_denied, plain};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 
 /// The answer to an RPC, by its name, whatever the request says; `None`: it is not among these.
 pub fn refusal(rpc: &str) -> Option<Rejection> {

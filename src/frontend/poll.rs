@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bristlecone_machine::{Limits, reply};
-use bristlecone_proto::chain::Poll;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;

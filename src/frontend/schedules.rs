@@ -2,14 +2,14 @@
 
 use bristlecone_machine::schedule::{ID_PREFIX, LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleListEntry, ScheduleListInfo, schedule_action};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use prost::Message;
 
-use super::namespaces::chain_id;
+use super::namespaces::entity_id;
 use super::{Edge, Result, check, errors};
 use crate::query::{self, Expr, Query};
 use crate::memory;
@@ -19,12 +19,12 @@ const OWN_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedul
 
 impl Edge {
     /// The chain of a schedule, and its namespace.
-    pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, ChainId)> {
+    pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
         let id = format!("{ID_PREFIX}{schedule_id}");
         check::workflow_id(&id, &self.cluster().settings().core)?;
-        Ok((namespace.record.clone(), chain_id(&namespace.record, &id)))
+        Ok((namespace.record.clone(), entity_id(&namespace.record, &id)))
     }
 
     pub(super) fn check_request_id(&self, request_id: &str) -> Result<()> {

@@ -6,7 +6,7 @@
 //! is said in headers, too.
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Features that operators switch off and on, each refused in the words of the API.
 
 use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plain};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 
 use super::{Edge, Result};
 use crate::config::Settings;

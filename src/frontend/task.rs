@@ -1,9 +1,9 @@
 //! From what a worker sends back (a token, or the ids of an activity) to the chain that waits for it.
 
 use bristlecone_machine::{reply, standalone};
-use bristlecone_proto::chain::{ActivityRef, ActivityTaskToken, ChainId, QueryTaskToken, Rejection, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken};
 
-use super::namespaces::chain_id;
+use super::namespaces::entity_id;
 use super::{Edge, Result, activities, check, errors};
 use crate::token::{BadToken, Token};
 
@@ -35,13 +35,13 @@ impl Edge {
     }
 
     /// The activity that a token was given out for. `namespace` is the request's and may be empty.
-    pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(ChainId, ActivityRef)> {
+    pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(EntityId, ActivityRef)> {
         let token: ActivityTaskToken = self.open_task(token, namespace)?;
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
         if standalone::activity_id(&token.workflow_id).is_some() {
             self.check_standalone_activities(&namespace.record.name)?;
         }
-        let chain = chain_id(&namespace.record, &token.workflow_id);
+        let entity = entity_id(&namespace.record, &token.workflow_id);
         let activity = ActivityRef {
             run_id: token.run_id,
             scheduled_event_id: token.scheduled_event_id,
@@ -50,7 +50,7 @@ impl Edge {
             by_id: false,
             started_time: token.started_time,
         };
-        Ok((chain, activity))
+        Ok((entity, activity))
     }
 
     /// The activity with this id in a workflow, or the standalone one when no workflow is named; an empty run id is
@@ -61,19 +61,19 @@ impl Edge {
         workflow_id: &str,
         run_id: String,
         activity_id: String,
-    ) -> Result<(ChainId, ActivityRef)> {
+    ) -> Result<(EntityId, ActivityRef)> {
         let namespace = self.namespace(namespace)?;
         if activity_id.is_empty() {
             return Err(reply::invalid_argument("ActivityId is not set on request."));
         }
         check::run_id(&run_id)?;
         let alone = workflow_id.is_empty() && self.check_standalone_activities(&namespace.record.name).is_ok();
-        let chain = if alone {
-            activities::chain(&namespace.record, &activity_id)
+        let entity = if alone {
+            activities::entity(&namespace.record, &activity_id)
         } else {
             check::workflow_id(workflow_id, &self.cluster().settings().core)?;
-            chain_id(&namespace.record, workflow_id)
+            entity_id(&namespace.record, workflow_id)
         };
-        Ok((chain, ActivityRef { run_id, activity_id, by_id: true, ..ActivityRef::default() }))
+        Ok((entity, ActivityRef { run_id, activity_id, by_id: true, ..ActivityRef::default() }))
     }
 }

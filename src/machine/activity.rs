@@ -32,7 +32,7 @@ mod timeout;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{ActivityRef, Rejection};
+use bristlecone_proto::entity::{ActivityRef, Rejection};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;

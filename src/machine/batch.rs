@@ -5,7 +5,7 @@
 //! reset, and the request ids of a run do not carry over; most operations have none at all. So the workflow's own record
 //! lists the jobs that changed it, written in the same step as the change.
 
-use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::entity::input::Kind;
 
 use crate::draft::Draft;
 use crate::{Step, decide, reply};

@@ -9,7 +9,7 @@ use alloc::string::String;
 
 use bristlecone_proto::record;
 
-use crate::chain::{Chain, Due, DueKind, Run};
+use crate::entity::{Entity, Due, DueKind, Run};
 use crate::draft::weight;
 use crate::stamp::nanos;
 use crate::{activity, outbox, schedule};
@@ -18,36 +18,36 @@ use crate::{activity, outbox, schedule};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation(pub String);
 
-pub fn check(chain: &Chain) -> Result<(), Violation> {
-    let current = chain.record.as_ref().map_or("", |record| &record.current_run_id);
-    for run in chain.runs.values() {
+pub fn check(entity: &Entity) -> Result<(), Violation> {
+    let current = entity.record.as_ref().map_or("", |record| &record.current_run_id);
+    for run in entity.runs.values() {
         check_run(run).map_err(|text| Violation(format!("run {}: {text}", run.id)))?;
         if run.is_running() && run.id != current {
             return Err(Violation(format!("run {} is open and not the current one", run.id)));
         }
     }
-    let Some(record) = &chain.record else { return Ok(()) };
-    if let Some((sequence, _)) = chain.sends.iter().last()
+    let Some(record) = &entity.record else { return Ok(()) };
+    if let Some((sequence, _)) = entity.sends.iter().last()
         && *sequence >= record.next_send
     {
         return Err(Violation(format!("outbox sequence {sequence} is not below {}", record.next_send)));
     }
-    if let Some(schedule) = &chain.schedule {
-        schedule::check(chain, schedule).map_err(Violation)?;
-        return check_deadline(chain, record);
+    if let Some(schedule) = &entity.schedule {
+        schedule::check(entity, schedule).map_err(Violation)?;
+        return check_deadline(entity, record);
     }
-    let Some(run) = chain.current() else { return Ok(()) };
+    let Some(run) = entity.current() else { return Ok(()) };
     if record.current_status != run.head.status || record.request_ids != run.head.request_ids {
         return Err(Violation("the chain's record does not repeat its current run".into()));
     }
     if run.is_running() {
-        outbox::check(chain, run).map_err(Violation)?;
+        outbox::check(entity, run).map_err(Violation)?;
     }
-    check_deadline(chain, record)
+    check_deadline(entity, record)
 }
 
-fn check_deadline(chain: &Chain, record: &record::Chain) -> Result<(), Violation> {
-    let earliest = crate::deadline::durable(chain);
+fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violation> {
+    let earliest = crate::deadline::durable(entity);
     match (earliest, record.deadline_row) {
         (Some(due), row) if row == 0 || row > due => {
             Err(Violation(format!("deadline {due} is earlier than its row {row}")))

@@ -26,8 +26,8 @@ pub(crate) use after_reset::{await_child, await_children, awaited};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{
-    ChainId, ChildClosed, ChildStarted, Input, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
+use bristlecone_proto::entity::{
+    EntityId, ChildClosed, ChildStarted, Input, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
@@ -45,7 +45,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
 use crate::cancel::{self, Cancel};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::start::policy::{self, Decision};
 use crate::{Step, event, new_run, outbox, reply, start, terminate};
@@ -96,7 +96,7 @@ fn create(
 ) -> Step {
     let backoff = start::first_backoff(&draft, &request);
     let mut new = start::new_run(&draft, request, run_id.clone(), backoff, false);
-    let of = parent.chain.clone().unwrap_or_default();
+    let of = parent.entity.clone().unwrap_or_default();
     new.attributes.parent_workflow_namespace = of.namespace;
     new.attributes.parent_workflow_namespace_id = of.namespace_id;
     new.attributes.parent_workflow_execution =
@@ -169,7 +169,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                 draft.begin_transition(&run_id);
                 draft.schedule_workflow_task(&run_id);
             } else {
-                let workflow_id = parent.chain.as_ref().map(|chain| chain.workflow_id.clone()).unwrap_or_default();
+                let workflow_id = parent.entity.as_ref().map(|entity| entity.workflow_id.clone()).unwrap_or_default();
                 let sender = WorkflowExecution { workflow_id, run_id: parent.run_id.clone() };
                 let sender = Some((&sender, 0));
                 let cancel = Cancel { reason: "", identity: event::SERVER, request_id: "", links: &[], sender };
@@ -202,8 +202,8 @@ fn is_parent_after_reset(run: &Run, input: &ParentClosed) -> bool {
 /// Whether a run of the sender's workflow started the run.
 fn is_child_of(run: &Run, sender: &RunRef) -> bool {
     let parent = run.started.parent_workflow_execution.as_ref();
-    parent.zip(sender.chain.as_ref()).is_some_and(|(parent, chain)| {
-        chain.workflow_id == parent.workflow_id && chain.namespace_id == run.started.parent_workflow_namespace_id
+    parent.zip(sender.entity.as_ref()).is_some_and(|(parent, entity)| {
+        entity.workflow_id == parent.workflow_id && entity.namespace_id == run.started.parent_workflow_namespace_id
     })
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn answered(
     draft: &mut Draft<'_>,
     run_id: &str,
     message: &StartChild,
-    target: &ChainId,
+    target: &EntityId,
     answer: &Result<ReplyKind, Rejection>,
 ) {
     let id = message.initiated_event_id;
@@ -252,8 +252,8 @@ pub(crate) fn answered(
     }
 }
 
-fn tell_recorded(draft: &mut Draft<'_>, run_id: &str, target: &ChainId, initiated_event_id: i64, child_run_id: &str) {
-    let parent = RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() };
+fn tell_recorded(draft: &mut Draft<'_>, run_id: &str, target: &EntityId, initiated_event_id: i64, child_run_id: &str) {
+    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let message = ParentRecorded { parent: Some(parent), run_id: child_run_id.into(), initiated_event_id };
     let input = Input { kind: Some(input::Kind::ParentRecorded(message)), ..Input::default() };
     draft.send(run_id, target.clone(), input);
@@ -332,21 +332,21 @@ fn parent_now(draft: &Draft<'_>, input: &ChildClosed) -> String {
 fn waits_for(draft: &Draft<'_>, initiated_event_id: i64, first_run_id: &str) -> Option<String> {
     let knows =
         |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.first_run_id == first_run_id);
-    draft.chain().current().filter(|_| !first_run_id.is_empty()).filter(knows).map(|run| run.id.clone())
+    draft.entity().current().filter(|_| !first_run_id.is_empty()).filter(knows).map(|run| run.id.clone())
 }
 
 /// The open run that waits for the answer to the start of a child that a run asked for which was reset
 /// since. A run that asked by itself waits for its own answer.
 fn after_reset(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<String> {
     let waits = |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.started_event_id == 0);
-    let run = draft.chain().current().filter(|run| run.is_running() && was_reset(draft, run_id)).filter(waits)?;
+    let run = draft.entity().current().filter(|run| run.is_running() && was_reset(draft, run_id)).filter(waits)?;
     outbox::start_child_of(draft, &run.id, initiated_event_id).is_none().then(|| run.id.clone())
 }
 
 /// Initiated event ids of the children whose start is in flight for a run that was reset since, perhaps more than once.
 /// Their replies go to the run that waits now.
 pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
-    let starts = draft.chain().sends.iter().filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+    let starts = draft.entity().sends.iter().filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
         input::Kind::StartChild(start) if was_reset(draft, &send.run_id) => Some(start.initiated_event_id),
         _ => None,
     });

@@ -8,7 +8,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, ChildClosed, Input, ParentClosed, RunRef, input};
+use bristlecone_proto::entity::{EntityId, ChildClosed, Input, ParentClosed, RunRef, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::ParentClosePolicy;
@@ -20,7 +20,7 @@ use crate::{outbox, schedule};
 /// Adds the close event and tells parent and children. Returns the event's id.
 pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) -> i64 {
     let not_started = outbox::take_back(draft, run_id);
-    let children: Vec<(i64, ChainId, String, ParentClosePolicy)> = draft
+    let children: Vec<(i64, EntityId, String, ParentClosePolicy)> = draft
         .run(run_id)
         .children
         .iter()
@@ -32,7 +32,7 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
     let event_id = draft.add_event(run_id, event);
     tell_parent(draft, run_id, event_id);
     schedule::tell(draft, run_id, event_id);
-    let parent = RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() };
+    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     for (initiated_event_id, target, first_run_id, policy) in children {
         let parent = Some(parent.clone());
         let message = ParentClosed { parent, policy: policy.into(), first_run_id, initiated_event_id };
@@ -42,12 +42,12 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
 }
 
 /// A child that ends, or is asked to, when its parent does.
-fn follower(child: &record::Child) -> Option<(ChainId, String, ParentClosePolicy)> {
+fn follower(child: &record::Child) -> Option<(EntityId, String, ParentClosePolicy)> {
     let policy = child.parent_close_policy();
     match policy {
         ParentClosePolicy::Abandon => None,
         ParentClosePolicy::Unspecified | ParentClosePolicy::Terminate | ParentClosePolicy::RequestCancel => {
-            let target = ChainId {
+            let target = EntityId {
                 namespace_id: child.namespace_id.clone(),
                 workflow_id: child.workflow_id.clone(),
                 namespace: child.namespace.clone(),
@@ -72,7 +72,7 @@ fn tell_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
         workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
         close_event: draft.new_event(run_id, event_id).cloned().map(Into::into),
     };
-    let target = ChainId {
+    let target = EntityId {
         namespace_id: started.parent_workflow_namespace_id.clone(),
         workflow_id: parent.workflow_id.clone(),
         namespace: started.parent_workflow_namespace.clone(),

@@ -25,7 +25,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, Rejection};
+use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as A;
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload};
@@ -202,10 +202,10 @@ fn resolve_target(
     namespace: &str,
     workflow_id: &str,
     cause: Cause,
-) -> Result<ChainId, CommandFailure> {
+) -> Result<EntityId, CommandFailure> {
     let (own, at) = (draft.id(), draft.at());
     if namespace.is_empty() || namespace == own.namespace || namespace == at.namespace.name {
-        return Ok(ChainId { workflow_id: workflow_id.into(), ..own.clone() });
+        return Ok(EntityId { workflow_id: workflow_id.into(), ..own.clone() });
     }
     let Some(namespace_id) = at.namespaces.id_of(namespace) else {
         return Err(CommandFailure::refused(reply::namespace_not_found(namespace)));
@@ -213,7 +213,7 @@ fn resolve_target(
     if !at.limits.cross_namespace_commands {
         return Err(CommandFailure::new(cause, "cross namespace commands are not allowed"));
     }
-    Ok(ChainId { namespace_id, workflow_id: workflow_id.into(), namespace: namespace.into() })
+    Ok(EntityId { namespace_id, workflow_id: workflow_id.into(), namespace: namespace.into() })
 }
 
 /// The id of a timer, or what is wrong with it.

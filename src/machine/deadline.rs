@@ -6,7 +6,7 @@
 
 use alloc::vec::Vec;
 
-use crate::chain::{Chain, DueKind, Run};
+use crate::entity::{Entity, DueKind, Run};
 use crate::stamp::{UnixNanos, duration_nanos, nanos};
 use crate::successor;
 
@@ -31,9 +31,9 @@ pub(crate) enum What {
     ExecutionTimeout,
 }
 
-pub fn deadline(chain: &Chain) -> Deadlines {
-    let soft = chain.current().and_then(soft);
-    Deadlines { durable: durable(chain), soft }
+pub fn deadline(entity: &Entity) -> Deadlines {
+    let soft = entity.current().and_then(soft);
+    Deadlines { durable: durable(entity), soft }
 }
 
 /// When a soft start has to be written, or a speculative task has waited for too long.
@@ -48,11 +48,11 @@ pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
     }
 }
 
-pub(crate) fn durable(chain: &Chain) -> Option<UnixNanos> {
-    if let Some(schedule) = &chain.schedule {
+pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
+    if let Some(schedule) = &entity.schedule {
         return schedule.head.wake.as_ref().map(nanos);
     }
-    let run = chain.current().filter(|run| run.is_running())?;
+    let run = entity.current().filter(|run| run.is_running())?;
     let rows = run.due.iter().next().map(|(due, ())| due.at);
     let scalars = scalars(run).into_iter().flatten().map(|(at, _)| at).min();
     rows.into_iter().chain(scalars).min()

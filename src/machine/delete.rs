@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::Purge;
+use bristlecone_proto::entity::Purge;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 
 use crate::draft::Draft;
@@ -12,7 +12,7 @@ use crate::{Step, reply, schedule, terminate};
 /// An open run is terminated first, so that its parent and children hear of it. Nothing of it stays.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequest) -> Step {
     // A schedule is listed as a workflow is.
-    if draft.chain().schedule.is_some() {
+    if draft.entity().schedule.is_some() {
         return schedule::delete(draft);
     }
     let run_id = match draft.find(request.workflow_execution.as_ref()) {
@@ -30,7 +30,7 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
 
 /// Removes a closed run; an open or unknown one is left alone.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &Purge) -> Step {
-    if draft.get(&purge.run_id).is_none_or(super::chain::Run::is_running) {
+    if draft.get(&purge.run_id).is_none_or(super::entity::Run::is_running) {
         return draft.unchanged(reply::done());
     }
     draft.purge(&purge.run_id);
@@ -41,10 +41,10 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &Purge) -> Step {
 /// and how many runs its slot has of the namespace is forgotten with it.
 pub(crate) fn raze(mut draft: Draft<'_>) -> Step {
     draft.forget_counts();
-    if draft.record().is_none() && draft.chain().sends.is_empty() && draft.chain().receipts.is_empty() {
+    if draft.record().is_none() && draft.entity().sends.is_empty() && draft.entity().receipts.is_empty() {
         return draft.finish(reply::done());
     }
-    let runs: Vec<String> = draft.chain().runs.keys().cloned().collect();
+    let runs: Vec<String> = draft.entity().runs.keys().cloned().collect();
     for run_id in runs {
         draft.purge(&run_id);
     }

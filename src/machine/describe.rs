@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, reply::Kind};
+use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, RetryPolicy, WorkflowExecution};
@@ -22,7 +22,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::{Duration, Timestamp};
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::rules::Rule;
 use crate::stamp::{Stamp, duration, duration_nanos, nanos, timestamp};
@@ -47,10 +47,10 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
     if hardens { draft.finish(reply) } else { draft.unchanged(reply) }
 }
 
-fn response(chain: &ChainId, run: &Run, at: &Stamp<'_>) -> DescribeWorkflowExecutionResponse {
+fn response(entity: &EntityId, run: &Run, at: &Stamp<'_>) -> DescribeWorkflowExecutionResponse {
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
-        workflow_execution_info: Some(info(chain, run)),
+        workflow_execution_info: Some(info(entity, run)),
         pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(activity, at)).collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
@@ -74,8 +74,8 @@ fn config(run: &Run) -> WorkflowExecutionConfig {
     }
 }
 
-fn info(chain: &ChainId, run: &Run) -> WorkflowExecutionInfo {
-    let this = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: run.id.clone() };
+fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
+    let this = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run.id.clone() };
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();

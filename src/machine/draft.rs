@@ -36,8 +36,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
 
-use bristlecone_proto::chain::reply::Kind;
-use bristlecone_proto::chain::{ChainId, Input, Rejection, Reply, Send};
+use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -45,7 +45,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 
-use crate::chain::{Chain, ReceiptKey, Run, Schedule};
+use crate::entity::{Entity, ReceiptKey, Run, Schedule};
 use crate::new_run::NewRun;
 use crate::schedule::Missed;
 use crate::stamp::{Stamp, UnixNanos};
@@ -53,8 +53,8 @@ use crate::update::UpdateNews;
 use crate::{Step, budget, event, external_payloads, fold, ids, reply, standalone, tasks, terminate};
 
 pub(crate) struct Draft<'a> {
-    before: &'a Chain,
-    chain: Chain,
+    before: &'a Entity,
+    entity: Entity,
     at: &'a Stamp<'a>,
     /// What this step writes, by run.
     writing: BTreeMap<String, Writing>,
@@ -85,10 +85,10 @@ struct Writing {
 }
 
 impl<'a> Draft<'a> {
-    pub fn new(before: &'a Chain, at: &'a Stamp<'a>) -> Self {
+    pub fn new(before: &'a Entity, at: &'a Stamp<'a>) -> Self {
         Self {
             before,
-            chain: before.clone(),
+            entity: before.clone(),
             at,
             writing: BTreeMap::new(),
             purged: Vec::new(),
@@ -112,21 +112,21 @@ impl<'a> Draft<'a> {
         self.at.now
     }
 
-    pub fn id(&self) -> &ChainId {
-        &self.chain.id
+    pub fn id(&self) -> &EntityId {
+        &self.entity.id
     }
 
-    pub fn record(&self) -> Option<&record::Chain> {
-        self.chain.record.as_ref()
+    pub fn record(&self) -> Option<&record::Entity> {
+        self.entity.record.as_ref()
     }
 
-    pub fn chain(&self) -> &Chain {
-        &self.chain
+    pub fn entity(&self) -> &Entity {
+        &self.entity
     }
 
     /// The run, when it is loaded.
     pub fn get(&self, run_id: &str) -> Option<&Run> {
-        self.chain.runs.get(run_id).map(|run| &**run)
+        self.entity.runs.get(run_id).map(|run| &**run)
     }
 
     /// A run whose id came from [`Draft::find`] and the like.
@@ -145,7 +145,7 @@ impl<'a> Draft<'a> {
 
     /// As [`Draft::find`], for requests that may name the chain of runs instead of a run: then the
     /// current run is meant, and [`Draft::belongs_to_chain`] says whether it is one of them.
-    pub fn find_of_chain(
+    pub fn find_of_entity(
         &self,
         execution: Option<&WorkflowExecution>,
         first_run_id: &str,
@@ -174,7 +174,7 @@ impl<'a> Draft<'a> {
         match self.get(wanted) {
             Some(run) => Ok(run.id.clone()),
             None if standalone::is_standalone(self.id()) => Err(standalone::not_found(self.id())),
-            None => Err(reply::workflow_not_found(&self.chain.id.workflow_id, run_id)),
+            None => Err(reply::workflow_not_found(&self.entity.id.workflow_id, run_id)),
         }
     }
 
@@ -235,7 +235,7 @@ impl<'a> Draft<'a> {
     }
 
     fn raw_run_mut(&mut self, run_id: &str) -> &mut Run {
-        Arc::make_mut(self.chain.runs.get_mut(run_id).expect("run ids are taken from loaded runs"))
+        Arc::make_mut(self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs"))
     }
 
     /// Adds an event that happens now. Returns its id, or 0 when it waits in the buffer.
@@ -292,7 +292,7 @@ impl<'a> Draft<'a> {
 
     /// The run and what is written of it. The transition must have begun.
     fn parts(&mut self, run_id: &str) -> (&mut Run, &mut Writing) {
-        let run = self.chain.runs.get_mut(run_id).expect("run ids are taken from loaded runs");
+        let run = self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs");
         if !self.writing.contains_key(run_id) {
             self.writing.insert(run_id.to_string(), Writing::default());
         }
@@ -327,12 +327,12 @@ impl<'a> Draft<'a> {
     }
 
     /// Puts a row into the outbox; returns its sequence, with which the answer will come.
-    pub fn send(&mut self, run_id: &str, target: ChainId, input: Input) -> u64 {
+    pub fn send(&mut self, run_id: &str, target: EntityId, input: Input) -> u64 {
         let record = self.record_mut();
         let sequence = record.next_send;
         record.next_send += 1;
         let send = Send { target: Some(target), run_id: run_id.to_string(), input: Some(input) };
-        self.chain.sends.put(sequence, send);
+        self.entity.sends.put(sequence, send);
         sequence
     }
 
@@ -341,27 +341,27 @@ impl<'a> Draft<'a> {
         let is_new = move |before: Option<&Send>, now: Option<&Send>| {
             before.is_none() && now.is_some_and(|send| send.run_id == run_id)
         };
-        self.chain.sends.changes().filter(move |(_, before, now)| is_new(*before, *now)).map(|(sequence, ..)| *sequence)
+        self.entity.sends.changes().filter(move |(_, before, now)| is_new(*before, *now)).map(|(sequence, ..)| *sequence)
     }
 
     /// Takes a row out of the outbox.
     pub fn take_send(&mut self, sequence: u64) -> Option<Arc<Send>> {
-        self.chain.sends.remove(&sequence)
+        self.entity.sends.remove(&sequence)
     }
 
     pub fn forget_receipt(&mut self, key: &ReceiptKey) -> bool {
-        self.chain.receipts.remove(key).is_some()
+        self.entity.receipts.remove(key).is_some()
     }
 
     /// Takes everything out of the outbox, and forgets what was received.
     pub fn forget_messages(&mut self) {
-        let sequences: Vec<u64> = self.chain.sends.iter().map(|(sequence, _)| *sequence).collect();
+        let sequences: Vec<u64> = self.entity.sends.iter().map(|(sequence, _)| *sequence).collect();
         for sequence in sequences {
-            self.chain.sends.remove(&sequence);
+            self.entity.sends.remove(&sequence);
         }
-        let keys: Vec<ReceiptKey> = self.chain.receipts.iter().map(|(key, _)| key.clone()).collect();
+        let keys: Vec<ReceiptKey> = self.entity.receipts.iter().map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.chain.receipts.remove(&key);
+            self.entity.receipts.remove(&key);
         }
     }
 
@@ -393,7 +393,7 @@ impl<'a> Draft<'a> {
         let run = fold::start::run(&run_id, &event, self.at.limits);
         let mut run = run.expect("the event was made with these attributes");
         run.head.transitions = 1;
-        run.head.namespace_id.clone_from(&self.chain.id.namespace_id);
+        run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.task_id_base = self.last_task_id();
         if !request_id.is_empty() {
             let event_type = EventType::WorkflowExecutionStarted.into();
@@ -404,7 +404,7 @@ impl<'a> Draft<'a> {
         let record = self.record_mut();
         record.current_run_id.clone_from(&run_id);
         record.first_run_id = first_run_id;
-        self.chain.runs.insert(run_id.clone(), Arc::new(run));
+        self.entity.runs.insert(run_id.clone(), Arc::new(run));
         self.writing.insert(run_id.clone(), Writing::default());
         self.number(&run_id, event);
     }
@@ -412,14 +412,14 @@ impl<'a> Draft<'a> {
     /// The greatest task id that this workflow id has used. Call it after the current run has closed.
     pub fn last_task_id(&self) -> i64 {
         let recorded = self.record().map_or(0, |record| record.last_task_id);
-        self.chain.current().map_or(0, Run::last_task_id).max(recorded)
+        self.entity.current().map_or(0, Run::last_task_id).max(recorded)
     }
 
     /// Adds a run that has a history already, which is written as it is.
     pub fn insert_run(&mut self, mut run: Arc<Run>, batches: Vec<Vec<HistoryEvent>>) {
-        Arc::make_mut(&mut run).head.namespace_id.clone_from(&self.chain.id.namespace_id);
+        Arc::make_mut(&mut run).head.namespace_id.clone_from(&self.entity.id.namespace_id);
         self.writing.insert(run.id.clone(), Writing { finished: batches, ..Writing::default() });
-        self.chain.runs.insert(run.id.clone(), run);
+        self.entity.runs.insert(run.id.clone(), run);
     }
 
     /// See [`Row::ForgetCounts`].
@@ -429,10 +429,10 @@ impl<'a> Draft<'a> {
 
     /// Removes every row of a run. Whatever this step wrote of it is forgotten, save what it sent.
     pub fn purge(&mut self, run_id: &str) {
-        self.chain.runs.remove(run_id);
+        self.entity.runs.remove(run_id);
         self.writing.remove(run_id);
         self.purged.push(run_id.to_string());
-        if let Some(record) = &mut self.chain.record
+        if let Some(record) = &mut self.entity.record
             && record.current_run_id == run_id
         {
             record.current_run_id.clear();
@@ -445,7 +445,7 @@ impl<'a> Draft<'a> {
 
     /// The schedule, to be changed; `None` when the chain is none's.
     pub fn schedule_mut(&mut self) -> Option<&mut Schedule> {
-        self.chain.schedule.as_mut()
+        self.entity.schedule.as_mut()
     }
 
     /// Makes the chain a schedule's, or removes the schedule.
@@ -453,7 +453,7 @@ impl<'a> Draft<'a> {
         if schedule.is_some() {
             self.record_mut();
         }
-        self.chain.schedule = schedule;
+        self.entity.schedule = schedule;
     }
 
     /// Says that nothing was due, so that the deadline row may move later.
@@ -474,11 +474,11 @@ impl<'a> Draft<'a> {
 
     /// The chain's own record, made when there is none. A record that was removed and is made again
     /// never repeats an outbox sequence, since sequences begin with the time.
-    pub fn record_mut(&mut self) -> &mut record::Chain {
+    pub fn record_mut(&mut self) -> &mut record::Entity {
         let now = self.at.now;
-        self.chain.record.get_or_insert_with(|| record::Chain {
+        self.entity.record.get_or_insert_with(|| record::Entity {
             next_send: u64::try_from(now).unwrap_or(0),
-            ..record::Chain::default()
+            ..record::Entity::default()
         })
     }
 
@@ -516,9 +516,9 @@ impl<'a> Draft<'a> {
 
     fn seal(mut self, reply: Reply) -> Step {
         let rows = self.rows();
-        let offers = tasks::speculative_change(self.before, &self.chain);
+        let offers = tasks::speculative_change(self.before, &self.entity);
         let work = self.work.get().saturating_add(rows.len() * budget::ROW_WORK);
-        Step { next: Some(self.chain), rows, reply, offers, news: self.news, missed: self.missed, work }
+        Step { next: Some(self.entity), rows, reply, offers, news: self.news, missed: self.missed, work }
     }
 
     /// An open run that this step adds events to although its history is over a limit, and the termination reason.

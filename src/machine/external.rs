@@ -16,7 +16,7 @@
 
 use alloc::string::String;
 
-use bristlecone_proto::chain::{CancelExternal, Rejection, RunRef, SignalExternal, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{CancelExternal, Rejection, RunRef, SignalExternal, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -100,14 +100,14 @@ fn target(
     sender: Option<&RunRef>,
     run_id: &str,
 ) -> Result<(String, RunRef, WorkflowExecution), Rejection> {
-    let (Some(sender), Some(chain)) = (sender, sender.and_then(|sender| sender.chain.as_ref())) else {
+    let (Some(sender), Some(entity)) = (sender, sender.and_then(|sender| sender.entity.as_ref())) else {
         return Err(reply::invalid_argument("Request is nil."));
     };
-    if chain == draft.id() {
+    if entity == draft.id() {
         return Err(reply::workflow_not_found(&draft.id().workflow_id, run_id));
     }
     let run_id = draft.find_run(run_id)?;
-    let execution = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: sender.run_id.clone() };
+    let execution = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: sender.run_id.clone() };
     Ok((run_id, sender.clone(), execution))
 }
 

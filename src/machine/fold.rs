@@ -26,7 +26,7 @@ pub(crate) mod workflow_task;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::stamp::Limits;
 
 pub(crate) use deferred::Deferred;

@@ -3,10 +3,10 @@
 use alloc::vec;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{HistoryEnd, HistoryHead, reply::Kind};
+use bristlecone_proto::entity::{HistoryEnd, HistoryHead, reply::Kind};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::workflow_task::answer;
 use crate::{Step, reply};

@@ -33,7 +33,7 @@ mod activity;
 mod batch;
 pub mod budget;
 mod cancel;
-pub mod chain;
+pub mod entity;
 mod check;
 mod child;
 mod close;
@@ -81,12 +81,12 @@ mod workflow_task;
 use alloc::format;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::Rejection;
-use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record;
 
-pub use bristlecone_proto::chain::{Input, Reply};
-pub use chain::{Chain, Run, SoftStart};
+pub use bristlecone_proto::entity::{Input, Reply};
+pub use entity::{Entity, Run, SoftStart};
 pub use check::{Violation, check};
 pub use deadline::{Deadlines, deadline};
 pub use outbox::is_for_later;
@@ -103,8 +103,8 @@ use draft::Draft;
 /// What a decision comes to.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// The chain from now on ([`Chain::settle`] it); `None`: nothing changed at all.
-    pub next: Option<Chain>,
+    /// The chain from now on ([`Entity::settle`] it); `None`: nothing changed at all.
+    pub next: Option<Entity>,
     /// To be written as one atomic batch. Empty when only what is in memory changed.
     pub rows: Vec<Row>,
     /// To be sent when the rows are applied.
@@ -126,31 +126,31 @@ impl Step {
 }
 
 /// Decides what an input does to the chain. The runs named by [`load::runs_needed`] must be loaded.
-pub fn step(chain: &Chain, input: &Input, at: &Stamp<'_>) -> Step {
+pub fn step(entity: &Entity, input: &Input, at: &Stamp<'_>) -> Step {
     let Some(kind) = &input.kind else {
         return Step::unchanged(reply::rejected(reply::invalid_argument("Request is nil.")));
     };
-    let quarantined = chain.record.as_ref().map_or("", |record| &record.quarantined);
+    let quarantined = entity.record.as_ref().map_or("", |record| &record.quarantined);
     if !quarantined.is_empty() && !ends_quarantine(kind) {
         let message = format!("the workflow is quarantined: {quarantined}");
         return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
     }
-    let Some(origin) = &input.origin else { return decide(Draft::new(chain, at), kind) };
+    let Some(origin) = &input.origin else { return decide(Draft::new(entity, at), kind) };
     if origin.batch_job != 0 {
-        return batch::once(Draft::new(chain, at), origin.batch_job, kind);
+        return batch::once(Draft::new(entity, at), origin.batch_job, kind);
     }
-    match outbox::answered_before(chain, origin) {
+    match outbox::answered_before(entity, origin) {
         Some(answer) => Step::unchanged(answer),
-        None => outbox::with_receipt(chain, origin, decide(Draft::new(chain, at), kind)),
+        None => outbox::with_receipt(entity, origin, decide(Draft::new(entity, at), kind)),
     }
 }
 
 /// Rejects an input without deciding it. A message from another entity gets a receipt, so that a redelivery is
 /// rejected too.
-pub fn reject(chain: &Chain, input: &Input, rejection: Rejection) -> Step {
+pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
     let step = Step::unchanged(reply::rejected(rejection));
     match &input.origin {
-        Some(origin) if origin.batch_job == 0 => outbox::with_receipt(chain, origin, step),
+        Some(origin) if origin.batch_job == 0 => outbox::with_receipt(entity, origin, step),
         _ => step,
     }
 }
@@ -248,7 +248,7 @@ fn release(mut draft: Draft<'_>) -> Step {
     }
     draft.record_mut().quarantined.clear();
     // The shard removes the task rows of a quarantined entity, so that they do not block their queues.
-    let tasks = tasks::waiting(draft.chain());
+    let tasks = tasks::waiting(draft.entity());
     let mut step = draft.finish(reply::done());
     step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }));
     step

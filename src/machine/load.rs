@@ -10,15 +10,15 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{ActivityRef, ChainId, Input};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{ActivityRef, EntityId, Input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::activity;
-use crate::chain::{Chain, Due, DueKind, Run, Schedule};
+use crate::entity::{Entity, Due, DueKind, Run, Schedule};
 use crate::fold;
 use crate::row::Row;
 use crate::rows::Rows;
@@ -27,7 +27,7 @@ use crate::stamp::nanos;
 
 /// Ids of the runs that have to be loaded before [`crate::step`] takes the input: the one that the input
 /// names, and the current one whenever it is open. A run that is not stored is left out.
-pub fn runs_needed(input: &Input, record: Option<&record::Chain>) -> Vec<String> {
+pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String> {
     let current = record.map(|record| record.current_run_id.as_str()).filter(|id| !id.is_empty());
     let is_open = record.is_some_and(|record| matches!(record.current_status(), Status::Running | Status::Paused));
     let mut needed: Vec<String> = Vec::new();
@@ -68,8 +68,8 @@ fn named(kind: &Kind) -> Named<'_> {
         Kind::ScheduledWatch(_) => Named::Run(""),
         Kind::Forget(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => Named::Nothing,
         Kind::Signal(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::RequestCancel(r) => of_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
-        Kind::Terminate(r) => of_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
+        Kind::RequestCancel(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
+        Kind::Terminate(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
         Kind::Delete(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::Describe(r) => of_execution(r.execution.as_ref()),
         Kind::ResetSticky(r) => of_execution(r.execution.as_ref()),
@@ -119,7 +119,7 @@ fn of_execution(execution: Option<&WorkflowExecution>) -> Named<'_> {
     Named::Run(execution.map_or("", |execution| &execution.run_id))
 }
 
-fn of_chain<'a>(execution: Option<&'a WorkflowExecution>, first_run_id: &str) -> Named<'a> {
+fn of_entity<'a>(execution: Option<&'a WorkflowExecution>, first_run_id: &str) -> Named<'a> {
     if first_run_id.is_empty() { of_execution(execution) } else { Named::Run("") }
 }
 
@@ -130,7 +130,7 @@ fn of_activity(activity: Option<&ActivityRef>) -> Named<'_> {
 /// Puts a chain together from rows, in any order.
 #[derive(Debug)]
 pub struct Loader {
-    chain: Chain,
+    entity: Entity,
     parts: BTreeMap<String, Parts>,
     schedule: ScheduleParts,
 }
@@ -160,25 +160,25 @@ struct Parts {
 }
 
 impl Loader {
-    pub fn new(id: ChainId) -> Self {
-        Self::onto(Chain::new(id))
+    pub fn new(id: EntityId) -> Self {
+        Self::onto(Entity::new(id))
     }
 
     /// Adds to a chain of which some is loaded already.
-    pub fn onto(chain: Chain) -> Self {
-        Self { chain, parts: BTreeMap::new(), schedule: ScheduleParts::default() }
+    pub fn onto(entity: Entity) -> Self {
+        Self { entity, parts: BTreeMap::new(), schedule: ScheduleParts::default() }
     }
 
     /// Takes a stored row. Rows that say nothing of the state (tasks, deadlines, listings, history beyond
     /// the first event) are passed over.
     pub fn row(&mut self, row: Row) {
         match row {
-            Row::Chain(record) => self.chain.record = record,
+            Row::Entity(record) => self.entity.record = record,
             Row::Schedule(definition) => self.schedule.definition = definition,
             Row::ScheduleHead(head) => self.schedule.head = head,
             Row::ScheduleResult(result) => self.schedule.result = result,
-            Row::Send { sequence, send: Some(send) } => self.chain.sends.load(sequence, send),
-            Row::Receipt { key, receipt: Some(receipt) } => self.chain.receipts.load(key, receipt),
+            Row::Send { sequence, send: Some(send) } => self.entity.sends.load(sequence, send),
+            Row::Receipt { key, receipt: Some(receipt) } => self.entity.receipts.load(key, receipt),
             Row::History { run_id, first_event_id: 1, events } => {
                 self.part(run_id).first_event = events.into_iter().next();
             }
@@ -228,16 +228,16 @@ impl Loader {
     }
 
     /// The chain. Runs without a head or a first event are left out: they are not (or no longer) stored.
-    pub fn finish(mut self) -> Chain {
+    pub fn finish(mut self) -> Entity {
         for (run_id, parts) in self.parts {
             if let Some(run) = parts.assemble(&run_id) {
-                self.chain.runs.insert(run_id, Arc::new(run));
+                self.entity.runs.insert(run_id, Arc::new(run));
             }
         }
         if let Some(schedule) = self.schedule.assemble() {
-            self.chain.schedule = Some(schedule);
+            self.entity.schedule = Some(schedule);
         }
-        self.chain
+        self.entity
     }
 
     fn part(&mut self, run_id: String) -> &mut Parts {

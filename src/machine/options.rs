@@ -8,7 +8,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{Rejection, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -23,7 +23,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::{Step, event, reply, validate};
 

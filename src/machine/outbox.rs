@@ -23,13 +23,13 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{
-    Answer, ChainId, Forget, Origin, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
+use bristlecone_proto::entity::{
+    Answer, EntityId, Forget, Origin, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use prost::Message;
 
-use crate::chain::{Chain, ReceiptKey, Run};
+use crate::entity::{Entity, ReceiptKey, Run};
 use crate::draft::Draft;
 use crate::row::Row;
 use crate::{Step, child, external, reply, schedule};
@@ -37,20 +37,20 @@ use crate::{Step, child, external, reply, schedule};
 // ---------------------------------------------------------------- receiving
 
 /// The answer that a message had when it came first; `None`: it comes for the first time.
-pub(crate) fn answered_before(chain: &Chain, origin: &Origin) -> Option<Reply> {
-    let receipt = chain.receipts.get(&key(origin.sender.as_ref()?, origin.sequence))?;
+pub(crate) fn answered_before(entity: &Entity, origin: &Origin) -> Option<Reply> {
+    let receipt = entity.receipts.get(&key(origin.sender.as_ref()?, origin.sequence))?;
     // A receipt is an answer of this core, so it can be read; were it not, «done» ends the repetition.
     Some(Reply::decode(receipt.reply.clone()).unwrap_or_else(|_| reply::done()))
 }
 
 /// Adds the receipt of a message to the step that took it.
-pub(crate) fn with_receipt(chain: &Chain, origin: &Origin, step: Step) -> Step {
+pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step {
     let Some(sender) = &origin.sender else { return step };
     if rejection(&step.reply).is_some_and(is_temporary) {
         return step;
     }
     let Step { next, mut rows, reply, offers, news, missed, work } = step;
-    let mut next = next.unwrap_or_else(|| chain.clone());
+    let mut next = next.unwrap_or_else(|| entity.clone());
     let key = key(sender, origin.sequence);
     let receipt = record::Receipt { reply: reply.encode_to_vec().into() };
     next.receipts.put(key.clone(), receipt.clone());
@@ -64,7 +64,7 @@ pub(crate) fn forget(mut draft: Draft<'_>, input: &Forget) -> Step {
     if known { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
 }
 
-fn key(sender: &ChainId, sequence: u64) -> ReceiptKey {
+fn key(sender: &EntityId, sequence: u64) -> ReceiptKey {
     ReceiptKey { namespace_id: sender.namespace_id.clone(), workflow_id: sender.workflow_id.clone(), sequence }
 }
 
@@ -73,7 +73,7 @@ fn key(sender: &ChainId, sequence: u64) -> ReceiptKey {
 /// The receiver answered: the row goes, and what it was for goes on. An answer that comes again finds
 /// no row.
 pub(crate) fn answer(mut draft: Draft<'_>, input: &Answer) -> Step {
-    let Some(send) = draft.chain().sends.get(&input.sequence).cloned() else { return draft.unchanged(reply::done()) };
+    let Some(send) = draft.entity().sends.get(&input.sequence).cloned() else { return draft.unchanged(reply::done()) };
     if input.run_id != send.run_id {
         // The run that wrote the row may not be loaded: the answer would be lost on it.
         return draft.reject(reply::invalid_argument("the answer names another run than the one that waits for it"));
@@ -111,7 +111,7 @@ pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     let mut children = BTreeSet::new();
     let new: Vec<u64> = draft.new_sends(run_id).collect();
     for sequence in new {
-        match draft.chain().sends.get(&sequence).and_then(|send| send.input.as_ref()?.kind.as_ref()) {
+        match draft.entity().sends.get(&sequence).and_then(|send| send.input.as_ref()?.kind.as_ref()) {
             Some(input::Kind::StartChild(message)) => children.extend([message.initiated_event_id]),
             Some(input::Kind::SignalExternal(_) | input::Kind::CancelExternal(_)) => {}
             _ => continue,
@@ -123,7 +123,7 @@ pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
 
 /// The message that starts a child, while its answer is awaited.
 pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<Box<StartChild>> {
-    draft.chain().sends.iter().filter(|(_, send)| send.run_id == run_id).find_map(|(_, send)| {
+    draft.entity().sends.iter().filter(|(_, send)| send.run_id == run_id).find_map(|(_, send)| {
         match send.input.as_ref()?.kind.as_ref()? {
             input::Kind::StartChild(message) if message.initiated_event_id == initiated_event_id => {
                 Some(message.clone())
@@ -134,11 +134,11 @@ pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id
 }
 
 /// Whether everything that the run asked of other workflows still waits in the outbox for its answer.
-pub(crate) fn check(chain: &Chain, run: &Run) -> Result<(), String> {
+pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
     let mut waiting = BTreeSet::new();
     // After a reset, answers to the former run may be for this one.
     let was_reset = run.head.reset_start_time.is_some();
-    for (_, send) in chain.sends.iter().filter(|(_, send)| was_reset || send.run_id == run.id) {
+    for (_, send) in entity.sends.iter().filter(|(_, send)| was_reset || send.run_id == run.id) {
         waiting.extend(send.input.as_ref().and_then(|input| input.kind.as_ref()).and_then(initiated_event_id));
     }
     let not_started = run.children.iter().filter(|(_, child)| child.started_event_id == 0).map(|(id, _)| id);

@@ -14,7 +14,7 @@
 
 use alloc::string::ToString;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{

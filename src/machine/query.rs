@@ -1,11 +1,11 @@
 //! QueryWorkflow: how a query has to be answered, so that it sees all that came before it.
 
-use bristlecone_proto::chain::{DirectQuery, QueryRoute, Rejection, query_route::Route, reply::Kind};
+use bristlecone_proto::entity::{DirectQuery, QueryRoute, Rejection, query_route::Route, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{QueryRejectCondition, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::query::v1::QueryRejected;
 use bristlecone_proto::temporal::api::workflowservice::v1::QueryWorkflowRequest;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::stamp::{Stamp, nanos};
 use crate::{Step, reply};

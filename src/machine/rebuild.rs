@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use prost::Message;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::stamp::Limits;
 use crate::{external_payloads, fold};
 

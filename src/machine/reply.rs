@@ -4,7 +4,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use bristlecone_proto::chain::{Done, Rejection, Reply, reply};
+use bristlecone_proto::entity::{Done, Rejection, Reply, reply};
 use bristlecone_proto::temporal::api::errordetails::v1 as errordetails;
 use bristlecone_proto::temporal::api::errordetails::v1::multi_operation_execution_failure::OperationStatus;
 use bristlecone_proto::temporal::api::failure::v1::MultiOperationExecutionAborted;

@@ -22,7 +22,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{Rejection, Reset, RunHistory, reply::Kind};
+use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, RetryState, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -38,7 +38,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::Message;
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::stamp::timestamp;
 use crate::terminate::{self, Terminate};
@@ -63,7 +63,7 @@ pub(crate) fn reset(mut draft: Draft<'_>, input: &Reset) -> Step {
     }
 }
 
-fn answer(run_id: String) -> bristlecone_proto::chain::Reply {
+fn answer(run_id: String) -> bristlecone_proto::entity::Reply {
     reply::of(Kind::Reset(ResetWorkflowExecutionResponse { run_id }))
 }
 
@@ -195,7 +195,7 @@ fn end_current(
     new_run_id: &str,
     histories: &mut [RunEvents],
 ) {
-    let current = draft.chain().current().filter(|run| run.is_running()).map(|run| run.id.clone());
+    let current = draft.entity().current().filter(|run| run.is_running()).map(|run| run.id.clone());
     if let Some(current) = &current {
         draft.forget_unclaimed_task(current);
     }

@@ -8,18 +8,18 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::Send;
+use bristlecone_proto::entity::Send;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::chain::ReceiptKey;
+use crate::entity::ReceiptKey;
 use crate::stamp::UnixNanos;
 
 /// One row to write; `None` removes it.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "made, encoded and dropped within one step")]
 pub enum Row {
-    Chain(Option<record::Chain>),
+    Entity(Option<record::Entity>),
     Schedule(Option<Arc<record::Schedule>>),
     ScheduleHead(Option<Arc<record::ScheduleHead>>),
     ScheduleResult(Option<Arc<record::ScheduleResult>>),

@@ -17,7 +17,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use crate::activity::is_started;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos};
 use crate::{stamp, standalone};

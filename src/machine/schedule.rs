@@ -34,7 +34,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
-use bristlecone_proto::chain::{Rejection, input, reply::Kind};
+use bristlecone_proto::entity::{Rejection, input, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ScheduleOverlapPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::schedule::v1::{
@@ -49,7 +49,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use prost::Message;
 
-use crate::chain::{Chain, Schedule};
+use crate::entity::{Entity, Schedule};
 use crate::draft::Draft;
 use crate::stamp::{Limits, duration, duration_nanos, nanos, timestamp};
 use crate::{Step, budget, new_run, reply, validate};
@@ -87,7 +87,7 @@ const CATCHUP_WINDOW_MIN: i64 = 10 * SECOND;
 // ---------------------------------------------------------------- what clients ask for
 
 pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> Step {
-    if let Some(existing) = &draft.chain().schedule {
+    if let Some(existing) = &draft.entity().schedule {
         if existing.definition.request_id == request.request_id {
             return draft.unchanged(created());
         }
@@ -109,7 +109,7 @@ pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> S
     draft.finish(created())
 }
 
-fn created() -> bristlecone_proto::chain::Reply {
+fn created() -> bristlecone_proto::entity::Reply {
     let conflict_token = conflict_token(FIRST_CONFLICT_TOKEN);
     reply::of(Kind::ScheduleCreated(CreateScheduleResponse { conflict_token }))
 }
@@ -154,7 +154,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         Ok(checked) => checked,
         Err(rejection) => return draft.reject(rejection),
     };
-    let Some(schedule) = &draft.chain().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     if is_repeated(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
@@ -205,7 +205,7 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     if let Err(rejection) = fits(&patch, draft.at().limits) {
         return draft.reject(rejection);
     }
-    let Some(schedule) = &draft.chain().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     if is_repeated(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
@@ -256,7 +256,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
 }
 
 pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTimesRequest) -> Step {
-    let Some(schedule) = &draft.chain().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     let (Some(start), Some(end)) = (&request.start_time, &request.end_time) else {
         return draft.reject(reply::invalid_argument("missing or invalid query"));
     };
@@ -283,7 +283,7 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
 
 /// What it has started goes on.
 pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
-    if draft.chain().schedule.is_none() {
+    if draft.entity().schedule.is_none() {
         return draft.reject(not_found());
     }
     draft.set_schedule(None);
@@ -293,26 +293,26 @@ pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
 
 pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let now = draft.now();
-    let wake = draft.chain().schedule.as_ref().and_then(|schedule| schedule.head.wake);
+    let wake = draft.entity().schedule.as_ref().and_then(|schedule| schedule.head.wake);
     if wake.is_none_or(|wake| nanos(&wake) > now) {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
     advance::go_on(&mut draft);
-    if draft.chain().schedule.as_ref().is_some_and(|schedule| schedule.head.wake == wake) {
+    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.wake == wake) {
         draft.continue_later();
     }
     draft.finish(reply::done())
 }
 
 /// What the schedule waits for has something that will wake it.
-pub(crate) fn check(chain: &Chain, schedule: &Schedule) -> Result<(), String> {
+pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> {
     let head = &schedule.head;
-    if let Some(start) = head.starting.iter().find(|start| !chain.sends.contains(&start.action)) {
+    if let Some(start) = head.starting.iter().find(|start| !entity.sends.contains(&start.action)) {
         return Err(format!("nobody answers action {}", start.action));
     }
     let is_asked = |run: &record::ScheduleRunning| {
-        chain.sends.iter().any(|(_, send)| match send.input.as_ref().and_then(|input| input.kind.as_ref()) {
+        entity.sends.iter().any(|(_, send)| match send.input.as_ref().and_then(|input| input.kind.as_ref()) {
             Some(input::Kind::ScheduledWatch(watch)) => watch.first_run_id == run.first_run_id,
             _ => false,
         })

@@ -2,7 +2,7 @@
 
 use alloc::string::ToString;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::{Header, Link, Payloads, WorkflowExecution};
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionSignaledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;

@@ -8,7 +8,7 @@
 
 use alloc::string::String;
 
-use bristlecone_proto::chain::{Rejection, Reply, reply};
+use bristlecone_proto::entity::{Rejection, Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse, StartWorkflowExecutionRequest,

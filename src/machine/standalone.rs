@@ -25,8 +25,8 @@ mod outcome;
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{ChainId, Rejection, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{EntityId, Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -41,7 +41,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::new_run::{self, NewRun};
 use crate::stamp::{Limits, duration_nanos, timestamp};
@@ -59,7 +59,7 @@ pub const DIVISION: &str = "activity.activity";
 /// The only event of such a run, which its activity is scheduled by.
 const SCHEDULED_EVENT_ID: i64 = 1;
 
-pub fn chain_workflow_id(activity_id: &str) -> String {
+pub fn entity_workflow_id(activity_id: &str) -> String {
     format!("{PREFIX}{activity_id}")
 }
 
@@ -68,13 +68,13 @@ pub fn activity_id(workflow_id: &str) -> Option<&str> {
     workflow_id.strip_prefix(PREFIX)
 }
 
-pub(crate) fn is_standalone(chain: &ChainId) -> bool {
-    chain.workflow_id.starts_with(PREFIX)
+pub(crate) fn is_standalone(entity: &EntityId) -> bool {
+    entity.workflow_id.starts_with(PREFIX)
 }
 
 /// Whether a chain of this kind takes the input: no workflow has the id of an activity's chain, and no
 /// activity is anywhere else.
-pub(crate) fn fits(chain: &ChainId, kind: &Kind) -> bool {
+pub(crate) fn fits(entity: &EntityId, kind: &Kind) -> bool {
     let only_activities = matches!(
         kind,
         Kind::StartStandalone(_)
@@ -105,12 +105,12 @@ pub(crate) fn fits(chain: &ChainId, kind: &Kind) -> bool {
             | Kind::Answer(_)
             | Kind::Forget(_)
     );
-    either || only_activities == is_standalone(chain)
+    either || only_activities == is_standalone(entity)
 }
 
 /// No run of this activity id (or not this run), or nothing that a worker may answer.
-pub(crate) fn not_found(chain: &ChainId) -> Rejection {
-    let id = activity_id(&chain.workflow_id).unwrap_or(&chain.workflow_id);
+pub(crate) fn not_found(entity: &EntityId) -> Rejection {
+    let id = activity_id(&entity.workflow_id).unwrap_or(&entity.workflow_id);
     reply::not_found(format!("activity not found for ID: {id}"))
 }
 
@@ -168,12 +168,12 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     draft.finish(started(run_id, true))
 }
 
-fn started(run_id: String, started: bool) -> bristlecone_proto::chain::Reply {
+fn started(run_id: String, started: bool) -> bristlecone_proto::entity::Reply {
     reply::of(ReplyKind::StartStandalone(StartActivityExecutionResponse { run_id, started, link: None }))
 }
 
 /// Whether a new run is made; otherwise the open one is used.
-fn decide(record: &record::Chain, request: &StartActivityExecutionRequest) -> Result<bool, Rejection> {
+fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> Result<bool, Rejection> {
     let allowed = match record.current_status() {
         Status::Running | Status::Paused => match request.id_conflict_policy() {
             Conflict::UseExisting => return Ok(false),
@@ -197,7 +197,7 @@ fn decide(record: &record::Chain, request: &StartActivityExecutionRequest) -> Re
     Err(reply::with_detail(reply::code::ALREADY_EXISTS, "activity execution already started", &detail))
 }
 
-fn start_request_id(record: &record::Chain) -> String {
+fn start_request_id(record: &record::Entity) -> String {
     let mut ids = record.request_ids.iter();
     let started = ids.find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
     started.map(|(id, _)| id.clone()).unwrap_or_default()
@@ -221,7 +221,7 @@ fn new_run(
         attempt: 1,
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
         priority: request.priority.clone(),
-        workflow_id: chain_workflow_id(&request.activity_id),
+        workflow_id: entity_workflow_id(&request.activity_id),
         ..WorkflowExecutionStartedEventAttributes::default()
     };
     NewRun {

@@ -17,7 +17,7 @@ mod request;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;

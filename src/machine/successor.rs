@@ -16,7 +16,7 @@ use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Overrid
 use bristlecone_proto::temporal::api::workflow::v1::{ResetPoints, VersioningOverride};
 use prost_types::Duration;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::new_run::{self, NewRun};
 use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};

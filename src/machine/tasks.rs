@@ -7,7 +7,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
-use crate::chain::{Chain, Run};
+use crate::entity::{Entity, Run};
 use crate::row::{Row, TaskKey, TaskKind};
 use crate::stamp::{Limits, nanos};
 use crate::workflow_task;
@@ -28,21 +28,21 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
 }
 
 /// All task rows that the entity's state calls for.
-pub fn waiting(chain: &Chain) -> Vec<Offer> {
-    let Some(run) = chain.current() else { return Vec::new() };
-    let workflow_id = &chain.id.workflow_id;
+pub fn waiting(entity: &Entity) -> Vec<Offer> {
+    let Some(run) = entity.current() else { return Vec::new() };
+    let workflow_id = &entity.id.workflow_id;
     let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
     of_workflow(workflow_id, run).into_iter().chain(activities).collect()
 }
 
 /// What changed of the speculative workflow task, which stands in no row.
-pub fn speculative_change(before: &Chain, now: &Chain) -> Vec<(TaskKey, Option<record::Task>)> {
-    let of = |chain: &Chain| {
-        let mut runs = chain.runs.values();
+pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
+    let of = |entity: &Entity| {
+        let mut runs = entity.runs.values();
         runs.find_map(|run| {
             // One that went with an answer was never offered.
             let task = run.speculative.as_deref().filter(|_| !workflow_task::went_with_answer(run))?;
-            Some(of_task(&chain.id.workflow_id, run, task))
+            Some(of_task(&entity.id.workflow_id, run, task))
         })
     };
     let (before, now) = (of(before), of(now));

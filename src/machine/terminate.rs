@@ -24,7 +24,7 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecuti
     if let Err(text) = validate::links(&request.links, draft.at().limits) {
         return draft.reject(reply::invalid_argument(text));
     }
-    let run_id = match draft.find_of_chain(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
+    let run_id = match draft.find_of_entity(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };

@@ -4,7 +4,7 @@
 //! | state | where | by | next |
 //! |---|---|---|---|
 //! | – | | a request | admitted |
-//! | admitted | in memory ([`crate::chain::Admitted`]) | a workflow task that starts | sent |
+//! | admitted | in memory ([`crate::entity::Admitted`]) | a workflow task that starts | sent |
 //! | admitted, sent | in memory | the worker's rejection, or its silence about a sent one | gone, its caller hears why |
 //! | admitted, sent | in memory | the worker's acceptance (an event) | accepted |
 //! | accepted | a row | the worker's response (an event) | completed |
@@ -26,7 +26,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{Rejection, UpdateStatus, reply::Kind};
+use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
@@ -37,7 +37,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecution
 use prost::{Message, Name};
 use prost_types::Any;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::{Step, reply};
 

@@ -6,7 +6,7 @@
 //! if anything happened that the workflow has to see. A wake that finds nothing due corrects the
 //! deadline row. One step handles at most [`DUE_PER_STEP_MAX`] of them; the deadline stays due for the rest.
 
-use bristlecone_proto::chain::Wake;
+use bristlecone_proto::entity::Wake;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -22,10 +22,10 @@ use crate::{Step, activity, close, event, reply, schedule, standalone, successor
 
 pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     let now = draft.now();
-    if draft.chain().schedule.is_some() {
+    if draft.entity().schedule.is_some() {
         return schedule::wake(draft);
     }
-    let Some(run) = draft.chain().current().filter(|run| run.is_running()) else {
+    let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     };

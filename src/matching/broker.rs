@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::stamp::nanos;
-use bristlecone_proto::chain::Poll;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;

@@ -193,7 +193,7 @@ impl Queues {
     }
 
     /// Parks a poll on this node and registers it with the queue's broker.
-    pub fn park(&self, queue: QueueKey, mut poll: bristlecone_proto::chain::Poll, until: Instant) -> Parked {
+    pub fn park(&self, queue: QueueKey, mut poll: bristlecone_proto::entity::Poll, until: Instant) -> Parked {
         poll.node_id = self.inner.me;
         let until = self.limit_wait(until);
         let parked = self.inner.polls.park(self.clone(), queue, poll, until);
@@ -204,7 +204,7 @@ impl Queues {
     }
 
     /// Ends the polls on this node that the predicate names.
-    pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::chain::Poll) -> bool) {
+    pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::entity::Poll) -> bool) {
         for (queue, poll_id) in self.inner.polls.end(matches) {
             self.cancel(&queue, poll_id);
         }
@@ -566,7 +566,7 @@ fn notice(kind: notice::Kind) -> Notice {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::chain::Poll;
+    use bristlecone_proto::entity::Poll;
     use bristlecone_storage::runtime::SystemClock;
 
     use super::*;

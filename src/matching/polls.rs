@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::chain::Poll;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Deliver, PollRegister, QueueKey, Undelivered, deliver};
 use parking_lot::Mutex;
 use prost::Message;
@@ -254,7 +254,7 @@ impl Queues {
 
 /// What the shard has to hear when nobody took the delivery.
 pub(super) fn give_back(delivery: &Deliver) -> Box<Undelivered> {
-    Box::new(Undelivered { chain: delivery.chain.clone(), undo: delivery.undo.clone(), query_id: delivery.query_id })
+    Box::new(Undelivered { entity: delivery.entity.clone(), undo: delivery.undo.clone(), query_id: delivery.query_id })
 }
 
 fn encoded_undo(delivery: &Deliver) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! Which calls are rejected first when memory is short.
 
-use bristlecone_proto::chain::{Input, input::Kind};
+use bristlecone_proto::entity::{Input, input::Kind};
 
 /// From the first to be rejected to the last. Calls that finish work go last, because they free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::stamp::timestamp;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;

@@ -9,7 +9,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::stamp::timestamp;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant, Worker};
 use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, EndpointSpec};

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bristlecone_machine::reply;
 use bristlecone_machine::rules::{Compare, Condition, Field, Is, Rule};
 use bristlecone_machine::stamp::{nanos, timestamp};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CreateRule, DeleteRule};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_action::Variant;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
 use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
 use bristlecone_storage::runtime::Clock;

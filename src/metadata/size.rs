@@ -1,7 +1,7 @@
 //! Limits the size of the metadata, all of which every node keeps in memory.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::MetaReply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use prost::Message;

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::stamp::{duration_nanos, nanos};
-use bristlecone_proto::chain::{ChainId, Raze, input};
+use bristlecone_proto::entity::{EntityId, Raze, input};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -109,7 +109,7 @@ async fn delete_some(
         .filter_map(|row| row.visibility)
         .map(|run| WorkflowExecution { workflow_id: run.workflow_id, run_id: run.run_id })
         .collect();
-    let (runs, chains): (Vec<_>, Vec<_>) = found.into_iter().partition(|execution| !execution.run_id.is_empty());
+    let (runs, entities): (Vec<_>, Vec<_>) = found.into_iter().partition(|execution| !execution.run_id.is_empty());
     if !runs.is_empty() {
         without_runs.remove(&namespace.id);
         return Ok(remove(cluster, namespace, runs).await > 0);
@@ -117,7 +117,7 @@ async fn delete_some(
     let since = *without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
     if left.count > 0 {
         if left.quiet || since.elapsed() > LAST_WORDS {
-            return Ok(remove(cluster, namespace, chains).await > 0);
+            return Ok(remove(cluster, namespace, entities).await > 0);
         }
         return Ok(false);
     }
@@ -130,7 +130,7 @@ async fn delete_some(
 /// Removes runs, or all that is left of chains; says of how many.
 async fn remove(cluster: &Cluster, namespace: &record::Namespace, found: Vec<WorkflowExecution>) -> usize {
     let removals = found.into_iter().map(|execution| async move {
-        let chain = ChainId {
+        let entity = EntityId {
             namespace_id: namespace.id.clone(),
             workflow_id: execution.workflow_id.clone(),
             // Shards reject the original name, which the namespace keeps if its rename failed.
@@ -142,9 +142,9 @@ async fn remove(cluster: &Cluster, namespace: &record::Namespace, found: Vec<Wor
             let namespace = namespace.name.clone();
             input::Kind::Delete(DeleteWorkflowExecutionRequest { namespace, workflow_execution: Some(execution) })
         };
-        let removed = cluster.call(&chain, removal, Instant::now() + CALL_TIME).await;
+        let removed = cluster.call(&entity, removal, Instant::now() + CALL_TIME).await;
         if let Err(rejection) = &removed {
-            tracing::info!(chain = chain.workflow_id, reason = rejection.message, "not removed yet");
+            tracing::info!(entity = entity.workflow_id, reason = rejection.message, "not removed yet");
         }
         removed.is_ok()
     });

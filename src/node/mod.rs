@@ -62,7 +62,7 @@ use crate::shard::{Shards, Surroundings};
 use crate::token::Tokens;
 
 /// Chains that one shard keeps in memory.
-const CHAINS_MAX: usize = 8_000;
+const ENTITIES_MAX: usize = 8_000;
 /// How long a founder listens whether another cluster misses a node here: members dial who is gone every second.
 const MISSED_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
@@ -348,7 +348,7 @@ fn assemble(
         dynamic: Arc::clone(&dynamic),
         queues: queues.clone(),
         cluster: OnceLock::new(),
-        chains_max: CHAINS_MAX,
+        entities_max: ENTITIES_MAX,
         memory: Arc::clone(&memory),
         fatal,
     });

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bristlecone_machine::reply::code;
 use bristlecone_machine::stamp::{duration, timestamp};
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};

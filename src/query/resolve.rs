@@ -133,9 +133,9 @@ fn of_activities(condition: Option<Condition>) -> Condition {
 }
 
 /// An activity's id as part of its chain's.
-fn in_chain_id(check: Check) -> Check {
+fn in_entity_id(check: Check) -> Check {
     let whole = |value: Value| match value {
-        Value::Text(id) => Value::Text(standalone::chain_workflow_id(&id)),
+        Value::Text(id) => Value::Text(standalone::entity_workflow_id(&id)),
         other => other,
     };
     match check {
@@ -144,7 +144,7 @@ fn in_chain_id(check: Check) -> Check {
         Check::Order(order, value) => Check::Order(order, whole(value)),
         Check::In(values) => Check::In(values.into_iter().map(whole).collect()),
         Check::Between(from, to) => Check::Between(whole(from), whole(to)),
-        Check::StartsWith(prefix) => Check::StartsWith(standalone::chain_workflow_id(&prefix)),
+        Check::StartsWith(prefix) => Check::StartsWith(standalone::entity_workflow_id(&prefix)),
         Check::Present => Check::Present,
     }
 }
@@ -192,7 +192,7 @@ impl Resolver<'_> {
             Operator::Like | Operator::NotLike => return Err(unsupported(&attribute, test)),
         };
         let is_activity_id = matches!(self.names, Names::Activities(_)) && attribute.name == "WorkflowId";
-        let check = if is_activity_id { in_chain_id(check) } else { check };
+        let check = if is_activity_id { in_entity_id(check) } else { check };
         let condition = Condition::Test(attribute, check);
         Ok(if is_negative(test.operator) { not(condition) } else { condition })
     }

@@ -1,7 +1,7 @@
 //! Reads a closed child's outcome for a parent that was reset (see `src/machine/child/after_reset.rs`).
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{ChainId, ChildOutcome};
+use bristlecone_proto::entity::{EntityId, ChildOutcome};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use prost::Message;
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ impl Cluster {
     /// The history is unavailable for now; the delivery is retried.
     pub(super) async fn read_child_outcome(
         &self,
-        child: &ChainId,
+        child: &EntityId,
         outcome: &mut ChildOutcome,
         deadline: Instant,
     ) -> Result<()> {

@@ -30,8 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{
-    ChainId, HistoryEnd, HistoryHead, Input, Origin, QueryTaskToken, Rejection, Reply, input, reply::Kind as ReplyKind,
+use bristlecone_proto::entity::{
+    EntityId, HistoryEnd, HistoryHead, Input, Origin, QueryTaskToken, Rejection, Reply, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::node::{
     AwaitHistory, DescribeQueue, EventPage, HistoryRead, MetaReply, QueryAnswer, QueueDescription, QueueKey, Request,
@@ -137,19 +137,19 @@ impl Cluster {
     }
 
     /// Sends an input to a chain and waits for its reply; a `rejected` reply comes back as `Err`.
-    pub async fn call(&self, chain: &ChainId, input: input::Kind, deadline: Instant) -> Result<ReplyKind> {
+    pub async fn call(&self, entity: &EntityId, input: input::Kind, deadline: Instant) -> Result<ReplyKind> {
         let origin = (self.batch_job != 0).then(|| Origin { batch_job: self.batch_job, ..Origin::default() });
         let input = Input { kind: Some(input), origin };
-        kind_of(self.ask(chain, Ask::Input(Box::new(input)), deadline).await?)
+        kind_of(self.ask(entity, Ask::Input(Box::new(input)), deadline).await?)
     }
 
     /// Delivers an outbox row: any reply, a rejection too, is an answer.
     ///
     /// # Errors
     /// The cluster's own rejections: the outcome is unknown or nothing was done.
-    pub async fn deliver(&self, chain: &ChainId, mut input: Input, deadline: Instant) -> Result<Reply> {
+    pub async fn deliver(&self, entity: &EntityId, mut input: Input, deadline: Instant) -> Result<Reply> {
         if let Some(input::Kind::Reset(reset)) = &mut input.kind
-            && let Err(rejection) = self.read_histories(chain, reset, deadline).await
+            && let Err(rejection) = self.read_histories(entity, reset, deadline).await
         {
             let is_unknown = matches!(
                 rejection.code,
@@ -157,10 +157,10 @@ impl Cluster {
             );
             return if is_unknown { Err(rejection) } else { Ok(reply::rejected(rejection)) };
         }
-        let mut reply = self.ask(chain, Ask::Input(Box::new(input)), deadline).await?;
+        let mut reply = self.ask(entity, Ask::Input(Box::new(input)), deadline).await?;
         if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {
             // Boxed because it is rare, and would enlarge the future of every delivery.
-            Box::pin(self.read_child_outcome(chain, outcome, deadline)).await?;
+            Box::pin(self.read_child_outcome(entity, outcome, deadline)).await?;
         }
         Ok(reply)
     }
@@ -169,14 +169,14 @@ impl Cluster {
     /// closed, or the deadline has passed (then with the current end).
     pub async fn history_end(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         head: HistoryHead,
         wait_after: Option<i64>,
         deadline: Instant,
     ) -> Result<HistoryEnd> {
         let wait_after_event_id = wait_after.unwrap_or(0);
         let head = AwaitHistory {
-            chain: Some(chain.clone()),
+            entity: Some(entity.clone()),
             head: Some(head),
             wait_after_event_id,
             group_id: 0,
@@ -184,9 +184,9 @@ impl Cluster {
         };
         let now = AwaitHistory { wait_after_event_id: 0, ..head.clone() };
         let limit = if wait_after.is_some() { deadline } else { deadline.max(Instant::now() + ASK_TIME) };
-        let reply = match timeout_at(limit, self.ask(chain, Ask::AwaitHistory(head), deadline + ASK_TIME)).await {
+        let reply = match timeout_at(limit, self.ask(entity, Ask::AwaitHistory(head), deadline + ASK_TIME)).await {
             Ok(reply) => reply?,
-            Err(_) => self.ask(chain, Ask::AwaitHistory(now), Instant::now() + ASK_TIME).await?,
+            Err(_) => self.ask(entity, Ask::AwaitHistory(now), Instant::now() + ASK_TIME).await?,
         };
         match kind_of(reply)? {
             ReplyKind::HistoryEnd(end) => Ok(end),
@@ -200,7 +200,7 @@ impl Cluster {
     #[expect(clippy::too_many_arguments, reason = "they are the request")]
     pub async fn read_events(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         run_id: &str,
         first: i64,
         end: i64,
@@ -209,7 +209,7 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<EventPage> {
         let read = HistoryRead {
-            chain: Some(chain.clone()),
+            entity: Some(entity.clone()),
             run_id: run_id.to_string(),
             first_event_id: first,
             end_event_id: end,
@@ -220,7 +220,7 @@ impl Cluster {
         };
         loop {
             let view = self.meta();
-            let shard = view.shard_of(slot_of(&chain.namespace_id, &chain.workflow_id));
+            let shard = view.shard_of(slot_of(&entity.namespace_id, &entity.workflow_id));
             let leader = shard.and_then(|shard| self.leader_of(shard));
             let answer = match leader {
                 Some(node) if node == self.inner.me => {
@@ -247,9 +247,9 @@ impl Cluster {
                 return Err(unavailable("the history cannot be read at the moment"));
             }
             // Of a run that was deleted nobody will ever have the events.
-            let run = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: run_id.to_string() };
+            let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run_id.to_string() };
             let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
-            if let Err(gone) = self.history_end(chain, head, None, deadline).await
+            if let Err(gone) = self.history_end(entity, head, None, deadline).await
                 && gone.code == reply::code::NOT_FOUND
             {
                 return Err(gone);
@@ -261,17 +261,17 @@ impl Cluster {
     /// What one event tells; `None` when it is not there, or not any more.
     async fn read_event(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         run_id: &str,
         event_id: i64,
         deadline: Instant,
     ) -> Result<Option<Attributes>> {
-        let page = self.read_events(chain, run_id, event_id, event_id + 1, 1, false, deadline).await?;
+        let page = self.read_events(entity, run_id, event_id, event_id + 1, 1, false, deadline).await?;
         find_event(page, event_id).map_err(|error| tasks::damaged(&error))
     }
 
     async fn read_events_here(&self, read: &HistoryRead) -> Result<EventPage> {
-        let chain = read.chain.clone().unwrap_or_default();
+        let entity = read.entity.clone().unwrap_or_default();
         let reader = EventReader { store: Arc::clone(&self.inner.store), tasks: self.inner.tasks.clone() };
         let wanted = Wanted {
             run_id: read.run_id.clone(),
@@ -280,7 +280,7 @@ impl Cluster {
             max_events: i64::from(read.max_events.max(1)),
             reverse: read.reverse,
         };
-        let slot = slot_of(&chain.namespace_id, &chain.workflow_id);
+        let slot = slot_of(&entity.namespace_id, &entity.workflow_id);
         let _turn = self.inner.memory.history_read().await;
         reader.read(slot, wanted).await.map_err(|error| match error {
             ReadError::Store(error) => self.unreadable(&error),
@@ -298,11 +298,11 @@ impl Cluster {
     /// The whole of a query: routed, handed to a worker, answered.
     pub async fn query(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: QueryWorkflowRequest,
         deadline: Instant,
     ) -> Result<QueryWorkflowResponse> {
-        match self.call(chain, input::Kind::Query(request), deadline).await? {
+        match self.call(entity, input::Kind::Query(request), deadline).await? {
             ReplyKind::Query(response) => Ok(response),
             other => Err(nonsense(&other)),
         }
@@ -319,7 +319,7 @@ impl Cluster {
         let answer = QueryAnswer {
             query_id: token.query_id,
             request: Some(request),
-            chain: Some(ChainId {
+            entity: Some(EntityId {
                 namespace_id: token.namespace_id,
                 workflow_id: token.workflow_id,
                 namespace: String::new(),
@@ -344,9 +344,9 @@ impl Cluster {
     }
 
     async fn serve_query_answer(&self, answer: QueryAnswer) -> response::Kind {
-        let chain = answer.chain.unwrap_or_default();
-        let Some(shard) = self.inner.shards.of_chain(&chain) else { return query_gone() };
-        match shard.answer_query(chain, answer.query_id, answer.request.unwrap_or_default()).await {
+        let entity = answer.entity.unwrap_or_default();
+        let Some(shard) = self.inner.shards.of_entity(&entity) else { return query_gone() };
+        match shard.answer_query(entity, answer.query_id, answer.request.unwrap_or_default()).await {
             Ok(reply) => response::Kind::Reply(reply),
             Err(CallError::OverBudget(exhausted)) => response::Kind::Failed(exhausted.into()),
             Err(error @ CallError::Busy) => response::Kind::Failed(overloaded(&error.to_string())),

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::chain::{ChainId, Fence, input};
+use bristlecone_proto::entity::{EntityId, Fence, input};
 use bristlecone_proto::node::{ListPage, ListShards, list_page};
 use bristlecone_proto::record::{Shard, Visibility};
 use bristlecone_storage::state::keys::{self, Key, Slot};
@@ -35,9 +35,9 @@ impl Cluster {
 
     async fn fence_shard(&self, shard: &Shard, namespace_id: &str, deadline: Instant) -> Result<()> {
         let workflow_id = some_workflow_of(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
-        let chain = ChainId { namespace_id: namespace_id.to_string(), workflow_id, namespace: String::new() };
+        let entity = EntityId { namespace_id: namespace_id.to_string(), workflow_id, namespace: String::new() };
         loop {
-            let Err(rejection) = self.call(&chain, input::Kind::Fence(Fence {}), deadline).await else { return Ok(()) };
+            let Err(rejection) = self.call(&entity, input::Kind::Fence(Fence {}), deadline).await else { return Ok(()) };
             if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
                 let (group, reason) = (shard.group_id, rejection.message);
                 return Err(unavailable(&format!("shard {group} has not confirmed the deletion ({reason}); retry")));
@@ -73,7 +73,7 @@ pub(super) fn remains(
 ) -> std::result::Result<ListPage, Error> {
     let mut page = ListPage { quiet: true, ..ListPage::default() };
     let most = usize::try_from(list.page_size).unwrap_or(usize::MAX);
-    let mut chains = BTreeSet::new();
+    let mut entities = BTreeSet::new();
     for slot in slots {
         let mut run_ids = Vec::new();
         store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |key, _| {
@@ -93,22 +93,22 @@ pub(super) fn remains(
             counters = true;
             ControlFlow::Break(())
         })?;
-        if counters && chains.len() < most {
+        if counters && entities.len() < most {
             // Whatever chain is razed there takes them with it.
             page.count += 1;
-            chains.insert(some_workflow_of(slot, &list.namespace_id));
+            entities.insert(some_workflow_of(slot, &list.namespace_id));
         }
         let stored =
-            [keys::chains_of_namespace(slot, &list.namespace_id), keys::outbox_of_namespace(slot, &list.namespace_id)];
+            [keys::entities_of_namespace(slot, &list.namespace_id), keys::outbox_of_namespace(slot, &list.namespace_id)];
         for range in stored {
             store.scan(&range, Direction::Forward, &mut |key, _| {
                 page.count += 1;
                 let key = Key::parse(key);
                 page.quiet &= !matches!(key, Ok((_, Key::Outbox { .. })));
-                if let Ok((_, Key::Chain { workflow, .. } | Key::Outbox { workflow, .. })) = key
-                    && chains.len() < most
+                if let Ok((_, Key::Entity { workflow, .. } | Key::Outbox { workflow, .. })) = key
+                    && entities.len() < most
                 {
-                    chains.insert(workflow.to_string());
+                    entities.insert(workflow.to_string());
                 }
                 ControlFlow::Continue(())
             })?;
@@ -119,7 +119,7 @@ pub(super) fn remains(
         }
     }
     if page.rows.is_empty() {
-        page.rows.extend(chains.into_iter().map(|workflow_id| list_page::Row {
+        page.rows.extend(entities.into_iter().map(|workflow_id| list_page::Row {
             sort_key: Bytes::new(),
             visibility: Some(Visibility { workflow_id, ..Visibility::default() }),
         }));

@@ -10,8 +10,8 @@
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{ChainId, Input, Rejection, Reply, input};
-use bristlecone_proto::node::{AwaitHistory, ChainCall, StopPhase, request, response};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, input};
+use bristlecone_proto::node::{AwaitHistory, EntityCall, StopPhase, request, response};
 use bristlecone_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::slot_of;
@@ -151,21 +151,21 @@ impl Cluster {
     ///
     /// # Errors
     /// A rejection of the cluster's own (UNAVAILABLE, RESOURCE_EXHAUSTED, …); one by the chain is a reply.
-    pub(super) async fn ask(&self, chain: &ChainId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
+    pub(super) async fn ask(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
         let patience = ask.patience();
         let mut give_up = None;
         let mut hint = None;
         let mut hops = 0;
         loop {
             let view = self.meta();
-            let slot = slot_of(&chain.namespace_id, &chain.workflow_id);
+            let slot = slot_of(&entity.namespace_id, &entity.workflow_id);
             let Some(shard) = view.shard_of(slot) else {
                 return Err(unavailable("the cluster has no shard map yet"));
             };
             let node = hint.take().or_else(|| self.leader_of(shard));
             let asked = Instant::now();
             let attempt = match node {
-                Some(node) => self.attempt(node, shard, chain, ask.clone(), deadline).await,
+                Some(node) => self.attempt(node, shard, entity, ask.clone(), deadline).await,
                 None => Attempt::Elsewhere(None),
             };
             let now = Instant::now();
@@ -231,10 +231,10 @@ impl Cluster {
         }
     }
 
-    async fn attempt(&self, node: u64, shard: &record::Shard, chain: &ChainId, ask: Ask, deadline: Instant) -> Attempt {
+    async fn attempt(&self, node: u64, shard: &record::Shard, entity: &EntityId, ask: Ask, deadline: Instant) -> Attempt {
         if node == self.inner.me {
             return match self.inner.shards.get(shard.group_id) {
-                Some(local) => match ask_shard(&local, chain, ask, deadline).await {
+                Some(local) => match ask_shard(&local, entity, ask, deadline).await {
                     Some(outcome) => local_outcome(outcome),
                     None => Attempt::Failed(deadline_exceeded()),
                 },
@@ -243,13 +243,13 @@ impl Cluster {
         }
         let question = match ask {
             Ask::Input(input) => {
-                let call = ChainCall {
-                    chain: Some(chain.clone()),
+                let call = EntityCall {
+                    entity: Some(entity.clone()),
                     input: Some(*input),
                     group_id: shard.group_id,
                     generation: shard.generation,
                 };
-                request::Kind::Chain(call.into())
+                request::Kind::Entity(call.into())
             }
             Ask::AwaitHistory(head) => request::Kind::AwaitHistory(AwaitHistory {
                 group_id: shard.group_id,
@@ -286,17 +286,17 @@ impl Cluster {
     }
 
     /// Answers what another node asked of a shard that it believes to be led from here.
-    pub(super) async fn serve_chain(
+    pub(super) async fn serve_entity(
         &self,
         group_id: u64,
-        chain: &ChainId,
+        entity: &EntityId,
         ask: Ask,
         deadline: Instant,
     ) -> response::Kind {
         let Some(local) = self.inner.shards.get(group_id) else {
             return response::Kind::WrongShard(Default::default());
         };
-        let Some(outcome) = ask_shard(&local, chain, ask, deadline).await else {
+        let Some(outcome) = ask_shard(&local, entity, ask, deadline).await else {
             return response::Kind::Failed(deadline_exceeded());
         };
         match outcome {
@@ -313,7 +313,7 @@ impl Cluster {
 /// `None`: the deadline has passed. A forwarded call ends then whatever the shard does, so a local one does too.
 async fn ask_shard(
     shard: &Shard,
-    chain: &ChainId,
+    entity: &EntityId,
     ask: Ask,
     deadline: Instant,
 ) -> Option<std::result::Result<Reply, CallError>> {
@@ -321,9 +321,9 @@ async fn ask_shard(
         match ask {
             Ask::Input(input) => match *input {
                 Input { kind: Some(input::Kind::Query(query)), .. } => {
-                    shard.query(chain.clone(), query, deadline).await
+                    shard.query(entity.clone(), query, deadline).await
                 }
-                input => shard.call(chain.clone(), input, Some(deadline)).await,
+                input => shard.call(entity.clone(), input, Some(deadline)).await,
             },
             Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
         }

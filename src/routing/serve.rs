@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{
     ClaimResult, Done, JoinReply, NodeStatus, Notice, Request, Response, StatusReply, StopPhase, meta_call, notice,
     request, response, shard_control,
@@ -113,13 +113,13 @@ impl Handler for Server {
 
 /// The namespace whose memory share a request counts against; `None` for the cluster's own requests.
 fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
-    fn of(chain: Option<&ChainId>, priority: Priority) -> Option<(&str, Priority)> {
-        Some((&chain?.namespace_id, priority))
+    fn of(entity: Option<&EntityId>, priority: Priority) -> Option<(&str, Priority)> {
+        Some((&entity?.namespace_id, priority))
     }
     match request {
-        request::Kind::Chain(call) => of(call.chain.as_ref(), Priority::of_input(call.input.as_ref()?)),
-        request::Kind::AwaitHistory(head) => of(head.chain.as_ref(), Priority::of_reader(head.wait_after_event_id)),
-        request::Kind::History(read) => of(read.chain.as_ref(), Priority::Normal),
+        request::Kind::Entity(call) => of(call.entity.as_ref(), Priority::of_input(call.input.as_ref()?)),
+        request::Kind::AwaitHistory(head) => of(head.entity.as_ref(), Priority::of_reader(head.wait_after_event_id)),
+        request::Kind::History(read) => of(read.entity.as_ref(), Priority::Normal),
         request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
         _ => None,
@@ -139,14 +139,14 @@ impl Cluster {
 
     async fn answer(&self, from: &PeerIdentity, kind: request::Kind, deadline: Instant) -> response::Kind {
         match kind {
-            request::Kind::Chain(call) => {
-                let chain = call.chain.unwrap_or_default();
-                self.serve_chain(call.group_id, &chain, Ask::Input(Box::new(call.input.unwrap_or_default())), deadline)
+            request::Kind::Entity(call) => {
+                let entity = call.entity.unwrap_or_default();
+                self.serve_entity(call.group_id, &entity, Ask::Input(Box::new(call.input.unwrap_or_default())), deadline)
                     .await
             }
             request::Kind::AwaitHistory(head) => {
-                let chain = head.chain.clone().unwrap_or_default();
-                self.serve_chain(head.group_id, &chain, Ask::AwaitHistory(head), deadline).await
+                let entity = head.entity.clone().unwrap_or_default();
+                self.serve_entity(head.group_id, &entity, Ask::AwaitHistory(head), deadline).await
             }
             request::Kind::History(read) => match self.read_events_here(&read).await {
                 Ok(page) => response::Kind::History(page),

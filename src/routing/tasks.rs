@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bristlecone_machine::{reply, standalone};
-use bristlecone_proto::chain::{
-    ActivityStarted, ChainId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted, WorkflowTaskToken, input,
+use bristlecone_proto::entity::{
+    ActivityStarted, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted, WorkflowTaskToken, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::node::{EventPage, QueryDelivery, QueueKey, TaskKind, WorkflowDelivery, deliver};
@@ -106,14 +106,14 @@ impl Cluster {
     /// The worker's mistake, after the task was failed for it.
     pub async fn complete_workflow_task(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         token: WorkflowTaskToken,
         request: RespondWorkflowTaskCompletedRequest,
         deadline: Instant,
     ) -> Result<RespondWorkflowTaskCompletedResponse> {
         let complete =
-            bristlecone_proto::chain::CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
-        let completed = match self.call(chain, input::Kind::CompleteWorkflowTask(complete), deadline).await? {
+            bristlecone_proto::entity::CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
+        let completed = match self.call(entity, input::Kind::CompleteWorkflowTask(complete), deadline).await? {
             ReplyKind::WorkflowTaskCompleted(completed) => completed,
             other => return Err(nonsense(&other)),
         };
@@ -122,7 +122,7 @@ impl Cluster {
         }
         let workflow_task = match completed.next {
             Some(started) => {
-                let mut task = self.workflow_task_with_events(chain, started, deadline).await?;
+                let mut task = self.workflow_task_with_events(entity, started, deadline).await?;
                 task.queries = completed.next_queries;
                 Some(task)
             }
@@ -130,7 +130,7 @@ impl Cluster {
         };
         let mut activity_tasks = Vec::with_capacity(completed.eager_activities.len());
         for started in completed.eager_activities {
-            let started = self.with_scheduled(chain, started, deadline).await?;
+            let started = self.with_scheduled(entity, started, deadline).await?;
             activity_tasks.push(self.activity_task(started));
         }
         Ok(RespondWorkflowTaskCompletedResponse {
@@ -143,12 +143,12 @@ impl Cluster {
     /// What the activity was scheduled with is read when it goes with an answer for the second time.
     async fn with_scheduled(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         started: ActivityStarted,
         deadline: Instant,
     ) -> Result<ActivityStarted> {
         let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else { return Ok(started) };
-        let scheduled = match self.read_event(chain, &token.run_id, token.scheduled_event_id, deadline).await? {
+        let scheduled = match self.read_event(entity, &token.run_id, token.scheduled_event_id, deadline).await? {
             Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => Some(scheduled),
             _ => None,
         };
@@ -158,11 +158,11 @@ impl Cluster {
     /// `StartWorkflowExecution`; an eager workflow task comes with its history.
     pub async fn start_workflow(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: StartWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<StartWorkflowExecutionResponse> {
-        match self.call(chain, input::Kind::Start(request.into()), deadline).await? {
+        match self.call(entity, input::Kind::Start(request.into()), deadline).await? {
             ReplyKind::Start(mut response) => {
                 // The core knows what the token says; only the edge can seal it.
                 if let Some(task) = &mut response.eager_workflow_task {
@@ -177,16 +177,16 @@ impl Cluster {
 
     async fn workflow_task_with_events(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         started: WorkflowTaskStarted,
         deadline: Instant,
     ) -> Result<PollWorkflowTaskQueueResponse> {
         let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
         let (first, end) = (started.first_event_id, started.next_event_id);
-        let events = self.read_events(chain, &run_id, first, end, PAGE_EVENTS, false, deadline).await?;
+        let events = self.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?;
         let delivery =
             WorkflowDelivery { started: Some(started.into()), events: Some(events), ..WorkflowDelivery::default() };
-        self.assemble(chain, delivery)
+        self.assemble(entity, delivery)
     }
 
     fn workflow_task(
@@ -195,23 +195,23 @@ impl Cluster {
         delivery: WorkflowDelivery,
     ) -> Result<PollWorkflowTaskQueueResponse> {
         let token = delivery.started.as_ref().and_then(|started| started.token.as_ref());
-        let chain = ChainId {
+        let entity = EntityId {
             namespace_id: namespace.id.clone(),
             workflow_id: token.map(|token| token.workflow_id.clone()).unwrap_or_default(),
             namespace: namespace.name.clone(),
         };
-        self.assemble(&chain, delivery)
+        self.assemble(&entity, delivery)
     }
 
-    fn assemble(&self, chain: &ChainId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
+    fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let events_max = self.settings_of(&chain.namespace).edge.workflow_task_page_max;
+        let events_max = self.settings_of(&entity.namespace).edge.workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let (history, next_page_token) = self
-            .first_page(chain, &token.run_id, events, page, started.virtual_events)
-            .inspect_err(|rejection| self.quarantine(chain, &rejection.message))?;
+            .first_page(entity, &token.run_id, events, page, started.virtual_events)
+            .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.inner.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: token.run_id }),
@@ -231,11 +231,11 @@ impl Cluster {
     }
 
     /// Quarantines a workflow whose task cannot be built. If the request is lost, the task's next attempt repeats it.
-    fn quarantine(&self, chain: &ChainId, reason: &str) {
+    fn quarantine(&self, entity: &EntityId, reason: &str) {
         const CALL_TIME: Duration = Duration::from_secs(10);
-        let (cluster, chain) = (self.clone(), chain.clone());
+        let (cluster, entity) = (self.clone(), entity.clone());
         let input = input::Kind::Quarantine(Quarantine { reason: reason.to_string() });
-        self.inner.tasks.spawn(async move { drop(cluster.call(&chain, input, Instant::now() + CALL_TIME).await) });
+        self.inner.tasks.spawn(async move { drop(cluster.call(&entity, input, Instant::now() + CALL_TIME).await) });
     }
 
     fn query_task(
@@ -244,14 +244,14 @@ impl Cluster {
         delivery: QueryDelivery,
     ) -> Result<PollWorkflowTaskQueueResponse> {
         let token = delivery.token.unwrap_or_default();
-        let chain = ChainId {
+        let entity = EntityId {
             namespace_id: namespace.id.clone(),
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
         let page = (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).edge.query_task_page_max);
         let (history, next_page_token) =
-            self.first_page(&chain, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
+            self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.inner.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: delivery.run_id }),
@@ -270,7 +270,7 @@ impl Cluster {
     /// the token with which the worker gets the rest. The page ends with the batch that reaches `events_max`.
     fn first_page(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         run_id: &str,
         (first, end): (i64, i64),
         (mut page, events_max): (EventPage, u32),
@@ -295,8 +295,8 @@ impl Cluster {
             next_event_id: page.next_event_id,
             end_event_id: end,
             running: false,
-            namespace_id: chain.namespace_id.clone(),
-            workflow_id: chain.workflow_id.clone(),
+            namespace_id: entity.namespace_id.clone(),
+            workflow_id: entity.workflow_id.clone(),
             virtual_events,
         };
         Ok((History { events }, self.inner.tokens.seal(&token)))
@@ -347,7 +347,7 @@ fn normal_queue(name: String) -> TaskQueue {
     TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() }
 }
 
-pub(super) fn damaged(error: &prost::DecodeError) -> bristlecone_proto::chain::Rejection {
+pub(super) fn damaged(error: &prost::DecodeError) -> bristlecone_proto::entity::Rejection {
     let reason = crate::shard::load::report_undecodable("history", error);
     reply::plain(reply::code::DATA_LOSS, reason)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::chain::Input;
+use bristlecone_proto::entity::Input;
 use bristlecone_proto::node::Undelivered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -28,11 +28,11 @@ impl Cluster {
     }
 
     async fn undo_start(&self, undelivered: Box<Undelivered>) {
-        let Undelivered { chain: Some(chain), undo: Some(Input { kind: Some(undo), .. }), .. } = &*undelivered else {
+        let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = &*undelivered else {
             return;
         };
         let deadline = Instant::now() + UNDO_TIME;
-        while let Err(rejection) = self.call(chain, undo.clone(), deadline).await
+        while let Err(rejection) = self.call(entity, undo.clone(), deadline).await
             && matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
         {
             if Instant::now() + RETRY_PAUSE >= deadline {

@@ -1,8 +1,8 @@
 //! Updates and resets, as their callers see them: outcomes and histories are read where they stand.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{
-    ChainId, HistoryHead, Reset, RunHistory, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, input,
+use bristlecone_proto::entity::{
+    EntityId, HistoryHead, Reset, RunHistory, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -36,57 +36,57 @@ impl Cluster {
     /// a while. The update id must be set: with it the request may be repeated.
     pub async fn update_workflow(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: UpdateWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
-        let status = match self.call_waiting(chain, &input::Kind::Update(request), deadline).await? {
+        let status = match self.call_waiting(entity, &input::Kind::Update(request), deadline).await? {
             ReplyKind::Update(status) => status,
             other => return Err(nonsense(&other)),
         };
-        self.update_response(chain, status, deadline).await
+        self.update_response(entity, status, deadline).await
     }
 
     pub async fn poll_update(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: PollWorkflowExecutionUpdateRequest,
         deadline: Instant,
     ) -> Result<PollWorkflowExecutionUpdateResponse> {
-        let status = match self.call_waiting(chain, &input::Kind::PollUpdate(request), deadline).await? {
+        let status = match self.call_waiting(entity, &input::Kind::PollUpdate(request), deadline).await? {
             ReplyKind::Update(status) => status,
             other => return Err(nonsense(&other)),
         };
         let UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. } =
-            self.update_response(chain, status, deadline).await?;
+            self.update_response(entity, status, deadline).await?;
         Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref })
     }
 
     /// `ExecuteMultiOperation`: a start and an update in one step.
     pub async fn update_with_start(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: UpdateWithStart,
         deadline: Instant,
     ) -> Result<ExecuteMultiOperationResponse> {
         use execute_multi_operation_response::{Response, response};
-        let (start, status) = match self.call_waiting(chain, &input::Kind::UpdateWithStart(request), deadline).await? {
+        let (start, status) = match self.call_waiting(entity, &input::Kind::UpdateWithStart(request), deadline).await? {
             ReplyKind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(update) }) => {
                 (start, update)
             }
             other => return Err(nonsense(&other)),
         };
-        let update = self.update_response(chain, status, deadline).await?;
+        let update = self.update_response(entity, status, deadline).await?;
         let responses = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)]
             .map(|r| Response { response: Some(r) });
         Ok(ExecuteMultiOperationResponse { responses: responses.into() })
     }
 
     /// A call that waits in the leader's memory: one that a leader took with it is asked of the next.
-    async fn call_waiting(&self, chain: &ChainId, input: &input::Kind, deadline: Instant) -> Result<ReplyKind> {
+    async fn call_waiting(&self, entity: &EntityId, input: &input::Kind, deadline: Instant) -> Result<ReplyKind> {
         loop {
             let asked = Instant::now();
-            match self.call(chain, input.clone(), deadline).await {
+            match self.call(entity, input.clone(), deadline).await {
                 Err(rejection)
                     if rejection.code == reply::code::UNAVAILABLE
                         && asked.elapsed() > LEADERLESS_MAX * 2
@@ -98,17 +98,17 @@ impl Cluster {
 
     async fn update_response(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         status: UpdateStatus,
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
         let outcome = match status.outcome {
             None if status.completed_event_id != 0 => {
-                Some(self.read_outcome(chain, &status.run_id, status.completed_event_id, deadline).await?)
+                Some(self.read_outcome(entity, &status.run_id, status.completed_event_id, deadline).await?)
             }
             outcome => outcome,
         };
-        let execution = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: status.run_id };
+        let execution = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: status.run_id };
         Ok(UpdateWorkflowExecutionResponse {
             update_ref: Some(UpdateRef { workflow_execution: Some(execution), update_id: status.update_id }),
             outcome,
@@ -117,8 +117,8 @@ impl Cluster {
         })
     }
 
-    async fn read_outcome(&self, chain: &ChainId, run_id: &str, event_id: i64, deadline: Instant) -> Result<Outcome> {
-        match self.read_event(chain, run_id, event_id, deadline).await? {
+    async fn read_outcome(&self, entity: &EntityId, run_id: &str, event_id: i64, deadline: Instant) -> Result<Outcome> {
+        match self.read_event(entity, run_id, event_id, deadline).await? {
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(completed)) => {
                 Ok(completed.outcome.unwrap_or_default())
             }
@@ -131,14 +131,14 @@ impl Cluster {
     /// is read again.
     pub async fn reset_workflow(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: ResetWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<ResetWorkflowExecutionResponse> {
         for _ in 0..RESETS_MAX {
-            let runs = self.histories(chain, &request, deadline).await?;
+            let runs = self.histories(entity, &request, deadline).await?;
             let reset = Reset { request: Some(request.clone()), runs, ..Reset::default() };
-            match self.call(chain, input::Kind::Reset(reset), deadline).await {
+            match self.call(entity, input::Kind::Reset(reset), deadline).await {
                 Ok(ReplyKind::Reset(response)) => return Ok(response),
                 Ok(other) => return Err(nonsense(&other)),
                 Err(rejection) if rejection.code == reply::code::ABORTED => {}
@@ -149,16 +149,16 @@ impl Cluster {
     }
 
     /// Gives a reset that a chain asks of itself what it needs.
-    pub(super) async fn read_histories(&self, chain: &ChainId, reset: &mut Reset, deadline: Instant) -> Result<()> {
+    pub(super) async fn read_histories(&self, entity: &EntityId, reset: &mut Reset, deadline: Instant) -> Result<()> {
         let request = reset.request.clone().unwrap_or_default();
-        reset.runs = self.histories(chain, &request, deadline).await?;
+        reset.runs = self.histories(entity, &request, deadline).await?;
         Ok(())
     }
 
     /// The history of the run that is meant, and of those as which it was continued.
     async fn histories(
         &self,
-        chain: &ChainId,
+        entity: &EntityId,
         request: &ResetWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<Vec<RunHistory>> {
@@ -171,8 +171,8 @@ impl Cluster {
             }
             // The point may be the workflow task that a worker has just been given.
             let head = HistoryHead { execution: Some(execution.clone()), with_start: true, ..HistoryHead::default() };
-            let end = self.history_end(chain, head, None, deadline).await?;
-            let mut batches = self.whole_history(chain, &end.run_id, end.next_event_id, deadline).await?;
+            let end = self.history_end(entity, head, None, deadline).await?;
+            let mut batches = self.whole_history(entity, &end.run_id, end.next_event_id, deadline).await?;
             if !runs.is_empty() {
                 compute(|| keep_what_was_said(&mut batches));
             }
@@ -191,11 +191,11 @@ impl Cluster {
         Ok(runs)
     }
 
-    async fn whole_history(&self, chain: &ChainId, run_id: &str, end: i64, deadline: Instant) -> Result<Vec<Bytes>> {
+    async fn whole_history(&self, entity: &EntityId, run_id: &str, end: i64, deadline: Instant) -> Result<Vec<Bytes>> {
         let mut batches = Vec::new();
         let mut first = 1;
         while first != 0 && first < end {
-            let page = self.read_events(chain, run_id, first, end, PAGE_EVENTS, false, deadline).await?;
+            let page = self.read_events(entity, run_id, first, end, PAGE_EVENTS, false, deadline).await?;
             batches.extend(page.batches);
             first = page.next_event_id;
         }

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::{self as machine, Chain};
-use bristlecone_proto::chain::{ChainId, Purge, Wake, input};
+use bristlecone_machine::{self as machine, Entity};
+use bristlecone_proto::entity::{EntityId, Purge, Wake, input};
 use bristlecone_proto::node::QueueKey;
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
@@ -22,10 +22,10 @@ use super::backlog::{Backlog, Refill};
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
 use super::erase::Erasure;
-use super::live::{Chains, Entry, Live};
+use super::live::{Entities, Entry, Live};
 use super::load::{self, LoadError};
 use super::mailbox::{Answer, Body, Lane, Mail, Mailbox, QueryNews, Respond};
-use super::memory::{LOADED_BYTES_MAX, ShardMemory, weigh_chain, weigh_run};
+use super::memory::{LOADED_BYTES_MAX, ShardMemory, weigh_entity, weigh_run};
 use super::mend::Mend;
 use super::outbox::Outbox;
 use super::quarantine::{Faults, Quarantined, Recount};
@@ -38,7 +38,7 @@ use super::sizes::SizeWarnings;
 use super::start_rate::{self, StartRate};
 use super::status::Monitor;
 use super::updates::UpdateWaits;
-use super::{CallError, ChainKey, Surroundings};
+use super::{CallError, EntityKey, Surroundings};
 use crate::memory::Charge;
 
 /// Inputs taken from each lane for one batch.
@@ -78,24 +78,24 @@ pub enum Over {
 #[derive(Debug)]
 pub enum Event {
     /// What was fetched, what was left for another task because memory is limited, and the charge for the former.
-    Loaded(Vec<(ChainKey, Result<Loaded, bristlecone_storage::state::Error>)>, Vec<Fetch>, Charge),
+    Loaded(Vec<(EntityKey, Result<Loaded, bristlecone_storage::state::Error>)>, Vec<Fetch>, Charge),
     Deadlines(Result<deadlines::Found, bristlecone_storage::state::Error>),
     /// Runs whose retention is over, and how long it took to look for them.
     Expired(Result<Swept, bristlecone_storage::state::Error>, Duration),
     Refill(Refill, Result<(), bristlecone_storage::state::Error>),
     /// The metadata read barrier that an entity's messages wait for has passed, or failed.
-    Barrier(ChainKey, bool),
+    Barrier(EntityKey, bool),
     /// The same for the barrier before a retention sweep.
     SweepBarrier(bool),
-    Erasure(ChainKey, Result<Box<Erasure>, bristlecone_storage::state::Error>),
+    Erasure(EntityKey, Result<Box<Erasure>, bristlecone_storage::state::Error>),
     Quarantined(Result<Quarantined, bristlecone_storage::state::Error>),
 }
 
 /// Rows to be fetched: of a chain, or (with `runs`) of further runs of one that is in memory.
 #[derive(Debug)]
 pub struct Fetch {
-    pub key: ChainKey,
-    pub chain: ChainId,
+    pub key: EntityKey,
+    pub entity: EntityId,
     pub runs: Option<Vec<String>>,
     /// A run that is fetched together with the chain.
     pub also: Option<String>,
@@ -104,7 +104,7 @@ pub struct Fetch {
 /// What was fetched: runs with their first events.
 #[derive(Debug)]
 pub struct Loaded {
-    chain: Option<Chain>,
+    entity: Option<Entity>,
     runs: Vec<(String, Option<(machine::Run, WrittenHistory)>)>,
     faults: Faults,
     /// In memory.
@@ -124,7 +124,7 @@ pub struct Actor {
     pub time: ShardTime,
     /// By the wall clock: this node led at that time or later.
     pub led_at: UnixNanos,
-    pub chains: Chains,
+    pub entities: Entities,
     pub memory: ShardMemory,
     pub fetches: Vec<Fetch>,
     /// Inputs whose chains were in memory when they were taken.
@@ -255,14 +255,14 @@ impl Actor {
     /// Whether a step is certain to take no more than a few milliseconds. Its cost follows from the sizes of its input
     /// and its entity, except for a schedule: a small spec can need a long search.
     fn is_short(&mut self, mail: &Mail) -> bool {
-        let Some(live) = self.chains.loaded(&ChainKey::of(&mail.chain)) else { return true };
+        let Some(live) = self.entities.loaded(&EntityKey::of(&mail.entity)) else { return true };
         let is_small_input = match &mail.body {
             Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::CreateSchedule(_))) => false,
             Body::Input { respond: Respond::To(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
             Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
             _ => true,
         };
-        is_small_input && live.chain.schedule.is_none() && live.weight.bytes() <= SHORT_ENTITY_BYTES
+        is_small_input && live.entity.schedule.is_none() && live.weight.bytes() <= SHORT_ENTITY_BYTES
     }
 
     /// Takes the outbox rows that may be sent now.
@@ -351,11 +351,11 @@ impl Actor {
         if let Body::Mend { slot, mend, respond } = mail.body {
             return self.mends.push_back((slot, mend, respond));
         }
-        let key = ChainKey::of(&mail.chain);
+        let key = EntityKey::of(&mail.entity);
         if !self.slots.contains(&key.slot()) {
             return refuse(mail, CallError::WrongShard);
         }
-        match self.chains.get(&key) {
+        match self.entities.get(&key) {
             Some(Entry { waiting: Some(waiting), .. }) if waiting.len() < WAITING_MAX || comes_once(&mail.body) => {
                 waiting.push_back(mail);
             }
@@ -368,16 +368,16 @@ impl Actor {
         }
     }
 
-    fn admit_first(&mut self, key: ChainKey, mail: Mail, is_surely_empty: &mut Probe<'_>) {
+    fn admit_first(&mut self, key: EntityKey, mail: Mail, is_surely_empty: &mut Probe<'_>) {
         let also = explicit_run(&mail.body);
         // Most starts are of workflows that nobody has heard of: they need no reader task.
-        if also.is_none() && is_surely_empty(&keys::chain_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
-            let live = Some(Box::new(Live::new(Chain::new(mail.chain.clone()))));
-            self.chains.insert(key, Entry { live, waiting: None });
+        if also.is_none() && is_surely_empty(&keys::entity_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
+            let live = Some(Box::new(Live::new(Entity::new(mail.entity.clone()))));
+            self.entities.insert(key, Entry { live, waiting: None });
             self.ready.push_back(mail);
         } else {
-            self.fetches.push(Fetch { key: key.clone(), chain: mail.chain.clone(), runs: None, also });
-            self.chains.insert(key, Entry { live: None, waiting: Some(VecDeque::from([mail])) });
+            self.fetches.push(Fetch { key: key.clone(), entity: mail.entity.clone(), runs: None, also });
+            self.entities.insert(key, Entry { live: None, waiting: Some(VecDeque::from([mail])) });
         }
     }
 
@@ -430,8 +430,8 @@ impl Actor {
                 let pause = if found.next.is_none() { rest } else { retention::AGAIN };
                 self.sweep_after = found.next;
                 self.sweep_at = Some(Instant::now() + pause);
-                for Expired { chain, run_id } in found.expired {
-                    self.admit(Mail::unanswered(chain, input::Kind::Purge(Purge { run_id })));
+                for Expired { entity, run_id } in found.expired {
+                    self.admit(Mail::unanswered(entity, input::Kind::Purge(Purge { run_id })));
                 }
             }
             Event::Refill(refill, read) => {
@@ -449,15 +449,15 @@ impl Actor {
 
     fn take_loaded(
         &mut self,
-        key: &ChainKey,
+        key: &EntityKey,
         loaded: Result<Loaded, bristlecone_storage::state::Error>,
     ) -> Result<(), Over> {
-        let Some(entry) = self.chains.get(key) else { return Ok(()) };
+        let Some(entry) = self.entities.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         match loaded {
-            Ok(Loaded { chain, runs, faults, bytes }) => {
-                if let Some(chain) = chain {
-                    entry.live = Some(Box::new(Live::new(chain)));
+            Ok(Loaded { entity, runs, faults, bytes }) => {
+                if let Some(entity) = entity {
+                    entry.live = Some(Box::new(Live::new(entity)));
                 }
                 let mut read = Vec::new();
                 if let Some(live) = entry.live.as_deref_mut() {
@@ -466,7 +466,7 @@ impl Actor {
                     for (run_id, run) in runs {
                         match run {
                             Some((run, first)) => {
-                                live.chain.runs.insert(run_id, Arc::new(run));
+                                live.entity.runs.insert(run_id, Arc::new(run));
                                 read.push(first);
                             }
                             None => {
@@ -474,11 +474,11 @@ impl Actor {
                             }
                         }
                     }
-                    let soft = machine::deadline(&live.chain).soft;
+                    let soft = machine::deadline(&live.entity).soft;
                     self.deadlines.set_soft(key, soft);
                 }
                 for first in read {
-                    self.chains.push_recent(key, first);
+                    self.entities.push_recent(key, first);
                 }
                 self.reweigh(key, bytes, 0);
             }
@@ -499,12 +499,12 @@ impl Actor {
         let due = if has_room { self.deadlines.due(now, &self.ready.deferred()) } else { Vec::new() };
         self.waking += due.len();
         for key in due {
-            let chain = ChainId {
+            let entity = EntityId {
                 namespace_id: key.namespace_id().to_string(),
                 workflow_id: key.workflow_id().to_string(),
                 namespace: String::new(),
             };
-            self.admit(Mail::unanswered(chain, input::Kind::Wake(Wake {})));
+            self.admit(Mail::unanswered(entity, input::Kind::Wake(Wake {})));
         }
         if let Some(scan) = self.deadlines.next_scan(now) {
             self.read_rows(move |store| Event::Deadlines(scan.read(store)));
@@ -586,8 +586,8 @@ impl Actor {
         for id in expired.off_sticky {
             self.offer_off_sticky(id);
         }
-        for (query_id, chain, queue) in expired.untaken {
-            let asking = ask_for_polls(Arc::clone(&self.around), self.mailbox.clone(), chain, query_id, queue);
+        for (query_id, entity, queue) in expired.untaken {
+            let asking = ask_for_polls(Arc::clone(&self.around), self.mailbox.clone(), entity, query_id, queue);
             self.around.tasks.spawn(asking);
         }
         self.expire_updates(now);
@@ -595,14 +595,14 @@ impl Actor {
 }
 
 /// Asks the broker of a query's queue whether anybody polls it: the query's caller is better told than kept waiting.
-async fn ask_for_polls(around: Arc<Surroundings>, mailbox: Mailbox, chain: ChainId, query_id: u64, queue: QueueKey) {
+async fn ask_for_polls(around: Arc<Surroundings>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
     let Some(cluster) = around.cluster.get() else { return };
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
     let described = cluster.describe_queue(&queue.namespace_id, &queue.name, queue.kind(), by).await;
     if described.is_ok_and(|described| !described.polled_lately) {
         // A shard that is too busy lets the query time out.
         drop(mailbox.push(Mail {
-            chain,
+            entity,
             body: Body::OfQuery { query_id, news: QueryNews::NotPolled },
             deadline: None,
         }));
@@ -623,22 +623,22 @@ fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge) -
     Event::Loaded(all, fetches.collect(), charge)
 }
 
-fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, bristlecone_storage::state::Error>) {
-    let Fetch { key, chain, runs, also } = fetch;
-    let loaded = match fetch_rows(store, key.slot(), &chain, runs, also) {
+fn fetch(store: &dyn StateStore, fetch: Fetch) -> (EntityKey, Result<Loaded, bristlecone_storage::state::Error>) {
+    let Fetch { key, entity, runs, also } = fetch;
+    let loaded = match fetch_rows(store, key.slot(), &entity, runs, also) {
         Ok(loaded) => Ok(loaded),
         Err(LoadError::Store(error)) => Err(error),
         // Only the entity's own row is kept: enough to quarantine and delete it.
-        Err(LoadError::Damaged(reason)) => load::record(store, key.slot(), &chain).map(|record| Loaded {
-            chain: Some(Chain { record, ..Chain::new(chain) }),
+        Err(LoadError::Damaged(reason)) => load::record(store, key.slot(), &entity).map(|record| Loaded {
+            entity: Some(Entity { record, ..Entity::new(entity) }),
             runs: Vec::new(),
             faults: Faults::corrupt(reason),
             bytes: 0,
         }),
     };
     let loaded = loaded.and_then(|mut loaded| {
-        if let Some(chain) = &loaded.chain {
-            loaded.faults.look_up_index(store, key.slot(), chain)?;
+        if let Some(entity) = &loaded.entity {
+            loaded.faults.look_up_index(store, key.slot(), entity)?;
         }
         Ok(loaded)
     });
@@ -648,21 +648,21 @@ fn fetch(store: &dyn StateStore, fetch: Fetch) -> (ChainKey, Result<Loaded, bris
 fn fetch_rows(
     store: &dyn StateStore,
     slot: Slot,
-    id: &ChainId,
+    id: &EntityId,
     runs: Option<Vec<String>>,
     also: Option<String>,
 ) -> Result<Loaded, LoadError> {
-    let (chain, run_ids) = match runs {
+    let (entity, run_ids) = match runs {
         Some(runs) => (None, runs),
         None => {
-            let chain = load::chain(store, slot, id)?;
-            let current = chain.record.as_ref().map(|record| record.current_run_id.clone());
+            let entity = load::entity(store, slot, id)?;
+            let current = entity.record.as_ref().map(|record| record.current_run_id.clone());
             let mut run_ids: Vec<String> = current.into_iter().filter(|run| !run.is_empty()).collect();
             run_ids.extend(also.filter(|run| !run.is_empty() && !run_ids.contains(run)));
-            (Some(chain), run_ids)
+            (Some(entity), run_ids)
         }
     };
-    let current = chain.as_ref().and_then(|chain| chain.record.as_ref()).map(|record| &record.current_run_id);
+    let current = entity.as_ref().and_then(|entity| entity.record.as_ref()).map(|record| &record.current_run_id);
     let (mut runs, mut faults) = (Vec::with_capacity(run_ids.len()), Faults::default());
     for run_id in run_ids {
         let is_current = current == Some(&run_id);
@@ -678,8 +678,8 @@ fn fetch_rows(
         runs.push((run_id, run));
     }
     let run_bytes = runs.iter().filter_map(|(_, run)| run.as_ref()).map(|(run, _)| weigh_run(run));
-    let bytes = chain.as_ref().map_or(0, weigh_chain) + run_bytes.sum::<usize>();
-    Ok(Loaded { chain, runs, faults, bytes })
+    let bytes = entity.as_ref().map_or(0, weigh_entity) + run_bytes.sum::<usize>();
+    Ok(Loaded { entity, runs, faults, bytes })
 }
 
 /// Nobody repeats a wake, or the answer to a message that the chain sent: they are never refused.

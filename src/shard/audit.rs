@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::{listing_of_run, listing_of_schedule};
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::ListingFaults;
 use bristlecone_proto::record::{Head, Visibility};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, RunRow, Slot, slot_of};
+use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, slot_of};
 use bristlecone_storage::state::{Direction, Error, Read};
 use bytes::Bytes;
 use prost::Message;
@@ -56,8 +56,8 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
     let mut auditor =
         Auditor { rows, slot, namespaces, only, faults: ListingFaults::default(), suspects: BTreeMap::new() };
     let mut counts = BTreeMap::new();
-    for chain in auditor.schedules()? {
-        auditor.check_schedule(&chain, &mut counts)?;
+    for entity in auditor.schedules()? {
+        auditor.check_schedule(&entity, &mut counts)?;
     }
     for run_id in auditor.runs()? {
         auditor.check_run(&run_id, &mut counts)?;
@@ -78,23 +78,23 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
 }
 
 /// What a listing has to show of a run or schedule; `None` when there is none of this chain.
-pub fn expected(rows: &dyn Read, slot: Slot, chain: &ChainId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
-    if let Some((run, _)) = load::run_in_any_namespace(rows, slot, chain, run_id)? {
+pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
+    if let Some((run, _)) = load::run_in_any_namespace(rows, slot, entity, run_id)? {
         let is_owned = match run.head.namespace_id.as_str() {
-            "" => owns(rows, slot, chain, run_id)?,
-            owner => owner == chain.namespace_id,
+            "" => owns(rows, slot, entity, run_id)?,
+            owner => owner == entity.namespace_id,
         };
-        return Ok(is_owned.then(|| listing_of_run(chain, &run)));
+        return Ok(is_owned.then(|| listing_of_run(entity, &run)));
     }
-    let schedule = load::chain(rows, slot, chain)?.schedule;
+    let schedule = load::entity(rows, slot, entity)?.schedule;
     let schedule = schedule.filter(|schedule| schedule.definition.run_id == run_id);
-    Ok(schedule.map(|schedule| listing_of_schedule(chain, &schedule)))
+    Ok(schedule.map(|schedule| listing_of_schedule(entity, &schedule)))
 }
 
 /// Whether a run that began with this chain's workflow id is one of the chain's, and not of another namespace.
-fn owns(rows: &dyn Read, slot: Slot, chain: &ChainId, run_id: &str) -> Result<bool, Error> {
-    let row = Key::chain(&chain.namespace_id, &chain.workflow_id, ChainRow::Record).encode(slot);
-    Ok(rows.get(&row)?.is_some() || record(rows, slot, &chain.namespace_id, run_id)?.is_some())
+fn owns(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<bool, Error> {
+    let row = Key::entity(&entity.namespace_id, &entity.workflow_id, EntityRow::Record).encode(slot);
+    Ok(rows.get(&row)?.is_some() || record(rows, slot, &entity.namespace_id, run_id)?.is_some())
 }
 
 /// What listings show of a run.
@@ -169,26 +169,26 @@ impl<'a> Auditor<'a> {
         Ok(runs)
     }
 
-    fn schedules(&self) -> Result<Vec<ChainId>, Error> {
-        let mut chains = Vec::new();
+    fn schedules(&self) -> Result<Vec<EntityId>, Error> {
+        let mut entities = Vec::new();
         for namespace_id in self.wanted() {
-            let range = keys::chains_of_namespace(self.slot, namespace_id);
+            let range = keys::entities_of_namespace(self.slot, namespace_id);
             self.rows.scan(&range, Direction::Forward, &mut |key, _| {
-                if let Ok((_, Key::Chain { workflow, row: ChainRow::Schedule, .. })) = Key::parse(key) {
-                    chains.push(chain_id(namespace_id, &workflow));
+                if let Ok((_, Key::Entity { workflow, row: EntityRow::Schedule, .. })) = Key::parse(key) {
+                    entities.push(entity_id(namespace_id, &workflow));
                 }
                 ControlFlow::Continue(())
             })?;
         }
-        Ok(chains)
+        Ok(entities)
     }
 
-    fn check_schedule(&mut self, chain: &ChainId, counts: &mut Counts) -> Result<(), Error> {
-        match load::chain(self.rows, self.slot, chain) {
+    fn check_schedule(&mut self, entity: &EntityId, counts: &mut Counts) -> Result<(), Error> {
+        match load::entity(self.rows, self.slot, entity) {
             Ok(loaded) => {
                 if let Some(schedule) = loaded.schedule {
-                    let listed = listing_of_schedule(chain, &schedule);
-                    self.check_listed(chain, &listed, counts)?;
+                    let listed = listing_of_schedule(entity, &schedule);
+                    self.check_listed(entity, &listed, counts)?;
                 }
                 Ok(())
             }
@@ -201,15 +201,15 @@ impl<'a> Auditor<'a> {
     }
 
     fn check_run(&mut self, run_id: &str, counts: &mut Counts) -> Result<(), Error> {
-        let Some(chain) = self.owner(run_id)? else {
+        let Some(entity) = self.owner(run_id)? else {
             self.faults.unreadable += u64::from(self.only.is_empty());
             return Ok(());
         };
-        if !self.only.is_empty() && chain.namespace_id != self.only {
+        if !self.only.is_empty() && entity.namespace_id != self.only {
             return Ok(());
         }
-        match load::run_in_any_namespace(self.rows, self.slot, &chain, run_id) {
-            Ok(Some((run, _))) => self.check_listed(&chain, &listing_of_run(&chain, &run), counts),
+        match load::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
+            Ok(Some((run, _))) => self.check_listed(&entity, &listing_of_run(&entity, &run), counts),
             Err(LoadError::Store(error)) => Err(error),
             Ok(None) | Err(LoadError::Damaged(_)) => {
                 self.faults.unreadable += 1;
@@ -219,7 +219,7 @@ impl<'a> Auditor<'a> {
     }
 
     /// The chain that a run is one of.
-    fn owner(&self, run_id: &str) -> Result<Option<ChainId>, Error> {
+    fn owner(&self, run_id: &str) -> Result<Option<EntityId>, Error> {
         let Some(first) = self.rows.get(&Key::history(run_id, 1).encode(self.slot))? else { return Ok(None) };
         let first = History::decode(first).ok().and_then(|history| history.events.into_iter().next());
         let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
@@ -230,11 +230,11 @@ impl<'a> Auditor<'a> {
         let workflow_id = started.workflow_id;
         let head = self.rows.get(&Key::run(run_id, RunRow::Head).encode(self.slot))?;
         if let Some(head) = head.and_then(|head| Head::decode(head).ok()).filter(|head| !head.namespace_id.is_empty()) {
-            return Ok(Some(chain_id(&head.namespace_id, &workflow_id)));
+            return Ok(Some(entity_id(&head.namespace_id, &workflow_id)));
         }
         let mut owners = Vec::new();
         for namespace_id in self.namespaces.iter().filter(|id| slot_of(id, &workflow_id) == self.slot) {
-            if owns(self.rows, self.slot, &chain_id(namespace_id, &workflow_id), run_id)? {
+            if owns(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), run_id)? {
                 owners.push(namespace_id);
             }
         }
@@ -247,12 +247,12 @@ impl<'a> Auditor<'a> {
             let mut listing = listing.into_iter();
             owners.retain(|_| listing.next().unwrap_or(false));
         }
-        Ok(owners.first().map(|namespace_id| chain_id(namespace_id, &workflow_id)))
+        Ok(owners.first().map(|namespace_id| entity_id(namespace_id, &workflow_id)))
     }
 
     /// Holds the rows of a run or schedule against what they should be.
-    fn check_listed(&mut self, chain: &ChainId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
-        let ChainId { namespace_id, workflow_id, .. } = chain;
+    fn check_listed(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
+        let EntityId { namespace_id, workflow_id, .. } = entity;
         self.faults.checked += 1;
         count(counts, self.slot, namespace_id, listed);
         let stored = record(self.rows, self.slot, namespace_id, &listed.run_id)?;
@@ -288,7 +288,7 @@ impl<'a> Auditor<'a> {
             ControlFlow::Continue(())
         })?;
         for (workflow_id, run_id) in records {
-            match expected(self.rows, self.slot, &chain_id(namespace_id, &workflow_id), &run_id) {
+            match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), &run_id) {
                 Ok(Some(_)) | Err(LoadError::Damaged(_)) => {}
                 Ok(None) => {
                     self.faults.superfluous += 1;
@@ -346,6 +346,6 @@ impl<'a> Auditor<'a> {
     }
 }
 
-fn chain_id(namespace_id: &str, workflow_id: &str) -> ChainId {
-    ChainId { namespace_id: namespace_id.to_owned(), workflow_id: workflow_id.to_owned(), namespace: String::new() }
+fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
+    EntityId { namespace_id: namespace_id.to_owned(), workflow_id: workflow_id.to_owned(), namespace: String::new() }
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use bristlecone_machine::row::TaskKey;
 use bristlecone_machine::stamp::{UnixNanos, timestamp};
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use bristlecone_proto::record;
 use tokio::time::Instant;
@@ -290,7 +290,7 @@ impl Place {
 fn offered(namespace_id: &str, priority: u8, place: &Place, task: &record::Task) -> OfferedTask {
     let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
     OfferedTask {
-        chain: Some(ChainId { namespace_id, workflow_id, namespace: String::new() }),
+        entity: Some(EntityId { namespace_id, workflow_id, namespace: String::new() }),
         run_id: place.run_id.to_string(),
         scheduled_event_id: place.event,
         attempt: task.attempt,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::{
-    ActivityStarted, ChainId, Harden, Input, Poll, Quarantine, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
+use bristlecone_proto::entity::{
+    ActivityStarted, EntityId, Harden, Input, Poll, Quarantine, Reply, UndoActivityStart, UndoWorkflowTaskStart, input,
 };
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Deliver, EventPage, OfferedTask, QueryDelivery, WorkflowDelivery, deliver};
@@ -21,7 +21,7 @@ use super::history::{EventReader, ReadError, Wanted, find_event};
 use super::load::report_undecodable;
 use super::mailbox::{Answer, Body, Claim, Mail};
 use super::tally::Tally;
-use super::{CallError, ChainKey, Surroundings, outbox};
+use super::{CallError, EntityKey, Surroundings, outbox};
 
 /// Events of the first page that a worker gets with its task.
 pub const PAGE_EVENTS: i64 = 256;
@@ -35,11 +35,11 @@ pub struct Pending {
     releases: Vec<Release>,
     /// Chains that the batch changes: they stay in memory until it is applied, because the rows are
     /// older than what was decided.
-    pub touched: Vec<ChainKey>,
+    pub touched: Vec<EntityKey>,
     /// Chains whose histories grew.
-    pub grown: Vec<ChainKey>,
+    pub grown: Vec<EntityKey>,
     /// Outbox rows that were removed: sender, sequence, receiver.
-    pub forgets: Vec<(ChainId, u64, ChainId)>,
+    pub forgets: Vec<(EntityId, u64, EntityId)>,
     pub tally: Tally,
     /// The meta index that a fence commits; 0 if the batch has none.
     pub meta_index: u64,
@@ -120,7 +120,7 @@ impl Actor {
                 self.led_at = asked_at;
                 tally.publish();
                 for key in touched {
-                    if let Some(live) = self.chains.loaded(&key) {
+                    if let Some(live) = self.entities.loaded(&key) {
                         live.applied();
                     }
                 }
@@ -182,7 +182,7 @@ impl Actor {
         }
     }
 
-    fn let_go(&mut self, releases: Vec<Release>, grown: Vec<ChainKey>, forgets: Vec<(ChainId, u64, ChainId)>) {
+    fn let_go(&mut self, releases: Vec<Release>, grown: Vec<EntityKey>, forgets: Vec<(EntityId, u64, EntityId)>) {
         for release in releases {
             match release {
                 // A caller that is gone needs no answer.
@@ -204,7 +204,7 @@ impl Actor {
     pub fn pursue(&mut self) {
         self.pursue_backlog();
         for (sender, sequence, send) in self.take_sends() {
-            let sender = ChainId {
+            let sender = EntityId {
                 namespace_id: sender.namespace_id().to_string(),
                 workflow_id: sender.workflow_id().to_string(),
                 namespace: String::new(),
@@ -221,12 +221,12 @@ impl Actor {
     }
 
     /// Readers whose run has grown look again, with the next batch.
-    fn wake_readers(&mut self, grown: Vec<ChainKey>) {
+    fn wake_readers(&mut self, grown: Vec<EntityKey>) {
         for key in grown {
-            for waiter in self.chains.take_waiters(&key) {
-                let chain = waiter.head.chain.clone().unwrap_or_default();
+            for waiter in self.entities.take_waiters(&key) {
+                let entity = waiter.head.entity.clone().unwrap_or_default();
                 let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
-                self.ready.push_back(Mail { chain, body, deadline: Some(waiter.deadline) });
+                self.ready.push_back(Mail { entity, body, deadline: Some(waiter.deadline) });
             }
         }
     }
@@ -234,10 +234,10 @@ impl Actor {
     // ---------------------------------------------------------------- deliveries
 
     /// Adds the events that the task needs when they were written lately.
-    pub fn with_events_at_hand(&mut self, key: &ChainKey, mut delivery: Delivery) -> Delivery {
+    pub fn with_events_at_hand(&mut self, key: &EntityKey, mut delivery: Delivery) -> Delivery {
         let Some(wanted) = delivery.wanted() else { return delivery };
         let page = self
-            .chains
+            .entities
             .loaded(key)
             .and_then(|live| live.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
         if let Some((batches, next_event_id)) = page {
@@ -258,11 +258,11 @@ impl Actor {
     fn deliver(&self, task: OfferedTask, poll: &Poll, advice: (i64, i32), delivery: Option<Delivery>) {
         let Some(mut delivery) = delivery else { return };
         let ((backlog_count_hint, poller_delta), to) = (advice, poll.node_id);
-        let chain = task.chain.unwrap_or_default();
+        let entity = task.entity.unwrap_or_default();
         let undo = delivery.undo(&poll.request_id);
         let envelope = Deliver {
             poll_id: poll.poll_id,
-            chain: Some(chain.clone()),
+            entity: Some(entity.clone()),
             undo,
             group_id: self.group.id(),
             backlog_count_hint,
@@ -278,7 +278,7 @@ impl Actor {
                 let starting = queues.begin_start();
                 self.around.tasks.spawn(async move {
                     let _starting = starting;
-                    let Some(page) = read(&around, ChainKey::of(&chain).slot(), wanted).await else {
+                    let Some(page) = read(&around, EntityKey::of(&entity).slot(), wanted).await else {
                         return tracing::error!("the events of a task cannot be read; it will time out");
                     };
                     match delivery.add_events(page) {
@@ -287,7 +287,7 @@ impl Actor {
                         }
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {
-                            drop(mailbox.push(Mail::unanswered(chain, input::Kind::Quarantine(Quarantine { reason }))));
+                            drop(mailbox.push(Mail::unanswered(entity, input::Kind::Quarantine(Quarantine { reason }))));
                         }
                     }
                 });
@@ -306,7 +306,7 @@ impl Actor {
         for query in self.queries.drain() {
             drop(query.respond.send(Err(CallError::Unknown)));
         }
-        for (_, entry) in self.chains.drain() {
+        for (_, entry) in self.entities.drain() {
             for mail in entry.waiting.into_iter().flatten() {
                 refuse(mail, CallError::NotLeader { hint: None });
             }
@@ -325,7 +325,7 @@ impl Actor {
 
     /// Makes soft starts durable, so that the next leader finds them.
     pub fn harden_all(&mut self) {
-        for (run_id, id) in self.chains.soft_starts() {
+        for (run_id, id) in self.entities.soft_starts() {
             // The remaining starts are recovered from their task tokens, as after a crash.
             if self.is_batch_full() {
                 break;

@@ -16,7 +16,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 
-use super::ChainKey;
+use super::EntityKey;
 use crate::memory::CacheShare;
 use near::{Near, Row};
 
@@ -37,8 +37,8 @@ pub struct Deadlines {
     /// The earliest row of each slot that is due at or after the horizon.
     far: BTreeMap<Slot, UnixNanos>,
     horizon: UnixNanos,
-    soft: BTreeSet<(UnixNanos, ChainKey)>,
-    soft_of: HashMap<ChainKey, UnixNanos>,
+    soft: BTreeSet<(UnixNanos, EntityKey)>,
+    soft_of: HashMap<EntityKey, UnixNanos>,
     share: CacheShare,
     is_scanning: bool,
 }
@@ -75,37 +75,37 @@ impl Deadlines {
     }
 
     /// A row was written or removed by the batch that is being built.
-    pub fn row(&mut self, slot: Slot, chain: &ChainKey, due: UnixNanos, armed: bool) {
+    pub fn row(&mut self, slot: Slot, entity: &EntityKey, due: UnixNanos, armed: bool) {
         if due >= self.horizon {
             if armed {
                 let earliest = self.far.entry(slot).or_insert(due);
                 *earliest = due.min(*earliest);
             }
         } else if armed {
-            self.near.insert((due, chain.clone()));
+            self.near.insert((due, entity.clone()));
         } else {
-            self.near.remove(&(due, chain.clone()));
+            self.near.remove(&(due, entity.clone()));
         }
     }
 
     /// The chain's soft state wants to be looked at by then, or no more.
-    pub fn set_soft(&mut self, chain: &ChainKey, due: Option<UnixNanos>) {
-        if let Some(before) = self.soft_of.get(chain).copied() {
+    pub fn set_soft(&mut self, entity: &EntityKey, due: Option<UnixNanos>) {
+        if let Some(before) = self.soft_of.get(entity).copied() {
             if Some(before) == due {
                 return;
             }
-            self.soft_of.remove(chain);
-            self.soft.remove(&(before, chain.clone()));
+            self.soft_of.remove(entity);
+            self.soft.remove(&(before, entity.clone()));
         }
         if let Some(due) = due {
-            self.soft_of.insert(chain.clone(), due);
-            self.soft.insert((due, chain.clone()));
+            self.soft_of.insert(entity.clone(), due);
+            self.soft.insert((due, entity.clone()));
         }
     }
 
     /// A wake of the chain failed: it is to be woken again then.
-    pub fn again(&mut self, chain: &ChainKey, due: UnixNanos) {
-        self.retries.insert((due, chain.clone()));
+    pub fn again(&mut self, entity: &EntityKey, due: UnixNanos) {
+        self.retries.insert((due, entity.clone()));
     }
 
     /// When [`Deadlines::due`] has something to say next, or [`Deadlines::next_scan`] has evicted rows to read.
@@ -119,14 +119,14 @@ impl Deadlines {
     /// Takes the chains that are due; the oldest first, a bounded number at once.
     ///
     /// A taken row is not named again until it is written again. Rows of the `skipped` namespaces (by id) stay.
-    pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<ChainKey> {
-        let mut chains = BTreeSet::new();
+    pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<EntityKey> {
+        let mut entities = BTreeSet::new();
         let mut all = Vec::new();
         for set in self.sets() {
             let due = set.iter().take_while(|(due, _)| *due <= now).take(SCANNED_MAX);
-            let wanted = due.filter(|(_, chain)| !skipped.contains(&chain.namespace_id()));
-            let taken: Vec<_> = wanted.take(WAKES_MAX - chains.len()).cloned().collect();
-            chains.extend(taken.iter().map(|(_, chain)| chain.clone()));
+            let wanted = due.filter(|(_, entity)| !skipped.contains(&entity.namespace_id()));
+            let taken: Vec<_> = wanted.take(WAKES_MAX - entities.len()).cloned().collect();
+            entities.extend(taken.iter().map(|(_, entity)| entity.clone()));
             all.extend(taken);
         }
         for row in &all {
@@ -134,10 +134,10 @@ impl Deadlines {
             self.retries.remove(row);
             self.soft.remove(row);
         }
-        for chain in &chains {
-            self.soft_of.remove(chain);
+        for entity in &entities {
+            self.soft_of.remove(entity);
         }
-        chains.into_iter().collect()
+        entities.into_iter().collect()
     }
 
     fn sets(&self) -> [&BTreeSet<Row>; 3] {
@@ -197,8 +197,8 @@ impl Scan {
         let mut found = Found { near: Near::new(self.bytes_max), far: Vec::new() };
         for (slot, first) in self.slots {
             let mut range = keys::deadlines(slot);
-            if let Some((due, chain)) = &first {
-                let (namespace, workflow) = (Id::new(chain.namespace_id()), chain.workflow_id().into());
+            if let Some((due, entity)) = &first {
+                let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
                 range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
             }
             rows.scan(&range, Direction::Forward, &mut |key, _| {
@@ -209,7 +209,7 @@ impl Scan {
                     found.far.push((slot, due));
                     return ControlFlow::Break(());
                 }
-                found.near.insert((due, ChainKey::new(&namespace.to_string(), &workflow)));
+                found.near.insert((due, EntityKey::new(&namespace.to_string(), &workflow)));
                 if found.near.has_rest_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
@@ -223,7 +223,7 @@ fn nanos(duration: Duration) -> UnixNanos {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::chain::ChainId;
+    use bristlecone_proto::entity::EntityId;
     use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 
     use super::*;
@@ -235,11 +235,11 @@ mod tests {
     fn near_rows_wake_in_order_and_far_ones_are_read_when_their_time_comes() {
         let mut deadlines = Deadlines::new(CacheShare::default());
         assert!(deadlines.next_scan(0).is_none());
-        deadlines.row(1, &ChainKey::new("ns", "b"), 20 * SECOND, true);
-        deadlines.row(1, &ChainKey::new("ns", "a"), 10 * SECOND, true);
-        deadlines.row(2, &ChainKey::new("ns", "gone"), 5 * SECOND, true);
-        deadlines.row(2, &ChainKey::new("ns", "gone"), 5 * SECOND, false);
-        deadlines.row(3, &ChainKey::new("ns", "far"), 100 * SECOND, true);
+        deadlines.row(1, &EntityKey::new("ns", "b"), 20 * SECOND, true);
+        deadlines.row(1, &EntityKey::new("ns", "a"), 10 * SECOND, true);
+        deadlines.row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, true);
+        deadlines.row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, false);
+        deadlines.row(3, &EntityKey::new("ns", "far"), 100 * SECOND, true);
         assert_eq!(deadlines.horizon, 60 * SECOND);
         assert_eq!(deadlines.next(), Some(10 * SECOND));
         assert_eq!(deadlines.due(9 * SECOND, &[]), []);
@@ -258,14 +258,14 @@ mod tests {
             let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
             let mut deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
             assert!(deadlines.next_scan(0).is_none());
-            let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<ChainKey>>::new());
+            let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<EntityKey>>::new());
             for number in 0..1_500 {
-                let (second, chain) = (1 + number * 7 % 5, ChainKey::new("ns", &number.to_string()));
-                let id = ChainId { namespace_id: "ns".into(), workflow_id: number.to_string(), ..ChainId::default() };
+                let (second, entity) = (1 + number * 7 % 5, EntityKey::new("ns", &number.to_string()));
+                let id = EntityId { namespace_id: "ns".into(), workflow_id: number.to_string(), ..EntityId::default() };
                 let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
-                rows::write(chain.slot(), &id, &row, &mut batch);
-                deadlines.row(chain.slot(), &chain, second * SECOND, true);
-                expected.entry(second).or_default().insert(chain);
+                rows::write(entity.slot(), &id, &row, &mut batch);
+                deadlines.row(entity.slot(), &entity, second * SECOND, true);
+                expected.entry(second).or_default().insert(entity);
             }
             store.write(&[batch.finish().unwrap()]).unwrap();
             if recovers {
@@ -289,13 +289,13 @@ mod tests {
     #[test]
     fn soft_deadlines_are_replaced() {
         let mut deadlines = Deadlines::new(CacheShare::default());
-        let chain = ChainKey::new("ns", "a");
-        deadlines.set_soft(&chain, Some(5));
-        deadlines.set_soft(&chain, Some(9));
+        let entity = EntityKey::new("ns", "a");
+        deadlines.set_soft(&entity, Some(5));
+        deadlines.set_soft(&entity, Some(9));
         assert_eq!(deadlines.due(8, &[]), []);
-        assert_eq!(deadlines.due(9, &[]), std::slice::from_ref(&chain));
-        deadlines.set_soft(&chain, Some(10));
-        deadlines.set_soft(&chain, None);
+        assert_eq!(deadlines.due(9, &[]), std::slice::from_ref(&entity));
+        deadlines.set_soft(&entity, Some(10));
+        deadlines.set_soft(&entity, None);
         assert_eq!(deadlines.next(), None);
     }
 
@@ -303,10 +303,10 @@ mod tests {
     fn a_skipped_namespace_neither_wakes_nor_hides_others() {
         let mut deadlines = Deadlines::new(CacheShare::default());
         for number in 0..10 * WAKES_MAX {
-            deadlines.again(&ChainKey::new("busy", &number.to_string()), 1);
+            deadlines.again(&EntityKey::new("busy", &number.to_string()), 1);
         }
-        deadlines.again(&ChainKey::new("quiet", "a"), 2);
-        assert_eq!(deadlines.due(2, &["busy"]), [ChainKey::new("quiet", "a")]);
+        deadlines.again(&EntityKey::new("quiet", "a"), 2);
+        assert_eq!(deadlines.due(2, &["busy"]), [EntityKey::new("quiet", "a")]);
         assert_eq!(deadlines.due(2, &[]).len(), WAKES_MAX);
     }
 }

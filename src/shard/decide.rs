@@ -7,8 +7,8 @@ mod query;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_machine::{Chain, Row, Stamp, reply};
-use bristlecone_proto::chain::{ChainId, HistoryEnd, Input, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_machine::{Entity, Row, Stamp, reply};
+use bristlecone_proto::entity::{EntityId, HistoryEnd, Input, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted::{self, Bug};
@@ -22,7 +22,7 @@ use super::live::Entry;
 use super::mailbox::{Body, Mail, QueryNews, Respond};
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
-use super::{CallError, ChainKey, memory};
+use super::{CallError, EntityKey, memory};
 use crate::metadata::NamespaceEntry;
 
 /// Readers that wait for one chain's histories to grow.
@@ -41,8 +41,8 @@ struct Noted {
 impl Actor {
     /// Decides one message whose chain is in memory.
     pub fn decide(&mut self, mail: Mail) {
-        let key = ChainKey::of(&mail.chain);
-        match self.chains.get(&key) {
+        let key = EntityKey::of(&mail.entity);
+        match self.entities.get(&key) {
             Some(Entry { live: Some(live), waiting: None }) => {
                 live.awaited = false;
                 self.passed_barrier = std::mem::take(&mut live.passed_barrier);
@@ -68,9 +68,9 @@ impl Actor {
         if !self.passed_barrier && !self.namespace_takes(&mail) {
             return self.await_barrier(&key, mail);
         }
-        let Some(Mail { chain, body, deadline }) = self.screen(&key, mail) else { return };
+        let Some(Mail { entity, body, deadline }) = self.screen(&key, mail) else { return };
         match body {
-            Body::Input { input, respond } => self.decide_input(&key, chain, *input, respond, deadline),
+            Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
             Body::Query { request, respond } => {
                 let query = WaitingQuery {
                     id: self.queries.new_id(),
@@ -80,7 +80,7 @@ impl Actor {
                     deadline: deadline.unwrap_or_else(Instant::now),
                     with_task: false,
                 };
-                self.route_query(&key, &chain, query);
+                self.route_query(&key, &entity, query);
             }
             Body::AnswerQuery { query_id, answer, respond } => self.answer_query(query_id, *answer, respond),
             Body::OfQuery { query_id, news } => match news {
@@ -91,25 +91,25 @@ impl Actor {
             },
             Body::AwaitHistory { head, respond } => {
                 let waiter = Waiter { head, respond, deadline: deadline.unwrap_or_else(Instant::now) };
-                self.read_history_end(&key, &chain, waiter);
+                self.read_history_end(&key, &entity, waiter);
             }
-            body @ Body::Mend { .. } => self.admit(Mail { chain, body, deadline }),
+            body @ Body::Mend { .. } => self.admit(Mail { entity, body, deadline }),
         }
     }
 
     /// Whether the message's namespace, as this node knows it, exists and is in a state to take it.
     fn namespace_takes(&self, mail: &Mail) -> bool {
         let meta = self.around.meta.borrow();
-        meta.namespace_by_id(&mail.chain.namespace_id).is_some_and(|namespace| match &mail.body {
-            Body::Input { input, .. } => takes(namespace, &mail.chain, input),
-            _ => !is_renamed(namespace, &mail.chain),
+        meta.namespace_by_id(&mail.entity.namespace_id).is_some_and(|namespace| match &mail.body {
+            Body::Input { input, .. } => takes(namespace, &mail.entity, input),
+            _ => !is_renamed(namespace, &mail.entity),
         })
     }
 
     /// Starts to fetch runs that the message needs; whether there were any.
-    fn fetch_missing_runs(&mut self, key: &ChainKey, mail: &Mail) -> bool {
-        let Some(live) = self.chains.loaded(key) else { return true };
-        let record = live.chain.record.as_ref();
+    fn fetch_missing_runs(&mut self, key: &EntityKey, mail: &Mail) -> bool {
+        let Some(live) = self.entities.loaded(key) else { return true };
+        let record = live.entity.record.as_ref();
         let needed = match &mail.body {
             Body::Input { input, .. } => machine::load::runs_needed(input, record),
             Body::Query { request, .. } => named_run(request.execution.as_ref()),
@@ -118,15 +118,15 @@ impl Actor {
         };
         let missing: Vec<String> = needed
             .iter()
-            .filter(|run| !run.is_empty() && !live.chain.runs.contains_key(*run) && !live.unknown_runs.contains(*run))
+            .filter(|run| !run.is_empty() && !live.entity.runs.contains_key(*run) && !live.unknown_runs.contains(*run))
             .cloned()
             .collect();
         if missing.is_empty() {
             return false;
         }
         live.forget_runs_except(&needed);
-        self.fetches.push(Fetch { key: key.clone(), chain: mail.chain.clone(), runs: Some(missing), also: None });
-        if let Some(entry) = self.chains.get(key) {
+        self.fetches.push(Fetch { key: key.clone(), entity: mail.entity.clone(), runs: Some(missing), also: None });
+        if let Some(entry) = self.entities.get(key) {
             entry.waiting = Some(Default::default());
         }
         true
@@ -134,14 +134,14 @@ impl Actor {
 
     fn decide_input(
         &mut self,
-        key: &ChainKey,
-        chain: ChainId,
+        key: &EntityKey,
+        entity: EntityId,
         mut input: Input,
         respond: Respond,
         deadline: Option<Instant>,
     ) {
         if let Respond::Claim(claim) = respond {
-            return self.decide_claim(key, chain, *claim, &input);
+            return self.decide_claim(key, entity, *claim, &input);
         }
         if matches!(input.kind, Some(input::Kind::Wake(_))) {
             self.waking = self.waking.saturating_sub(1);
@@ -155,14 +155,14 @@ impl Actor {
             }
         }
         let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
-        let (mut reply, noted) = match self.step(key, &chain, &input, caller) {
+        let (mut reply, noted) = match self.step(key, &entity, &input, caller) {
             Ok(done) => done,
             Err(error) => {
-                let mail = Mail { chain, body: Body::Input { input: Box::new(input), respond }, deadline };
+                let mail = Mail { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
                 return self.input_failed(key, mail, error);
             }
         };
-        self.settle_queries(key, &chain, &mut input, &reply, &noted);
+        self.settle_queries(key, &entity, &mut input, &reply, &noted);
         if let Some(input::Kind::Answer(answer)) = &input.kind {
             self.outbox.again(key, answer.sequence);
         }
@@ -181,7 +181,7 @@ impl Actor {
     }
 
     /// Deals with an input whose step was discarded.
-    fn input_failed(&mut self, key: &ChainKey, mail: Mail, error: CallError) {
+    fn input_failed(&mut self, key: &EntityKey, mail: Mail, error: CallError) {
         match error {
             CallError::StaleMetadata => {
                 // It was counted as decided.
@@ -196,7 +196,7 @@ impl Actor {
     }
 
     /// Rejects a message for now. Wakes and outbox answers have no sender to retry them, so that is arranged here.
-    pub(super) fn retry_later(&mut self, key: &ChainKey, mail: Mail, error: CallError) {
+    pub(super) fn retry_later(&mut self, key: &EntityKey, mail: Mail, error: CallError) {
         if let Body::Input { input, .. } = &mail.body {
             match &input.kind {
                 Some(input::Kind::Wake(_)) => {
@@ -213,8 +213,8 @@ impl Actor {
     /// Takes the step of the core and writes what it changes into the batch.
     fn step(
         &mut self,
-        key: &ChainKey,
-        id: &ChainId,
+        key: &EntityKey,
+        id: &EntityId,
         input: &Input,
         caller_timeout_ms: u64,
     ) -> Result<(Reply, Noted), CallError> {
@@ -229,7 +229,7 @@ impl Actor {
         };
         let lookup = Lookup::new(&meta);
         let settings = self.around.dynamic.of(&namespace.record.name);
-        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
+        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let stamp = Stamp {
             now,
             seed: self.around.entropy.next(),
@@ -237,11 +237,11 @@ impl Actor {
             namespace: &namespace.for_machine,
             namespaces: &lookup,
             caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.around.memory, &live.chain, input),
+            schedule_starts_max: memory::schedule_starts_max(&self.around.memory, &live.entity, input),
         };
         // Rows know the id only, and the name is another while the namespace is deleted.
-        if live.chain.id.namespace != namespace.record.name {
-            live.chain.id.namespace.clone_from(&namespace.record.name);
+        if live.entity.id.namespace != namespace.record.name {
+            live.entity.id.namespace.clone_from(&namespace.record.name);
         }
         let was_quarantined = match live.quarantine_reason() {
             Some(reason) if !input.kind.as_ref().is_some_and(machine::ends_quarantine) => {
@@ -254,43 +254,43 @@ impl Actor {
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);
         }
-        if let Some(live) = self.chains.loaded(key)
-            && let Err(exhausted) = memory::check_pinning(&self.around.memory, &live.chain, input, &step)
+        if let Some(live) = self.entities.loaded(key)
+            && let Err(exhausted) = memory::check_pinning(&self.around.memory, &live.entity, input, &step)
         {
             return Ok((reply::rejected(exhausted.into()), Noted::default()));
         }
         let before = self.pending.rows.bytes_len();
         let (step, written) = self.append_step(key, input, step)?;
-        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
-        let was_speculative = live.chain.current().is_some_and(|run| run.speculative.is_some());
-        self.size_warnings.look(&live.chain, &step, &settings.warn);
+        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let was_speculative = live.entity.current().is_some_and(|run| run.speculative.is_some());
+        self.size_warnings.look(&live.entity, &step, &settings.warn);
         self.pending.tally.note(&namespace.record.name, &step);
         for (key, task) in step.offers {
             self.backlog.speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
         let mut noted = self.note_rows(key, id, step.rows, written);
-        if writes && let Some(live) = self.chains.loaded(key) {
+        if writes && let Some(live) = self.entities.loaded(key) {
             live.in_flight = true;
             live.failures = 0;
             live.faults.erasure = None;
             self.pending.touched.push(key.clone());
         }
         if let Some(next) = step.next
-            && let Some(live) = self.chains.loaded(key)
+            && let Some(live) = self.entities.loaded(key)
         {
-            let continues = planted::has(Bug::ReceiptsLost) && is_another_run(&live.chain, &next);
+            let continues = planted::has(Bug::ReceiptsLost) && is_another_run(&live.entity, &next);
             // The former chain goes first, so that settling copies nothing.
-            live.chain = next;
-            live.chain.settle();
+            live.entity = next;
+            live.entity.settle();
             if continues {
-                live.chain.receipts = Default::default();
+                live.entity.receipts = Default::default();
             }
-            noted.task_closed |= was_speculative && live.chain.current().is_none_or(|run| run.pending_task().is_none());
-            let soft = machine::deadline(&live.chain).soft;
+            noted.task_closed |= was_speculative && live.entity.current().is_none_or(|run| run.pending_task().is_none());
+            let soft = machine::deadline(&live.entity).soft;
             self.deadlines.set_soft(key, soft);
         }
-        if was_quarantined && self.chains.loaded(key).is_some_and(|live| live.quarantine_reason().is_none()) {
+        if was_quarantined && self.entities.loaded(key).is_some_and(|live| live.quarantine_reason().is_none()) {
             self.quarantine_ended(key);
         }
         self.reweigh(key, 0, self.pending.rows.bytes_len() - before);
@@ -305,7 +305,7 @@ impl Actor {
     }
 
     /// Notes in memory what the rows, which are in the batch already, say.
-    fn note_rows(&mut self, key: &ChainKey, id: &ChainId, rows: Vec<Row>, written: Vec<WrittenHistory>) -> Noted {
+    fn note_rows(&mut self, key: &EntityKey, id: &EntityId, rows: Vec<Row>, written: Vec<WrittenHistory>) -> Noted {
         let mut noted = Noted::default();
         let slot = key.slot();
         for row in rows {
@@ -326,7 +326,7 @@ impl Actor {
                 Row::PurgeRun { run_id } => {
                     noted.history_grew = true;
                     // Its rows can be read until the batch is applied.
-                    if let Some(live) = self.chains.loaded(key) {
+                    if let Some(live) = self.entities.loaded(key) {
                         live.unknown_runs.insert(run_id.clone());
                     }
                 }
@@ -338,15 +338,15 @@ impl Actor {
             }
         }
         for history in written {
-            self.chains.push_recent(key, history);
+            self.entities.push_recent(key, history);
         }
         noted
     }
 
     /// Answers a reader, or lets it wait for more events.
-    pub fn read_history_end(&mut self, key: &ChainKey, chain: &ChainId, waiter: Waiter) {
+    pub fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: Waiter) {
         let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
-        let reply = match self.step(key, chain, &input, 0) {
+        let reply = match self.step(key, entity, &input, 0) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(waiter.respond.send(Err(error))),
         };
@@ -357,7 +357,7 @@ impl Actor {
             }
             _ => false,
         };
-        if waits && let Some(live) = self.chains.loaded(key) {
+        if waits && let Some(live) = self.entities.loaded(key) {
             // While nothing happens to the run, nobody else notices that a reader has gone. When something does, all
             // come here at once: so it is looked for only as often as their number doubles.
             let waiting = live.waiters.len();
@@ -365,7 +365,7 @@ impl Actor {
                 live.waiters.retain(|waiter| !waiter.respond.is_closed());
             }
         }
-        match self.chains.loaded(key) {
+        match self.entities.loaded(key) {
             Some(live) if waits && live.waiters.len() < WAITERS_MAX => live.waiters.push(waiter),
             _ => self.pending.reply(waiter.respond, reply),
         }
@@ -405,14 +405,14 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn is_another_run(before: &Chain, now: &Chain) -> bool {
-    let run = |chain: &Chain| chain.record.as_ref().map(|record| record.current_run_id.clone());
+fn is_another_run(before: &Entity, now: &Entity) -> bool {
+    let run = |entity: &Entity| entity.record.as_ref().map(|record| record.current_run_id.clone());
     run(before) != run(now)
 }
 
 /// A namespace that is deleted for good begins no more runs. A deprecated one, and one that may be undeleted, begins none
 /// for clients, whom the edge refuses, nor for schedules; its workflows go on with their children.
-fn takes(namespace: &NamespaceEntry, id: &ChainId, input: &Input) -> bool {
+fn takes(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
     // under which they were written.
     let is_internal =
@@ -431,7 +431,7 @@ fn takes(namespace: &NamespaceEntry, id: &ChainId, input: &Input) -> bool {
 
 /// Whether a message names the namespace by a name that it does not have, or is about to lose, which happens when it is
 /// deleted or undeleted. A fenced leader knows of the deletion, but perhaps not of the rename that follows it.
-fn is_renamed(namespace: &NamespaceEntry, id: &ChainId) -> bool {
+fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
     !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
 }
 

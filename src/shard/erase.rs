@@ -10,12 +10,12 @@ use std::ops::ControlFlow;
 
 use bristlecone_machine::load::Loader;
 use bristlecone_machine::row::{TaskKey, TaskKind};
-use bristlecone_machine::{Chain, Row, reply};
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{ChainId, Input, Send};
+use bristlecone_machine::{Entity, Row, reply};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{EntityId, Input, Send};
 use bristlecone_proto::{node, record};
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Attribute, ChainRow, Id, IndexValue, Key, Slot};
+use bristlecone_storage::state::keys::{self, Attribute, EntityRow, Id, IndexValue, Key, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::Message;
@@ -24,7 +24,7 @@ use super::actor::{Actor, Event, Over, refuse};
 use super::commit::Release;
 use super::limits::Unwritable;
 use super::mailbox::{Body, Mail, Respond};
-use super::{CallError, ChainKey, audit, load, rows, visibility};
+use super::{CallError, EntityKey, audit, load, rows, visibility};
 
 /// What a message asks to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct Erasure {
     /// Sequences of the outbox rows that are deleted.
     sends: Vec<u64>,
     /// What is left of the entity; `None` when only a closed run is deleted.
-    left: Option<Chain>,
+    left: Option<Entity>,
 }
 
 impl Target {
@@ -81,10 +81,10 @@ impl Target {
 
 impl Actor {
     /// Carries out a deletion. The message comes here twice: to have it planned, and with the plan.
-    pub fn erase(&mut self, key: &ChainKey, mail: Mail) {
+    pub fn erase(&mut self, key: &EntityKey, mail: Mail) {
         let now = self.now();
         let target = Target::of_deletion(&mail.body).or_else(|| Target::of_purge(&mail.body));
-        let (Some(target), Some(entry)) = (target, self.chains.get(key)) else { return refuse(mail, CallError::Busy) };
+        let (Some(target), Some(entry)) = (target, self.entities.get(key)) else { return refuse(mail, CallError::Busy) };
         let Some(live) = entry.live.as_deref_mut() else { return refuse(mail, CallError::Busy) };
         if live.in_flight {
             return self.pending.release(Release::Requeue(Box::new(mail)));
@@ -94,7 +94,7 @@ impl Actor {
         }
         // Of an entity that is in service, only a closed run is deleted this way.
         let is_quarantined = live.quarantine_reason().is_some();
-        let (key, id) = (key.clone(), mail.chain.clone());
+        let (key, id) = (key.clone(), mail.entity.clone());
         entry.waiting = Some(VecDeque::from([mail]));
         self.read_rows(move |store| {
             let erasure = plan(&*store.view(), key.slot(), &id, target, is_quarantined, now);
@@ -102,11 +102,11 @@ impl Actor {
         });
     }
 
-    pub fn erasure_planned(&mut self, key: &ChainKey, erasure: Result<Box<Erasure>, Error>) -> Result<(), Over> {
-        let Some(entry) = self.chains.get(key) else { return Ok(()) };
+    pub fn erasure_planned(&mut self, key: &EntityKey, erasure: Result<Box<Erasure>, Error>) -> Result<(), Over> {
+        let Some(entry) = self.entities.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         let erasure = erasure.map_err(|error| self.storage(&error))?;
-        if let Some(live) = self.chains.loaded(key) {
+        if let Some(live) = self.entities.loaded(key) {
             live.faults.erasure = Some(erasure);
             live.awaited = true;
         }
@@ -114,7 +114,7 @@ impl Actor {
         Ok(())
     }
 
-    fn apply_erasure(&mut self, key: &ChainKey, erasure: Erasure, mail: Mail) {
+    fn apply_erasure(&mut self, key: &EntityKey, erasure: Erasure, mail: Mail) {
         let Erasure { target, rows, run_ids, tasks, sends, left } = erasure;
         let answer = match target {
             Target::Run(run_id) if run_ids.is_empty() => {
@@ -160,19 +160,19 @@ impl Actor {
     }
 
     /// Makes memory agree with the batch.
-    fn forget_erased(&mut self, key: &ChainKey, run_ids: BTreeSet<String>, left: Option<Chain>) {
-        let Some(live) = self.chains.loaded(key) else { return };
+    fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
+        let Some(live) = self.entities.loaded(key) else { return };
         live.in_flight = true;
         live.failures = 0;
         self.pending.touched.push(key.clone());
         for run_id in run_ids {
-            live.chain.runs.remove(&run_id);
+            live.entity.runs.remove(&run_id);
             live.faults.corrupt_runs.remove(&run_id);
             // Its rows can be read until the batch is applied.
             live.unknown_runs.insert(run_id);
         }
         if let Some(left) = left {
-            live.chain = left;
+            live.entity = left;
             live.faults.corrupt = None;
             self.quarantine_ended(key);
         }
@@ -182,7 +182,7 @@ impl Actor {
 fn plan(
     store: &dyn Read,
     slot: Slot,
-    id: &ChainId,
+    id: &EntityId,
     target: Target,
     is_quarantined: bool,
     now: UnixNanos,
@@ -208,9 +208,9 @@ fn plan(
 
 /// The run that the entity's own row names, and whatever is listed as open under its id, schedules included. If the
 /// row names none because it is corrupt, the run that closed last.
-fn current_runs(store: &dyn Read, slot: Slot, id: &ChainId) -> Result<BTreeSet<String>, Error> {
+fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<String>, Error> {
     let record = load::record(store, slot, id)?;
-    let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record).encode(slot);
+    let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
     let is_corrupt = record.is_none() && store.get(&key)?.is_some();
     let mut runs: BTreeSet<String> =
         record.map(|record| record.current_run_id).filter(|run_id| !run_id.is_empty()).into_iter().collect();
@@ -228,7 +228,7 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &ChainId) -> Result<BTreeSet<S
 
 impl Erasure {
     /// Deletes the runs' state, history, tasks and visibility rows.
-    fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &ChainId) -> Result<(), Error> {
+    fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
         let namespace_id = id.namespace_id.as_str();
         for run_id in &self.run_ids {
             rows::write(slot, id, &Row::PurgeRun { run_id: run_id.clone() }, &mut self.rows);
@@ -257,11 +257,11 @@ impl Erasure {
     }
 
     /// Deletes the entity's own rows and deadline, and the messages that cannot be kept.
-    fn plan_entity(&mut self, store: &dyn Read, slot: Slot, id: &ChainId, now: UnixNanos) -> Result<(), Error> {
+    fn plan_entity(&mut self, store: &dyn Read, slot: Slot, id: &EntityId, now: UnixNanos) -> Result<(), Error> {
         let keeps_messages = self.target != Target::Everything;
         let mut left = Loader::new(id.clone());
-        visit(store, &keys::chain_rows(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
-            match key.and_then(|key| load::chain_row(key, Bytes::copy_from_slice(value)).ok()) {
+        visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
+            match key.and_then(|key| load::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 _ => self.rows.delete(raw),
             }
@@ -283,7 +283,7 @@ impl Erasure {
         if let Some(last) = last_kept {
             // Sequences begin with the time, so that none is ever used twice.
             let next_send = u64::try_from(now).unwrap_or(0).max(last.saturating_add(1));
-            let record = Row::Chain(Some(record::Chain { next_send, ..record::Chain::default() }));
+            let record = Row::Entity(Some(record::Entity { next_send, ..record::Entity::default() }));
             rows::write(slot, id, &record, &mut self.rows);
             left.row(record);
         }

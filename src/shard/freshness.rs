@@ -20,7 +20,7 @@ use bristlecone_storage::planted::{self, Bug};
 
 use super::actor::{Actor, Event, is_wake};
 use super::mailbox::{Body, Mail, Respond};
-use super::{CallError, ChainKey};
+use super::{CallError, EntityKey};
 use crate::metadata::{Meta, MetaView};
 
 /// The metadata for one step. Records whether the step relied on something being absent.
@@ -65,7 +65,7 @@ pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
 
 impl Actor {
     /// Handles a `Fence` input; its reply leaves with the batch that commits the meta index.
-    pub fn fence(&mut self, key: &ChainKey, mail: Mail) {
+    pub fn fence(&mut self, key: &EntityKey, mail: Mail) {
         let Some(cluster) = self.around.cluster.get().filter(|_| self.passed_barrier) else {
             return self.await_barrier(key, mail);
         };
@@ -76,8 +76,8 @@ impl Actor {
     }
 
     /// Holds a message, and its entity's later ones, until a metadata read barrier has passed.
-    pub fn await_barrier(&mut self, key: &ChainKey, mail: Mail) {
-        let Some(entry) = self.chains.get(key) else { return self.admit(mail) };
+    pub fn await_barrier(&mut self, key: &EntityKey, mail: Mail) {
+        let Some(entry) = self.entities.get(key) else { return self.admit(mail) };
         entry.waiting = Some(VecDeque::from([mail]));
         let key = key.clone();
         self.after_barrier(move |passed| Event::Barrier(key, passed));
@@ -96,8 +96,8 @@ impl Actor {
         });
     }
 
-    pub fn barrier_ended(&mut self, key: &ChainKey, passed: bool) {
-        let Some(entry) = self.chains.get(key) else { return };
+    pub fn barrier_ended(&mut self, key: &EntityKey, passed: bool) {
+        let Some(entry) = self.entities.get(key) else { return };
         let mut waiting = entry.waiting.take().unwrap_or_default();
         let failed = if passed { None } else { waiting.pop_front() };
         if let Some(live) = entry.live.as_deref_mut() {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::{ChainId, Wake, input};
+use bristlecone_proto::entity::{EntityId, Wake, input};
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Clock;
@@ -20,7 +20,7 @@ use super::backlog::Backlog;
 use super::commit::Pending;
 use super::deadlines::{self, Deadlines};
 use super::freshness::is_behind_fence;
-use super::live::Chains;
+use super::live::Entities;
 use super::load::report_undecodable;
 use super::mailbox::{Mail, Mailbox};
 use super::memory::ShardMemory;
@@ -30,7 +30,7 @@ use super::reoffer::Reoffers;
 use super::retention;
 use super::sizes::SizeWarnings;
 use super::status::Monitor;
-use super::{CallError, ChainKey, Shard, Surroundings};
+use super::{CallError, EntityKey, Shard, Surroundings};
 use crate::memory::CacheShare;
 
 /// Runs the epochs of one replica.
@@ -171,7 +171,7 @@ impl Host {
             time,
             led_at: 0,
             size_warnings: SizeWarnings::default(),
-            chains: Chains::new(self.around.chains_max),
+            entities: Entities::new(self.around.entities_max),
             memory,
             fetches: Vec::new(),
             ready: Default::default(),
@@ -199,8 +199,8 @@ impl Host {
         // Loading such a sender fails, which quarantines it.
         for sender in recovered.corrupt_senders {
             let (namespace_id, workflow_id) = (sender.namespace_id().to_string(), sender.workflow_id().to_string());
-            let chain = ChainId { namespace_id, workflow_id, namespace: String::new() };
-            actor.admit(Mail::unanswered(chain, input::Kind::Wake(Wake {})));
+            let entity = EntityId { namespace_id, workflow_id, namespace: String::new() };
+            actor.admit(Mail::unanswered(entity, input::Kind::Wake(Wake {})));
             actor.waking += 1;
         }
         Some(actor)
@@ -210,9 +210,9 @@ impl Host {
 struct Recovered {
     backlog: Backlog,
     deadlines: deadlines::Found,
-    sends: Vec<(ChainKey, u64, bristlecone_proto::chain::Send)>,
+    sends: Vec<(EntityKey, u64, bristlecone_proto::entity::Send)>,
     /// Entities with an outbox row that cannot be decoded.
-    corrupt_senders: BTreeSet<ChainKey>,
+    corrupt_senders: BTreeSet<EntityKey>,
 }
 
 impl Recovered {
@@ -229,8 +229,8 @@ impl Recovered {
         for slot in slots {
             store.scan(&keys::outbox(slot), Direction::Forward, &mut |key, value| {
                 if let Ok((_, keys::Key::Outbox { namespace, workflow, sequence })) = keys::Key::parse(key) {
-                    let sender = ChainKey::new(&namespace.to_string(), &workflow);
-                    match bristlecone_proto::chain::Send::decode(value) {
+                    let sender = EntityKey::new(&namespace.to_string(), &workflow);
+                    match bristlecone_proto::entity::Send::decode(value) {
                         Ok(send) => sends.push((sender, sequence, send)),
                         Err(error) => {
                             report_undecodable("outbox", &error);

@@ -7,7 +7,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_machine::{Chain, Row};
+use bristlecone_machine::{Entity, Row};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::panic_message;
 use bristlecone_storage::state::keys::Slot;
@@ -52,7 +52,7 @@ impl BatchLimits {
     pub fn append(
         self,
         slot: Slot,
-        chain: &Chain,
+        entity: &Entity,
         rows: &[Row],
         batch: &mut BatchBuilder,
     ) -> Result<Vec<WrittenHistory>, Unwritable> {
@@ -60,7 +60,7 @@ impl BatchLimits {
         let mut written = Vec::new();
         let write_all = || {
             rows.iter().try_for_each(|row| {
-                written.extend(write(slot, chain, row, batch));
+                written.extend(write(slot, entity, row, batch));
                 self.check(batch, start)
             })
         };
@@ -95,20 +95,20 @@ impl Actor {
     }
 }
 
-fn write(slot: Slot, chain: &Chain, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
-    // A run that this very step closed has more rows than `chain` knows: it is removed by range.
+fn write(slot: Slot, entity: &Entity, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
+    // A run that this very step closed has more rows than `entity` knows: it is removed by range.
     if let Row::PurgeRun { run_id } = row
-        && let Some(run) = chain.runs.get(run_id).filter(|run| !run.is_running())
+        && let Some(run) = entity.runs.get(run_id).filter(|run| !run.is_running())
     {
         rows::purge(slot, run, batch);
         return None;
     }
-    rows::write(slot, &chain.id, row, batch)
+    rows::write(slot, &entity.id, row, batch)
 }
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::chain::ChainId;
+    use bristlecone_proto::entity::EntityId;
 
     use super::*;
 
@@ -118,18 +118,18 @@ mod tests {
 
     #[test]
     fn a_step_that_breaks_a_limit_leaves_the_batch_as_it_was() {
-        let (limits, chain) = (BatchLimits::new(64_000), Chain::new(ChainId::default()));
+        let (limits, entity) = (BatchLimits::new(64_000), Entity::new(EntityId::default()));
         let mut batch = BatchBuilder::new();
-        limits.append(1, &chain, &[signal(10)], &mut batch).expect("small");
+        limits.append(1, &entity, &[signal(10)], &mut batch).expect("small");
         let before = batch.clone().finish().expect("well-formed");
 
-        let long_key = limits.append(1, &chain, &[signal(10), signal(17_000)], &mut batch);
+        let long_key = limits.append(1, &entity, &[signal(10), signal(17_000)], &mut batch);
         assert!(matches!(long_key, Err(Unwritable::Key(_))), "{long_key:?}");
-        let too_large = limits.append(1, &chain, &vec![signal(10_000); 5], &mut batch);
+        let too_large = limits.append(1, &entity, &vec![signal(10_000); 5], &mut batch);
         assert_eq!(too_large.err(), Some(Unwritable::TooLarge { max: 48_000 }));
         assert_eq!(batch.clone().finish(), Ok(before));
 
-        limits.append(1, &chain, &vec![signal(10_000); 4], &mut batch).expect("it fits");
+        limits.append(1, &entity, &vec![signal(10_000); 4], &mut batch).expect("it fits");
         assert_eq!(batch.finish().map(|batch| batch.len()), Ok(5));
     }
 }

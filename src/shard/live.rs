@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use bristlecone_machine::{Chain, Run};
-use bristlecone_proto::chain::ChainId;
+use bristlecone_machine::{Entity, Run};
+use bristlecone_proto::entity::EntityId;
 use bytes::Bytes;
 
 use super::history::covered;
@@ -19,7 +19,7 @@ use super::quarantine::Faults;
 use super::queries::{Waiter, WaitingQuery};
 use super::rows::WrittenHistory;
 use super::updates::WaitingUpdate;
-use super::{CallError, ChainKey};
+use super::{CallError, EntityKey};
 
 /// Bytes of recent events kept for one chain.
 const RECENT_MAX: usize = 64 << 10;
@@ -31,7 +31,7 @@ const UNKNOWN_RUNS_MAX: usize = 32;
 /// One chain in memory.
 #[derive(Debug)]
 pub struct Live {
-    pub chain: Chain,
+    pub entity: Entity,
     pub recent: Recent,
     /// Queries that ride with the next workflow task, or are with the current one.
     pub queries: Vec<WaitingQuery>,
@@ -54,9 +54,9 @@ pub struct Live {
 }
 
 impl Live {
-    pub fn new(chain: Chain) -> Self {
+    pub fn new(entity: Entity) -> Self {
         Self {
-            chain,
+            entity,
             recent: Recent::default(),
             queries: Vec::new(),
             updates: Vec::new(),
@@ -83,9 +83,9 @@ impl Live {
         if self.in_flight {
             return;
         }
-        if self.chain.runs.len() > RUNS_MAX {
-            let current = self.chain.record.as_ref().map(|record| &record.current_run_id);
-            self.chain.runs.retain(|run_id, _| Some(run_id) == current || needed.contains(run_id));
+        if self.entity.runs.len() > RUNS_MAX {
+            let current = self.entity.record.as_ref().map(|record| &record.current_run_id);
+            self.entity.runs.retain(|run_id, _| Some(run_id) == current || needed.contains(run_id));
             self.weight.forget();
         }
         if self.unknown_runs.len() > UNKNOWN_RUNS_MAX {
@@ -99,7 +99,7 @@ impl Live {
 
     /// Whether something other than a reader of its history depends on the entity's memory.
     fn is_pinned(&self) -> bool {
-        self.is_in_use() || self.chain.runs.values().any(|run| !run.admitted.is_empty())
+        self.is_in_use() || self.entity.runs.values().any(|run| !run.admitted.is_empty())
     }
 
     fn is_in_use(&self) -> bool {
@@ -108,14 +108,14 @@ impl Live {
             // Callers who have gone keep nothing here.
             || self.queries.iter().any(|query| !query.respond.is_closed())
             || !self.updates.is_empty()
-            || self.chain.runs.values().any(|run| run.soft_start.is_some())
+            || self.entity.runs.values().any(|run| run.soft_start.is_some())
     }
 
     /// Whether it is pinned only by admitted updates that no worker has seen and no caller waits for. Losing those is
     /// what a failover does too: a caller that comes back sends its update again.
     fn is_abandoned(&self) -> bool {
         let is_known = |run: &Run| run.speculative.is_some() || run.admitted.iter().any(|update| update.sent);
-        self.is_pinned() && !self.is_in_use() && !self.chain.runs.values().any(|run| is_known(run))
+        self.is_pinned() && !self.is_in_use() && !self.entity.runs.values().any(|run| is_known(run))
     }
 }
 
@@ -171,24 +171,24 @@ impl Entry {
 
 /// The chains of one shard.
 #[derive(Debug)]
-pub struct Chains {
-    young: HashMap<ChainKey, Entry>,
-    old: HashMap<ChainKey, Entry>,
+pub struct Entities {
+    young: HashMap<EntityKey, Entry>,
+    old: HashMap<EntityKey, Entry>,
     max: usize,
     /// With so many chains the young generation is full.
     full_at: usize,
     /// Readers of the histories of entities that were evicted.
-    parked: HashMap<ChainKey, Vec<Waiter>>,
+    parked: HashMap<EntityKey, Vec<Waiter>>,
 }
 
-impl Chains {
+impl Entities {
     pub fn new(max: usize) -> Self {
         let max = max.max(2);
         Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, parked: HashMap::new() }
     }
 
     /// The chain's entry, if there is one; it counts as used.
-    pub fn get(&mut self, key: &ChainKey) -> Option<&mut Entry> {
+    pub fn get(&mut self, key: &EntityKey) -> Option<&mut Entry> {
         if !self.young.contains_key(key) {
             let entry = self.old.remove(key)?;
             self.young.insert(key.clone(), entry);
@@ -196,19 +196,19 @@ impl Chains {
         self.young.get_mut(key)
     }
 
-    pub fn loaded(&mut self, key: &ChainKey) -> Option<&mut Live> {
+    pub fn loaded(&mut self, key: &EntityKey) -> Option<&mut Live> {
         self.get(key)?.live.as_deref_mut()
     }
 
     /// Events of a chain were read or written.
-    pub fn push_recent(&mut self, key: &ChainKey, written: WrittenHistory) {
+    pub fn push_recent(&mut self, key: &EntityKey, written: WrittenHistory) {
         if let Some(live) = self.loaded(key) {
             live.recent.push(written);
         }
     }
 
     /// Takes the readers that wait for the entity's histories to grow.
-    pub fn take_waiters(&mut self, key: &ChainKey) -> Vec<Waiter> {
+    pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<Waiter> {
         let mut waiters = self.loaded(key).map(|live| std::mem::take(&mut live.waiters)).unwrap_or_default();
         if !self.parked.is_empty() {
             waiters.extend(self.parked.remove(key).into_iter().flatten());
@@ -219,7 +219,7 @@ impl Chains {
     /// Evicts entities that are not pinned until `bytes` are freed; returns how many were.
     pub fn evict(&mut self, bytes: usize) -> usize {
         let mut freed = 0;
-        let mut is_enough = |generation: &mut HashMap<ChainKey, Entry>| {
+        let mut is_enough = |generation: &mut HashMap<EntityKey, Entry>| {
             unload(generation, &mut self.parked, "entities", |live| {
                 let goes = freed < bytes && !live.is_pinned();
                 freed += if goes { live.weight.bytes() } else { 0 };
@@ -268,7 +268,7 @@ impl Chains {
         self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.live.as_deref_mut())
     }
 
-    pub fn insert(&mut self, key: ChainKey, entry: Entry) {
+    pub fn insert(&mut self, key: EntityKey, entry: Entry) {
         self.old.remove(&key);
         self.young.insert(key, entry);
         if self.young.len() >= self.full_at {
@@ -284,16 +284,16 @@ impl Chains {
     }
 
     /// Runs whose durable workflow tasks are soft-started: the run's id and the chain's.
-    pub fn soft_starts(&self) -> Vec<(String, ChainId)> {
+    pub fn soft_starts(&self) -> Vec<(String, EntityId)> {
         let live = self.young.values().chain(self.old.values()).filter_map(|entry| entry.live.as_deref());
-        let runs = live.flat_map(|live| live.chain.runs.values().map(move |run| (live, run)));
+        let runs = live.flat_map(|live| live.entity.runs.values().map(move |run| (live, run)));
         runs.filter(|(_, run)| run.soft_start.is_some() && run.speculative.is_none())
-            .map(|(live, run)| (run.id.clone(), live.chain.id.clone()))
+            .map(|(live, run)| (run.id.clone(), live.entity.id.clone()))
             .collect()
     }
 
     /// Takes everything out.
-    pub fn drain(&mut self) -> impl Iterator<Item = (ChainKey, Entry)> {
+    pub fn drain(&mut self) -> impl Iterator<Item = (EntityKey, Entry)> {
         // These readers see their channels close, and ask again.
         self.parked.clear();
         std::mem::take(&mut self.young).into_iter().chain(std::mem::take(&mut self.old))
@@ -302,8 +302,8 @@ impl Chains {
 
 /// Removes the entities that `goes` picks, unless they are being loaded, and parks their readers.
 fn unload(
-    generation: &mut HashMap<ChainKey, Entry>,
-    parked: &mut HashMap<ChainKey, Vec<Waiter>>,
+    generation: &mut HashMap<EntityKey, Entry>,
+    parked: &mut HashMap<EntityKey, Vec<Waiter>>,
     account: &'static str,
     mut goes: impl FnMut(&Live) -> bool,
 ) {
@@ -327,43 +327,43 @@ mod tests {
 
     #[test]
     fn what_is_needed_takes_no_room_from_what_is_new() {
-        let mut chains = Chains::new(8);
-        let key = |id: u32| ChainKey::new("n", &id.to_string());
+        let mut entities = Entities::new(8);
+        let key = |id: u32| EntityKey::new("n", &id.to_string());
         for id in 0..100 {
-            chains.insert(key(id), Entry { live: None, waiting: Some(VecDeque::new()) });
+            entities.insert(key(id), Entry { live: None, waiting: Some(VecDeque::new()) });
         }
         for id in 100..103 {
-            chains.insert(key(id), Entry::default());
+            entities.insert(key(id), Entry::default());
         }
-        assert!((0..103).all(|id| chains.get(&key(id)).is_some()));
+        assert!((0..103).all(|id| entities.get(&key(id)).is_some()));
         for id in 103..1_000 {
-            chains.insert(key(id), Entry::default());
+            entities.insert(key(id), Entry::default());
         }
-        assert!((0..100).all(|id| chains.get(&key(id)).is_some()), "somebody waits for them");
-        assert!(chains.get(&key(100)).is_none(), "it was not used for long");
+        assert!((0..100).all(|id| entities.get(&key(id)).is_some()), "somebody waits for them");
+        assert!(entities.get(&key(100)).is_none(), "it was not used for long");
     }
 
     #[tokio::test]
     async fn a_reader_outlives_the_eviction_of_its_entity_until_its_caller_goes() {
-        let (mut chains, key) = (Chains::new(8), ChainKey::new("n", "w"));
-        let mut live = Box::new(Live { awaited: false, ..Live::new(Chain::new(ChainId::default())) });
+        let (mut entities, key) = (Entities::new(8), EntityKey::new("n", "w"));
+        let mut live = Box::new(Live { awaited: false, ..Live::new(Entity::new(EntityId::default())) });
         let [stays, goes] = [(); 2].map(|()| {
             let (respond, caller) = crate::shard::mailbox::Answer::for_test();
             live.waiters.push(Waiter { head: Default::default(), respond, deadline: tokio::time::Instant::now() });
             caller
         });
-        chains.insert(key.clone(), Entry { live: Some(live), waiting: None });
-        chains.evict(1);
-        assert!(chains.get(&key).is_none());
+        entities.insert(key.clone(), Entry { live: Some(live), waiting: None });
+        entities.evict(1);
+        assert!(entities.get(&key).is_none());
         drop(goes);
-        chains.sweep(false);
-        assert_eq!(chains.take_waiters(&key).len(), 1);
+        entities.sweep(false);
+        assert_eq!(entities.take_waiters(&key).len(), 1);
         drop(stays);
     }
 
     #[test]
     fn unknown_runs_are_not_remembered_without_limit() {
-        let mut live = Live::new(Chain::new(ChainId::default()));
+        let mut live = Live::new(Entity::new(EntityId::default()));
         for id in (0..1_000).map(|id| id.to_string()) {
             live.forget_runs_except(&["0".to_owned()]);
             live.unknown_runs.insert(id);
@@ -374,17 +374,17 @@ mod tests {
 
     #[test]
     fn what_was_loaded_for_a_message_stays_until_that_is_decided() {
-        let mut chains = Chains::new(2);
-        let key = |id: u32| ChainKey::new("n", &id.to_string());
-        let live = Some(Box::new(Live::new(Chain::new(ChainId::default()))));
-        chains.insert(key(0), Entry { live, waiting: None });
+        let mut entities = Entities::new(2);
+        let key = |id: u32| EntityKey::new("n", &id.to_string());
+        let live = Some(Box::new(Live::new(Entity::new(EntityId::default()))));
+        entities.insert(key(0), Entry { live, waiting: None });
         for id in 1..100 {
-            chains.insert(key(id), Entry::default());
+            entities.insert(key(id), Entry::default());
         }
-        chains.loaded(&key(0)).expect("it is awaited").awaited = false;
+        entities.loaded(&key(0)).expect("it is awaited").awaited = false;
         for id in 100..200 {
-            chains.insert(key(id), Entry::default());
+            entities.insert(key(id), Entry::default());
         }
-        assert!(chains.get(&key(0)).is_none());
+        assert!(entities.get(&key(0)).is_none());
     }
 }

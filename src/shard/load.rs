@@ -7,15 +7,15 @@
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_machine::chain::ReceiptKey;
+use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::load::Loader;
-use bristlecone_machine::{Chain, Row, Run};
-use bristlecone_proto::chain::{ChainId, Send};
+use bristlecone_machine::{Entity, Row, Run};
+use bristlecone_proto::entity::{EntityId, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::panic_message;
-use bristlecone_storage::state::keys::{self, Attribute, ChainRow, Id, IndexValue, Key, RunRow, Slot};
+use bristlecone_storage::state::keys::{self, Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
@@ -33,12 +33,12 @@ pub enum LoadError {
 }
 
 /// The chain itself, without its runs.
-pub fn chain(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId) -> Result<Chain, LoadError> {
+pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Entity, LoadError> {
     let mut loader = Loader::new(id.clone());
     let mut known = false;
-    scan(rows, "workflow", &keys::chain_rows(slot, &id.namespace_id, &id.workflow_id), |key, value| {
+    scan(rows, "workflow", &keys::entity_rows(slot, &id.namespace_id, &id.workflow_id), |key, value| {
         known = true;
-        loader.row(chain_row(key, value)?);
+        loader.row(entity_row(key, value)?);
         Ok(())
     })?;
     if known {
@@ -57,7 +57,7 @@ pub fn chain(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId) -> Result<Ch
 pub fn run(
     rows: &(impl Read + ?Sized),
     slot: Slot,
-    id: &ChainId,
+    id: &EntityId,
     run_id: &str,
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
     let found = run_in_any_namespace(rows, slot, id, run_id);
@@ -71,7 +71,7 @@ pub fn run(
 
 /// Whether a run belongs to the entity, judged by rows whose keys name the namespace. This works for runs that cannot
 /// be decoded, and for runs created before heads recorded their namespace.
-pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId, run_id: &str) -> Result<bool, Error> {
+pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str) -> Result<bool, Error> {
     if record(rows, slot, id)?.is_some_and(|record| record.current_run_id == run_id) {
         return Ok(true);
     }
@@ -79,9 +79,9 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId, run_id: &str)
 }
 
 /// The entity's own row; `None` if it is absent or cannot be decoded.
-pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &ChainId) -> Result<Option<record::Chain>, Error> {
-    let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record).encode(slot);
-    Ok(rows.get(&key)?.and_then(|value| record::Chain::decode(value).ok()))
+pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Option<record::Entity>, Error> {
+    let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
+    Ok(rows.get(&key)?.and_then(|value| record::Entity::decode(value).ok()))
 }
 
 /// The workflow id under which a namespace lists a run. If the visibility record cannot be decoded, the keys of the
@@ -125,7 +125,7 @@ pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
 pub(super) fn run_in_any_namespace(
     rows: &(impl Read + ?Sized),
     slot: Slot,
-    id: &ChainId,
+    id: &EntityId,
     run_id: &str,
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
     let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else { return Ok(None) };
@@ -141,8 +141,8 @@ pub(super) fn run_in_any_namespace(
         }
         Ok(())
     })?;
-    let mut chain = assemble(loader)?;
-    let Some(run) = chain.runs.remove(run_id) else {
+    let mut entity = assemble(loader)?;
+    let Some(run) = entity.runs.remove(run_id) else {
         return Err(LoadError::Damaged(format!(
             "run {run_id} has a history and no head, or does not begin with its start"
         )));
@@ -154,22 +154,22 @@ pub(super) fn run_in_any_namespace(
 
 /// Derived state is computed from stored values here. If that panicked in a reader task, it would end every node that
 /// leads the shard.
-fn assemble(loader: Loader) -> Result<Chain, LoadError> {
+fn assemble(loader: Loader) -> Result<Entity, LoadError> {
     catch_unwind(AssertUnwindSafe(|| loader.finish()))
         .map_err(|panic| LoadError::Damaged(format!("loading panicked: {}", panic_message(&*panic))))
 }
 
-pub(super) fn chain_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
-    let Key::Chain { row, .. } = key else { return Ok(Row::Chain(None)) };
+pub(super) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
+    let Key::Entity { row, .. } = key else { return Ok(Row::Entity(None)) };
     Ok(match row {
-        ChainRow::Record => Row::Chain(Some(record::Chain::decode(value)?)),
-        ChainRow::Receipt { namespace, workflow, sequence } => Row::Receipt {
+        EntityRow::Record => Row::Entity(Some(record::Entity::decode(value)?)),
+        EntityRow::Receipt { namespace, workflow, sequence } => Row::Receipt {
             key: ReceiptKey { namespace_id: namespace.to_string(), workflow_id: workflow.into_owned(), sequence },
             receipt: Some(record::Receipt::decode(value)?.into()),
         },
-        ChainRow::Schedule => Row::Schedule(Some(record::Schedule::decode(value)?.into())),
-        ChainRow::ScheduleHead => Row::ScheduleHead(Some(record::ScheduleHead::decode(value)?.into())),
-        ChainRow::ScheduleResult => Row::ScheduleResult(Some(record::ScheduleResult::decode(value)?.into())),
+        EntityRow::Schedule => Row::Schedule(Some(record::Schedule::decode(value)?.into())),
+        EntityRow::ScheduleHead => Row::ScheduleHead(Some(record::ScheduleHead::decode(value)?.into())),
+        EntityRow::ScheduleResult => Row::ScheduleResult(Some(record::ScheduleResult::decode(value)?.into())),
     })
 }
 

@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::{ChainId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply};
+use bristlecone_proto::entity::{EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply};
 use bristlecone_proto::node::{self, OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_storage::state::keys::Slot;
@@ -39,7 +39,7 @@ const SLOW_FOR: Duration = Duration::from_secs(1);
 /// A message to a shard's actor.
 #[derive(Debug)]
 pub struct Mail {
-    pub chain: ChainId,
+    pub entity: EntityId,
     pub body: Body,
     /// When its caller gives up (messages without one are never dropped).
     pub deadline: Option<Instant>,
@@ -47,9 +47,9 @@ pub struct Mail {
 
 impl Mail {
     /// An input for whose reply nobody waits.
-    pub fn unanswered(chain: ChainId, kind: input::Kind) -> Self {
+    pub fn unanswered(entity: EntityId, kind: input::Kind) -> Self {
         let input = Box::new(Input { kind: Some(kind), origin: None });
-        Self { chain, body: Body::Input { input, respond: Respond::Nobody }, deadline: None }
+        Self { entity, body: Body::Input { input, respond: Respond::Nobody }, deadline: None }
     }
 }
 
@@ -239,7 +239,7 @@ impl Mailbox {
                 metrics::counter!("shard_mailbox_rejections", "limit" => limit).increment(1);
                 return Err(Box::new(mail));
             }
-            if lane == Lane::Starts && queue.is_slow_for(&mail.chain.namespace_id) {
+            if lane == Lane::Starts && queue.is_slow_for(&mail.entity.namespace_id) {
                 return Err(Box::new(mail));
             }
             queue.push(mail);
@@ -298,11 +298,11 @@ impl Mailbox {
 impl Queue {
     fn push(&mut self, mail: Mail) {
         self.len += 1;
-        if !self.waiting.contains_key(&mail.chain.namespace_id) {
-            self.turns.push_back(mail.chain.namespace_id.clone());
-            self.waiting.insert(mail.chain.namespace_id.clone(), Waiting::default());
+        if !self.waiting.contains_key(&mail.entity.namespace_id) {
+            self.turns.push_back(mail.entity.namespace_id.clone());
+            self.waiting.insert(mail.entity.namespace_id.clone(), Waiting::default());
         }
-        if let Some(waiting) = self.waiting.get_mut(&mail.chain.namespace_id) {
+        if let Some(waiting) = self.waiting.get_mut(&mail.entity.namespace_id) {
             if let Some(entity) = capped_entity(&mail) {
                 *waiting.by_entity.entry(entity).or_default() += 1;
             }
@@ -335,7 +335,7 @@ impl Queue {
         if self.len < ENTITY_MAX {
             return None;
         }
-        let waiting = self.waiting.get(&mail.chain.namespace_id);
+        let waiting = self.waiting.get(&mail.entity.namespace_id);
         let of_entity = waiting.and_then(|waiting| waiting.by_entity.get(&capped_entity(mail)?));
         if of_entity.is_some_and(|count| *count >= ENTITY_MAX) {
             return Some("entity");
@@ -372,7 +372,7 @@ impl Waiting {
 /// A hash of the entity whose cap the message counts against. Messages without a deadline are the server's own (claims,
 /// outbox replies); the entity's pending work already bounds them.
 fn capped_entity(mail: &Mail) -> Option<u64> {
-    mail.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(mail.chain.workflow_id.as_bytes()))
+    mail.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(mail.entity.workflow_id.as_bytes()))
 }
 
 fn lane_of(body: &Body) -> Lane {
@@ -450,17 +450,17 @@ fn lane_of(body: &Body) -> Lane {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_proto::chain::Wake;
+    use bristlecone_proto::entity::Wake;
 
     fn wake(namespace: &str, workflow: usize) -> Mail {
         let workflow_id = workflow.to_string();
-        let chain = ChainId { namespace_id: namespace.into(), workflow_id, ..ChainId::default() };
-        Mail::unanswered(chain, input::Kind::Wake(Wake {}))
+        let entity = EntityId { namespace_id: namespace.into(), workflow_id, ..EntityId::default() };
+        Mail::unanswered(entity, input::Kind::Wake(Wake {}))
     }
 
     fn start(namespace: &str) -> Mail {
-        let chain = ChainId { namespace_id: namespace.into(), ..ChainId::default() };
-        Mail::unanswered(chain, input::Kind::Start(Default::default()))
+        let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
+        Mail::unanswered(entity, input::Kind::Start(Default::default()))
     }
 
     #[tokio::test(start_paused = true)]
@@ -529,7 +529,7 @@ mod tests {
         let mut taken = VecDeque::new();
         mailbox.take(Lane::Completions, 5, &mut taken);
         let order: Vec<_> =
-            taken.iter().map(|mail| (mail.chain.namespace_id.as_str(), mail.chain.workflow_id.as_str())).collect();
+            taken.iter().map(|mail| (mail.entity.namespace_id.as_str(), mail.entity.workflow_id.as_str())).collect();
         assert_eq!(order, [("busy", "0"), ("quiet", "0"), ("busy", "1"), ("quiet", "1"), ("busy", "2")]);
         assert_eq!(mailbox.drain().len(), LANE_MAX - 5);
         assert!(mailbox.drain().is_empty());

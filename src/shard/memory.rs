@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::rows::Rows;
-use bristlecone_machine::{Chain, Row, Run, Step};
-use bristlecone_proto::chain::{Harden, Input, Send, input};
+use bristlecone_machine::{Entity, Row, Run, Step};
+use bristlecone_proto::entity::{Harden, Input, Send, input};
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
 use prost::{Message, Name};
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::actor::Actor;
 use super::live::Live;
 use super::mailbox::Mail;
-use super::{CallError, ChainKey};
+use super::{CallError, EntityKey};
 use crate::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
 
 /// Reserved for a reader task, which cannot know the size of an entity before it has read it.
@@ -55,7 +55,7 @@ pub struct ShardMemory {
     /// After an eviction that freed too little: the size from which another attempt is worth its time.
     evict_from: usize,
     /// Outbox messages, by sender and sequence.
-    sends: HashMap<(ChainKey, u64), Charge>,
+    sends: HashMap<(EntityKey, u64), Charge>,
 }
 
 /// The charge for one cached entity.
@@ -91,7 +91,7 @@ impl ShardMemory {
     }
 
     /// Charges an outbox message that was written, or releases one that was removed.
-    pub fn note_send(&mut self, budget: &Budget, sender: &ChainKey, sequence: u64, send: Option<&Send>) {
+    pub fn note_send(&mut self, budget: &Budget, sender: &EntityKey, sequence: u64, send: Option<&Send>) {
         let key = (sender.clone(), sequence);
         match send {
             Some(send) => self.sends.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send))),
@@ -117,8 +117,8 @@ impl Actor {
     }
 
     /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
-    pub fn reweigh(&mut self, key: &ChainKey, loaded: usize, written: usize) {
-        let Some(live) = self.chains.loaded(key) else { return };
+    pub fn reweigh(&mut self, key: &EntityKey, loaded: usize, written: usize) {
+        let Some(live) = self.entities.loaded(key) else { return };
         live.weight.weighed += loaded;
         live.weight.payloads_bound += loaded;
         live.weight.written += written;
@@ -133,9 +133,9 @@ impl Actor {
             self.memory.evict_from = 0;
             if budget.pinned.used() > budget.pinned.capacity() {
                 // Entities have grown since their updates were admitted.
-                self.chains.reject_callers_of_large(LARGE_BYTES);
+                self.entities.reject_callers_of_large(LARGE_BYTES);
             }
-            self.chains.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
+            self.entities.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
         }
         let (held, shards) = budget.entities.held(Tenant::numbered(self.group.id()));
         let divisor = if budget.is_under_pressure() { 8 } else { 2 };
@@ -144,12 +144,12 @@ impl Actor {
             return;
         }
         // Well below the share, so that the cache is not searched for every new entity.
-        let left = held.saturating_sub(self.chains.evict(held - share / 4 * 3));
+        let left = held.saturating_sub(self.entities.evict(held - share / 4 * 3));
         self.memory.evict_from = left + share / 8;
         if left > share {
-            self.chains.reject_callers_of_large(LARGE_BYTES);
+            self.entities.reject_callers_of_large(LARGE_BYTES);
             // A task start that is only in memory keeps its entity there.
-            for (run_id, id) in self.chains.soft_starts() {
+            for (run_id, id) in self.entities.soft_starts() {
                 self.admit(Mail::unanswered(id, input::Kind::Harden(Harden { run_id })));
             }
         }
@@ -161,11 +161,11 @@ impl Actor {
 ///
 /// # Errors
 /// The step has to be dropped.
-pub fn check_pinning(budget: &Budget, chain: &Chain, input: &Input, step: &Step) -> Result<(), Exhausted> {
+pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Step) -> Result<(), Exhausted> {
     let sent_bytes = |row: &Row| if let Row::Send { send: Some(send), .. } = row { send.encoded_len() } else { 0 };
     let pins = match input.kind {
         Some(input::Kind::Update(_) | input::Kind::UpdateWithStart(_)) => {
-            step.next.as_ref().is_some_and(|next| admitted(next).count() > admitted(chain).count())
+            step.next.as_ref().is_some_and(|next| admitted(next).count() > admitted(entity).count())
         }
         Some(input::Kind::CompleteWorkflowTask(_)) => step.rows.iter().map(sent_bytes).sum::<usize>() > LARGE_BYTES,
         _ => false,
@@ -174,7 +174,7 @@ pub fn check_pinning(budget: &Budget, chain: &Chain, input: &Input, step: &Step)
         return Ok(());
     }
     // The completion may accept the very updates that fill the share, so it gets a larger one.
-    budget.pinned.check(Tenant::of(&chain.id.namespace_id), 1, Priority::of_input(input))
+    budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Priority::of_input(input))
 }
 
 /// Checks the state that a step leaves, whose rows take `written` bytes. Temporal's size limits count encoded bytes,
@@ -188,7 +188,7 @@ pub fn check_growth(budget: &Budget, live: &mut Live, step: &Step, written: usiz
     *bound = bound.saturating_add(written.saturating_mul(AMPLIFICATION_MAX));
     let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else { return Ok(()) };
     let after = weigh_payloads(next);
-    if after > bytes_max && after > weigh_payloads(&live.chain) {
+    if after > bytes_max && after > weigh_payloads(&live.entity) {
         return Err(CallError::StateTooLarge { bytes_max });
     }
     *bound = after;
@@ -196,37 +196,37 @@ pub fn check_growth(budget: &Budget, live: &mut Live, step: &Step, written: usiz
 }
 
 /// How many starts a step of a schedule may send: none while its namespace has used up its share of `pinned`.
-pub fn schedule_starts_max(budget: &Budget, chain: &Chain, input: &Input) -> usize {
+pub fn schedule_starts_max(budget: &Budget, entity: &Entity, input: &Input) -> usize {
     let new_bytes = match &input.kind {
         Some(input::Kind::CreateSchedule(_) | input::Kind::UpdateSchedule(_)) => weigh(input),
-        _ if chain.schedule.is_none() => return 0,
+        _ if entity.schedule.is_none() => return 0,
         _ => 0,
     };
-    if budget.pinned.check(Tenant::of(&chain.id.namespace_id), 1, Priority::Start).is_err() {
+    if budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Priority::Start).is_err() {
         return 0;
     }
-    let stored_bytes = chain.schedule.as_ref().map_or(0, |schedule| weigh(&*schedule.definition));
+    let stored_bytes = entity.schedule.as_ref().map_or(0, |schedule| weigh(&*schedule.definition));
     (STEP_STARTS_BYTES / new_bytes.max(stored_bytes).max(1)).max(1)
 }
 
 /// Bytes that the parts of an entity take whose size a client controls: a schedule's definition, or those of an open run.
-fn weigh_payloads(chain: &Chain) -> usize {
-    let open_runs = chain.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
-    open_runs.chain(chain.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
+fn weigh_payloads(entity: &Entity) -> usize {
+    let open_runs = entity.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
+    open_runs.chain(entity.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
 }
 
-fn admitted(chain: &Chain) -> impl Iterator<Item = &Arc<UpdateRequest>> {
-    chain.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
+fn admitted(entity: &Entity) -> impl Iterator<Item = &Arc<UpdateRequest>> {
+    entity.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
 }
 
 fn reweigh(budget: &Budget, shard: Tenant, live: &mut Live) {
-    let Live { chain, recent, weight, .. } = live;
+    let Live { entity, recent, weight, .. } = live;
     // Weighing takes time linear in the entity's size, so a large one is weighed only after as much was written.
     if weight.written * GROWTH_FACTOR >= weight.weighed {
-        (weight.weighed, weight.written) = (weigh_chain(chain), 0);
+        (weight.weighed, weight.written) = (weigh_entity(entity), 0);
     }
     let known = std::mem::take(&mut weight.admitted);
-    weight.admitted.extend(admitted(chain).map(|request| {
+    weight.admitted.extend(admitted(entity).map(|request| {
         let known = known.iter().find(|(known, _)| Arc::ptr_eq(known, request));
         (Arc::clone(request), known.map_or_else(|| weigh(&**request), |(_, bytes)| *bytes))
     }));
@@ -235,21 +235,21 @@ fn reweigh(budget: &Budget, shard: Tenant, live: &mut Live) {
     match &mut weight.charge {
         Some(charge) if known.is_empty() == weight.admitted.is_empty() => charge.resize(bytes),
         charge if weight.admitted.is_empty() => *charge = Some(budget.entities.charge(shard, bytes)),
-        charge => *charge = Some(budget.pinned.charge(Tenant::of(&chain.id.namespace_id), bytes)),
+        charge => *charge = Some(budget.pinned.charge(Tenant::of(&entity.id.namespace_id), bytes)),
     }
 }
 
 /// Bytes that an entity and its loaded runs take in memory, without admitted updates.
-pub fn weigh_chain(chain: &Chain) -> usize {
+pub fn weigh_entity(entity: &Entity) -> usize {
     // The compiled spec is about as large as the definition.
-    let schedule = chain.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
+    let schedule = entity.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
     ENTITY_BYTES
-        + 3 * chain.id.workflow_id.len()
-        + chain.record.as_ref().map_or(0, Message::encoded_len)
-        + weigh_rows(&chain.sends)
-        + weigh_rows(&chain.receipts)
+        + 3 * entity.id.workflow_id.len()
+        + entity.record.as_ref().map_or(0, Message::encoded_len)
+        + weigh_rows(&entity.sends)
+        + weigh_rows(&entity.receipts)
         + schedule.sum::<usize>()
-        + chain.runs.values().map(|run| weigh_run(run)).sum::<usize>()
+        + entity.runs.values().map(|run| weigh_run(run)).sum::<usize>()
 }
 
 /// Bytes that a run takes in memory, without admitted updates.

@@ -9,7 +9,7 @@
 
 use std::ops::ControlFlow;
 
-use bristlecone_proto::chain::{ChainId, Reply};
+use bristlecone_proto::entity::{EntityId, Reply};
 use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
@@ -72,7 +72,7 @@ impl Actor {
 pub fn listed(rows: &dyn Read, slot: Slot, listing: &Listing, batch: &mut BatchBuilder) -> Result<(), LoadError> {
     let Listing { namespace_id, run_id, .. } = listing;
     let stored = audit::record(rows, slot, namespace_id, run_id)?;
-    let chain = ChainId {
+    let entity = EntityId {
         namespace_id: namespace_id.clone(),
         workflow_id: match &stored {
             Some(stored) if listing.workflow_id.is_empty() => stored.workflow_id.clone(),
@@ -80,7 +80,7 @@ pub fn listed(rows: &dyn Read, slot: Slot, listing: &Listing, batch: &mut BatchB
         },
         namespace: String::new(),
     };
-    let wanted = audit::expected(rows, slot, &chain, run_id)?;
+    let wanted = audit::expected(rows, slot, &entity, run_id)?;
     let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
     match &wanted {
         Some(wanted) => batch.put_row(slot, &key, wanted),

@@ -61,7 +61,7 @@ mod visibility;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use bristlecone_proto::chain::{ChainId, Input, Reply, StickyUnavailable, input};
+use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, QueueKey, Undelivered};
 use bristlecone_proto::temporal::api::history::v1::History;
@@ -92,14 +92,14 @@ use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
 
 /// Names a chain within its shard; clones share the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ChainKey(Arc<(String, String)>);
+pub struct EntityKey(Arc<(String, String)>);
 
-impl ChainKey {
+impl EntityKey {
     pub fn new(namespace_id: &str, workflow_id: &str) -> Self {
         Self(Arc::new((namespace_id.to_string(), workflow_id.to_string())))
     }
 
-    pub fn of(id: &ChainId) -> Self {
+    pub fn of(id: &EntityId) -> Self {
         Self::new(&id.namespace_id, &id.workflow_id)
     }
 
@@ -163,7 +163,7 @@ pub struct Surroundings {
     /// Calls to other chains, wherever they live; set once the node is put together.
     pub cluster: OnceLock<Cluster>,
     /// Chains that one shard keeps in memory when nothing waits for them.
-    pub chains_max: usize,
+    pub entities_max: usize,
     pub memory: Arc<Budget>,
     /// Hears why the process has to stop.
     pub fatal: UnboundedSender<String>,
@@ -206,50 +206,50 @@ impl Shard {
     }
 
     /// Sends an input to a chain and waits for the reply.
-    pub async fn call(&self, chain: ChainId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&chain, input_bytes(&input), Priority::of_input(&input))?;
+    pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
+        let (respond, reply) = self.answer(&entity, input_bytes(&input), Priority::of_input(&input))?;
         let body = Body::Input { input: Box::new(input), respond: Respond::To(respond) };
-        self.send(chain, body, deadline)?;
+        self.send(entity, body, deadline)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Asks a worker; the whole of a query on the shard's side.
     pub async fn query(
         &self,
-        chain: ChainId,
+        entity: EntityId,
         request: QueryWorkflowRequest,
         deadline: Instant,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&chain, weigh(&request), Priority::Waiter)?;
-        self.send(chain, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
+        let (respond, reply) = self.answer(&entity, weigh(&request), Priority::Waiter)?;
+        self.send(entity, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// A worker's answer to a query that was handed to it by itself.
     pub async fn answer_query(
         &self,
-        chain: ChainId,
+        entity: EntityId,
         query_id: u64,
         answer: RespondQueryTaskCompletedRequest,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&chain, weigh(&answer), Priority::Completion)?;
-        self.send(chain, Body::AnswerQuery { query_id, answer: Box::new(answer), respond }, None)?;
+        let (respond, reply) = self.answer(&entity, weigh(&answer), Priority::Completion)?;
+        self.send(entity, Body::AnswerQuery { query_id, answer: Box::new(answer), respond }, None)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Where a run's history ends, once it has grown beyond an event.
     pub async fn await_history(&self, head: AwaitHistory, deadline: Instant) -> Result<Reply, CallError> {
-        let chain = head.chain.clone().unwrap_or_default();
-        let (respond, reply) = self.answer(&chain, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
-        self.send(chain, Body::AwaitHistory { head, respond }, Some(deadline))?;
+        let entity = head.entity.clone().unwrap_or_default();
+        let (respond, reply) = self.answer(&entity, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
+        self.send(entity, Body::AwaitHistory { head, respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Makes rows behind listings right in one slot.
     pub async fn mend(&self, slot: Slot, mend: Mend, deadline: Instant) -> Result<(), CallError> {
-        let (respond, reply) = self.answer(&ChainId::default(), 0, Priority::Completion)?;
+        let (respond, reply) = self.answer(&EntityId::default(), 0, Priority::Completion)?;
         let body = Body::Mend { slot, mend: Box::new(mend), respond };
-        self.send(ChainId::default(), body, Some(deadline))?;
+        self.send(EntityId::default(), body, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
     }
 
@@ -260,25 +260,25 @@ impl Shard {
 
     /// The way back for a message of `bytes`, which stay charged for as long as the actor keeps the message, even if its
     /// caller has gone.
-    fn answer(&self, chain: &ChainId, bytes: usize, priority: Priority) -> Result<(Answer, Answered), CallError> {
-        let charge = self.memory.requests.try_charge(Tenant::of(&chain.namespace_id), MAIL_BYTES + bytes, priority);
+    fn answer(&self, entity: &EntityId, bytes: usize, priority: Priority) -> Result<(Answer, Answered), CallError> {
+        let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MAIL_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
         Ok((Answer::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
     }
 
-    fn tell(&self, chain: ChainId, input: input::Kind) {
+    fn tell(&self, entity: EntityId, input: input::Kind) {
         let input = Input { kind: Some(input), origin: None };
         let body = Body::Input { input: Box::new(input), respond: Respond::Nobody };
         // What is lost here is repeated by its sender or times out.
-        drop(self.send(chain, body, None));
+        drop(self.send(entity, body, None));
     }
 
-    fn send(&self, chain: ChainId, body: Body, deadline: Option<Instant>) -> Result<(), CallError> {
+    fn send(&self, entity: EntityId, body: Body, deadline: Option<Instant>) -> Result<(), CallError> {
         if !*self.leads.borrow() {
             let leadership = *self.group.leadership().borrow();
             return Err(CallError::NotLeader { hint: leadership.leader.filter(|_| !leadership.is_local) });
         }
-        self.mailbox.push(Mail { chain, body, deadline }).map_err(|_| CallError::Busy)
+        self.mailbox.push(Mail { entity, body, deadline }).map_err(|_| CallError::Busy)
     }
 }
 
@@ -328,8 +328,8 @@ impl Shards {
     }
 
     /// The local replica that holds a chain's slot.
-    pub fn of_chain(&self, chain: &ChainId) -> Option<Shard> {
-        let slot = u32::from(slot_of(&chain.namespace_id, &chain.workflow_id));
+    pub fn of_entity(&self, entity: &EntityId) -> Option<Shard> {
+        let slot = u32::from(slot_of(&entity.namespace_id, &entity.workflow_id));
         let shards = self.by_group.read();
         let holds = |shard: &&Shard| shard.group.extent().is_some_and(|e| e.first_slot <= slot && slot < e.end_slot);
         shards.values().find(holds).cloned()
@@ -357,12 +357,12 @@ impl Shards {
             return Outcome::Retry;
         };
         let (done, outcome) = oneshot::channel();
-        let chain = task.chain.clone().unwrap_or_default();
+        let entity = task.entity.clone().unwrap_or_default();
         let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
         let claim = Box::new(mailbox::Claim { queue, task, poll, backlog_count_hint, poller_delta, done });
         let input = Box::new(claim.input());
         let body = Body::Input { input, respond: Respond::Claim(claim) };
-        match shard.send(chain, body, None) {
+        match shard.send(entity, body, None) {
             Ok(()) => outcome.await.unwrap_or(Outcome::Retry),
             Err(_) => Outcome::Retry,
         }
@@ -374,9 +374,9 @@ impl Shards {
             return;
         }
         let Some((shard, task)) = self.get(result.group_id).zip(result.task) else { return };
-        let chain = task.chain.unwrap_or_default();
+        let entity = task.entity.unwrap_or_default();
         if task.query_id != 0 {
-            drop(shard.send(chain, Body::OfQuery { query_id: task.query_id, news: QueryNews::StickyUnclaimed }, None));
+            drop(shard.send(entity, Body::OfQuery { query_id: task.query_id, news: QueryNews::StickyUnclaimed }, None));
             return;
         }
         let unavailable = StickyUnavailable {
@@ -384,18 +384,18 @@ impl Shards {
             scheduled_event_id: task.scheduled_event_id,
             attempt: task.attempt,
         };
-        shard.tell(chain, input::Kind::StickyUnavailable(unavailable));
+        shard.tell(entity, input::Kind::StickyUnavailable(unavailable));
     }
 
     /// Nobody has the task that was started.
     pub fn undelivered(&self, undelivered: Box<Undelivered>) {
-        let Undelivered { chain: Some(chain), undo, query_id } = *undelivered else { return };
-        let Some(shard) = self.of_chain(&chain) else { return };
+        let Undelivered { entity: Some(entity), undo, query_id } = *undelivered else { return };
+        let Some(shard) = self.of_entity(&entity) else { return };
         if query_id != 0 {
             // A shard that is too busy lets the query time out.
-            drop(shard.send(chain, Body::OfQuery { query_id, news: QueryNews::Undelivered }, None));
+            drop(shard.send(entity, Body::OfQuery { query_id, news: QueryNews::Undelivered }, None));
         } else if let Some(Input { kind: Some(kind), .. }) = undo {
-            shard.tell(chain, kind);
+            shard.tell(entity, kind);
         }
     }
 }

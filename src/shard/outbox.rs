@@ -18,13 +18,13 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::{Answer, ChainId, Forget, Input, Origin, Reply, Send, input};
+use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::mailbox::{Mail, Mailbox};
-use super::{ChainKey, Surroundings};
+use super::{EntityKey, Surroundings};
 
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(10);
@@ -41,18 +41,18 @@ const FORGET_ATTEMPTS: u32 = 10;
 /// The effects that wait, by pair of chains; the first of each queue is under way.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    pairs: HashMap<(ChainKey, ChainKey), VecDeque<(u64, Send)>>,
+    pairs: HashMap<(EntityKey, EntityKey), VecDeque<(u64, Send)>>,
     /// The receiver of each row.
-    targets: HashMap<(ChainKey, u64), ChainKey>,
+    targets: HashMap<(EntityKey, u64), EntityKey>,
     /// Heads that are to be sent once the batch that wrote them is applied.
-    ready: Vec<(ChainKey, ChainKey)>,
+    ready: Vec<(EntityKey, EntityKey)>,
 }
 
 impl Outbox {
     /// A row was written.
-    pub fn added(&mut self, sender: &ChainKey, sequence: u64, send: Send) {
+    pub fn added(&mut self, sender: &EntityKey, sequence: u64, send: Send) {
         let Some(target) = &send.target else { return };
-        let pair = (sender.clone(), ChainKey::of(target));
+        let pair = (sender.clone(), EntityKey::of(target));
         if self.targets.insert((sender.clone(), sequence), pair.1.clone()).is_some() {
             return;
         }
@@ -64,7 +64,7 @@ impl Outbox {
     }
 
     /// A row was removed: its answer was applied. Returns the receiver, who may forget it.
-    pub fn removed(&mut self, sender: &ChainKey, sequence: u64) -> Option<ChainId> {
+    pub fn removed(&mut self, sender: &EntityKey, sequence: u64) -> Option<EntityId> {
         let pair = (sender.clone(), self.targets.remove(&(sender.clone(), sequence))?);
         let queue = self.pairs.get_mut(&pair)?;
         let at = queue.iter().position(|(known, _)| *known == sequence)?;
@@ -79,24 +79,24 @@ impl Outbox {
 
     /// An answer came. Is its row still there, then the step failed, or the run has ended over it, as one does that hits
     /// a limit: sent again, the row is answered once more, or to the closed run.
-    pub fn again(&mut self, sender: &ChainKey, sequence: u64) {
+    pub fn again(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
         }
     }
 
     /// The sender is in service again. Answers that came meanwhile were refused: they are asked for once more.
-    pub fn all_again(&mut self, sender: &ChainKey) {
+    pub fn all_again(&mut self, sender: &EntityKey) {
         self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
     /// Whether the row still waits for its reply.
-    pub fn contains(&self, sender: &ChainKey, sequence: u64) -> bool {
+    pub fn contains(&self, sender: &EntityKey, sequence: u64) -> bool {
         self.targets.contains_key(&(sender.clone(), sequence))
     }
 
     /// Takes what is to be sent now.
-    pub fn take_ready(&mut self) -> Vec<(ChainKey, u64, Send)> {
+    pub fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
         let ready = std::mem::take(&mut self.ready);
         let heads = ready.into_iter().filter_map(|pair| {
             let (sequence, send) = self.pairs.get(&pair)?.front()?;
@@ -144,7 +144,7 @@ fn nanos(duration: Duration) -> UnixNanos {
 }
 
 /// Sends one effect until it is answered, and puts the answer into the sender's mailbox.
-pub async fn deliver(mut from: Sender, sender: ChainId, sequence: u64, send: Send) {
+pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Send) {
     let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
     input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
     let Some(reply) = attempt(&mut from, &target, input).await else { return };
@@ -157,7 +157,7 @@ pub async fn deliver(mut from: Sender, sender: ChainId, sequence: u64, send: Sen
 }
 
 /// Tells a receiver that a row is gone.
-pub async fn forget(around: Arc<Surroundings>, sender: ChainId, sequence: u64, target: ChainId) {
+pub async fn forget(around: Arc<Surroundings>, sender: EntityId, sequence: u64, target: EntityId) {
     let Some(cluster) = around.cluster.get() else { return };
     tokio::time::sleep(KEPT).await;
     for _ in 0..FORGET_ATTEMPTS {
@@ -171,7 +171,7 @@ pub async fn forget(around: Arc<Surroundings>, sender: ChainId, sequence: u64, t
     }
 }
 
-async fn attempt(from: &mut Sender, target: &ChainId, mut input: Input) -> Option<Reply> {
+async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
     let mut pause = Duration::from_millis(50);
     loop {
         let valid_until = from.valid_until().await?;
@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn a_row_that_outlives_its_answer_is_sent_again() {
-        let target = ChainId { namespace_id: "n".into(), workflow_id: "child".into(), namespace: String::new() };
-        let sender = ChainKey::new("n", "parent");
+        let target = EntityId { namespace_id: "n".into(), workflow_id: "child".into(), namespace: String::new() };
+        let sender = EntityKey::new("n", "parent");
         let mut outbox = Outbox::default();
         let sequences = |outbox: &mut Outbox| -> Vec<u64> {
             outbox.take_ready().into_iter().map(|(_, sequence, _)| sequence).collect()

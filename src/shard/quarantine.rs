@@ -11,8 +11,8 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bristlecone_machine::row::TaskKey;
-use bristlecone_machine::{self as machine, Chain, Row, reply};
-use bristlecone_proto::chain::input::Kind;
+use bristlecone_machine::{self as machine, Entity, Row, reply};
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::node::QuarantinedWorkflow;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
@@ -23,7 +23,7 @@ use super::commit::Release;
 use super::erase::{Erasure, Target};
 use super::live::Live;
 use super::mailbox::{Body, Mail, Respond};
-use super::{CallError, ChainKey};
+use super::{CallError, EntityKey};
 
 /// Bytes that are kept of a reason.
 const REASON_BYTES_MAX: usize = 512;
@@ -74,9 +74,9 @@ impl Faults {
     }
 
     /// Notes whether the index has an entity that was just loaded. Reads nothing for a healthy one.
-    pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, chain: &Chain) -> Result<(), Error> {
-        if self.corrupt.is_some() || stored_reason(chain).is_some() {
-            self.is_indexed = rows.get(&index_key(slot, &chain.id.namespace_id, &chain.id.workflow_id))?.is_some();
+    pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, entity: &Entity) -> Result<(), Error> {
+        if self.corrupt.is_some() || stored_reason(entity).is_some() {
+            self.is_indexed = rows.get(&index_key(slot, &entity.id.namespace_id, &entity.id.workflow_id))?.is_some();
         }
         Ok(())
     }
@@ -85,15 +85,15 @@ impl Faults {
 impl Live {
     /// Why the entity is quarantined, if it is.
     pub fn quarantine_reason(&self) -> Option<&str> {
-        self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.chain))
+        self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.entity))
     }
 }
 
 impl Actor {
     /// Deals with a message that the core must not see because its entity is quarantined or its run corrupt.
     /// Returns all others.
-    pub fn screen(&mut self, key: &ChainKey, mail: Mail) -> Option<Mail> {
-        let Some(live) = self.chains.loaded(key) else { return Some(mail) };
+    pub fn screen(&mut self, key: &EntityKey, mail: Mail) -> Option<Mail> {
+        let Some(live) = self.entities.loaded(key) else { return Some(mail) };
         if let Some(reason) = live.quarantine_reason().map(str::to_string) {
             // Found corrupt just now, or quarantined before there was an index.
             if !live.faults.is_indexed {
@@ -104,7 +104,7 @@ impl Actor {
         if let Body::Input { input, .. } = &mail.body
             && let Some(Kind::Quarantine(request)) = &input.kind
         {
-            let error = live.chain.record.is_some().then(|| self.quarantine(key, &request.reason));
+            let error = live.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
             refuse(mail, error.unwrap_or(CallError::Busy));
             return None;
         }
@@ -129,12 +129,12 @@ impl Actor {
         None
     }
 
-    fn screen_quarantined(&mut self, key: &ChainKey, mail: Mail, reason: String) -> Option<Mail> {
-        let live = self.chains.loaded(key)?;
+    fn screen_quarantined(&mut self, key: &EntityKey, mail: Mail, reason: String) -> Option<Mail> {
+        let live = self.entities.loaded(key)?;
         let is_corrupt = live.faults.corrupt.is_some();
         if let Some(target) = Target::of_deletion(&mail.body) {
             // The core is tried first, because it notifies parents and children.
-            let core_finds_it = live.chain.current().is_some() || live.chain.schedule.is_some() || target.names_a_run();
+            let core_finds_it = live.entity.current().is_some() || live.entity.schedule.is_some() || target.names_a_run();
             let names_corrupt_run =
                 explicit_run(&mail.body).is_some_and(|run| live.faults.corrupt_runs.contains_key(&run));
             if core_finds_it && !is_corrupt && !names_corrupt_run && live.faults.erasure.is_none() {
@@ -168,11 +168,11 @@ impl Actor {
     }
 
     /// Quarantines an entity that is in memory. Returns the error for its callers.
-    pub fn quarantine(&mut self, key: &ChainKey, reason: &str) -> CallError {
+    pub fn quarantine(&mut self, key: &EntityKey, reason: &str) -> CallError {
         let reason = reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
         let error = CallError::Quarantined(reason.to_string());
         let limits = self.batch_limits();
-        let Some(live) = self.chains.loaded(key).filter(|live| !live.faults.is_indexed) else { return error };
+        let Some(live) = self.entities.loaded(key).filter(|live| !live.faults.is_indexed) else { return error };
         tracing::error!(
             namespace_id = key.namespace_id(),
             workflow = key.workflow_id(),
@@ -184,10 +184,10 @@ impl Actor {
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         batch.put(&index_key(slot, key.namespace_id(), key.workflow_id()), reason.as_bytes());
         // An own row that cannot be decoded is left as it is: it quarantines the entity at every load.
-        if live.chain.record.is_some() || live.faults.corrupt.is_none() {
-            let record = live.chain.record.get_or_insert_default();
+        if live.entity.record.is_some() || live.faults.corrupt.is_none() {
+            let record = live.entity.record.get_or_insert_default();
             reason.clone_into(&mut record.quarantined);
-            batch.put_row(slot, &Key::chain(key.namespace_id(), key.workflow_id(), keys::ChainRow::Record), record);
+            batch.put_row(slot, &Key::entity(key.namespace_id(), key.workflow_id(), keys::EntityRow::Record), record);
         }
         if let Err(error) = limits.check(batch, start) {
             tracing::error!(%error, "the quarantine cannot be stored; it lasts while the workflow is in memory");
@@ -196,7 +196,7 @@ impl Actor {
         live.faults.is_indexed = true;
         live.in_flight = true;
         live.drop_unwritten_state(&error);
-        let tasks = machine::waiting_tasks(&live.chain).into_iter().map(|(task, _)| task).collect();
+        let tasks = machine::waiting_tasks(&live.entity).into_iter().map(|(task, _)| task).collect();
         self.remove_tasks(key, tasks);
         self.reweigh(key, 0, 0);
         self.deadlines.set_soft(key, None);
@@ -206,26 +206,26 @@ impl Actor {
     }
 
     /// The batch releases or deletes a quarantined entity: its timers and messages go on.
-    pub fn quarantine_ended(&mut self, key: &ChainKey) {
+    pub fn quarantine_ended(&mut self, key: &EntityKey) {
         let now = self.now();
-        let Some(live) = self.chains.loaded(key) else { return };
+        let Some(live) = self.entities.loaded(key) else { return };
         live.faults.is_indexed = false;
         self.pending.rows.delete(&index_key(key.slot(), key.namespace_id(), key.workflow_id()));
         self.pending.release(Release::CountQuarantined);
         self.deadlines.again(key, now);
         self.outbox.all_again(key);
-        for (sequence, send) in live.chain.sends.iter() {
+        for (sequence, send) in live.entity.sends.iter() {
             self.outbox.added(key, *sequence, send.clone());
         }
     }
 
     /// Removes task rows, which would otherwise fill their queue's offer window for good.
-    fn remove_tasks(&mut self, key: &ChainKey, tasks: Vec<TaskKey>) {
+    fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
         let limits = self.batch_limits();
-        let Some(live) = self.chains.loaded(key) else { return };
+        let Some(live) = self.entities.loaded(key) else { return };
         let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
         // If they are too many for this batch, each is removed when it is claimed.
-        if limits.append(key.slot(), &live.chain, &rows, &mut self.pending.rows).is_ok() {
+        if limits.append(key.slot(), &live.entity, &rows, &mut self.pending.rows).is_ok() {
             for task in &tasks {
                 self.backlog.row(key.namespace_id(), task, None);
             }
@@ -262,15 +262,15 @@ impl Live {
             // The caller may be gone.
             drop(respond.send(Err(error.clone())));
         }
-        for run in self.chain.runs.values_mut().map(Arc::make_mut) {
+        for run in self.entity.runs.values_mut().map(Arc::make_mut) {
             (run.soft_start, run.speculative) = (None, None);
             run.admitted.clear();
         }
     }
 }
 
-fn stored_reason(chain: &Chain) -> Option<&str> {
-    chain.record.as_ref().map(|record| record.quarantined.as_str()).filter(|reason| !reason.is_empty())
+fn stored_reason(entity: &Entity) -> Option<&str> {
+    entity.record.as_ref().map(|record| record.quarantined.as_str()).filter(|reason| !reason.is_empty())
 }
 
 fn index_key(slot: Slot, namespace_id: &str, workflow_id: &str) -> Vec<u8> {

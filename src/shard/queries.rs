@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{ChainId, DirectQuery, Rejection, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{EntityId, DirectQuery, Rejection, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::common::v1::{Payloads, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
@@ -52,7 +52,7 @@ pub struct Waiter {
 /// A query that is offered to workers by itself.
 #[derive(Debug)]
 pub struct Direct {
-    pub chain: ChainId,
+    pub entity: EntityId,
     pub run_id: String,
     pub request: Box<QueryWorkflowRequest>,
     pub respond: Answer,
@@ -72,7 +72,7 @@ pub struct Expired {
     /// To be offered on the normal queue.
     pub off_sticky: Vec<u64>,
     /// Nobody took them; are their queues polled?
-    pub untaken: Vec<(u64, ChainId, QueueKey)>,
+    pub untaken: Vec<(u64, EntityId, QueueKey)>,
 }
 
 /// The queries of a shard that workers get by themselves.
@@ -102,13 +102,13 @@ impl Queries {
     }
 
     /// Keeps a query that is to be offered; returns its id.
-    pub fn add(&mut self, query: WaitingQuery, chain: ChainId, route: DirectQuery, now: Instant) -> u64 {
+    pub fn add(&mut self, query: WaitingQuery, entity: EntityId, route: DirectQuery, now: Instant) -> u64 {
         let WaitingQuery { id, run_id, request, respond, deadline, .. } = query;
         let sticky_for = bristlecone_machine::stamp::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
         let direct = Direct {
-            chain,
+            entity,
             run_id,
             request,
             respond,
@@ -135,7 +135,7 @@ impl Queries {
     pub fn offer(&self, id: u64, group_id: u64) -> Option<Offer> {
         let query = self.direct.get(&id)?;
         let task = OfferedTask {
-            chain: Some(query.chain.clone()),
+            entity: Some(query.entity.clone()),
             run_id: query.run_id.clone(),
             // Queries go before tasks: somebody waits for them.
             priority: 0,
@@ -183,7 +183,7 @@ impl Queries {
                 over.push(*id);
             } else if !query.taken && query.ask_at.is_some_and(|at| at <= now) {
                 query.ask_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
-                expired.untaken.push((*id, query.chain.clone(), query.normal_queue()));
+                expired.untaken.push((*id, query.entity.clone(), query.normal_queue()));
             } else if query.on_sticky && query.sticky_until <= now {
                 expired.off_sticky.push(*id);
             }
@@ -222,7 +222,7 @@ impl Direct {
 
     fn normal_queue(&self) -> QueueKey {
         QueueKey {
-            namespace_id: self.chain.namespace_id.clone(),
+            namespace_id: self.entity.namespace_id.clone(),
             name: self.route.task_queue.clone(),
             kind: TaskKind::Workflow.into(),
         }
@@ -234,10 +234,10 @@ impl Actor {
     pub fn offer_off_sticky(&mut self, id: u64) {
         self.offer_query(id);
         let Some(query) = self.queries.get_mut(id) else { return };
-        let chain = query.chain.clone();
-        let run = WorkflowExecution { workflow_id: chain.workflow_id.clone(), run_id: query.run_id.clone() };
-        let reset = ResetStickyTaskQueueRequest { namespace: chain.namespace.clone(), execution: Some(run) };
-        self.admit(Mail::unanswered(chain, input::Kind::ResetSticky(reset)));
+        let entity = query.entity.clone();
+        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: query.run_id.clone() };
+        let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
+        self.admit(Mail::unanswered(entity, input::Kind::ResetSticky(reset)));
     }
 }
 
@@ -285,7 +285,7 @@ mod tests {
             deadline: at(70),
             with_task: false,
         };
-        queries.add(query, ChainId::default(), DirectQuery::default(), now);
+        queries.add(query, EntityId::default(), DirectQuery::default(), now);
         let asked: Vec<u64> = (0..70).filter(|second| !queries.expire(at(*second)).untaken.is_empty()).collect();
         assert_eq!(asked, [29, 58, 69]);
     }

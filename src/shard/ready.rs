@@ -52,7 +52,7 @@ struct Batch {
 
 impl Ready {
     pub fn push_back(&mut self, mail: Mail) {
-        self.deferred.get_mut(&mail.chain.namespace_id).unwrap_or(&mut self.shared).push_back(mail);
+        self.deferred.get_mut(&mail.entity.namespace_id).unwrap_or(&mut self.shared).push_back(mail);
     }
 
     /// Number of messages that a newly arrived one has to wait for. Those of deferred namespaces do not count.
@@ -94,7 +94,7 @@ impl Ready {
             return None;
         }
         let mail = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
-        self.batch.namespace.clone_from(&mail.chain.namespace_id);
+        self.batch.namespace.clone_from(&mail.entity.namespace_id);
         self.batch.taken = Some((now, self.batch.work));
         self.charge(MESSAGE_WORK);
         Some(mail)
@@ -126,7 +126,7 @@ impl Ready {
 
     fn defer_heaviest(&mut self) {
         let Some((namespace, _)) = self.batch.by_namespace.iter().max_by_key(|(_, work)| **work) else { return };
-        let is_heavy = |mail: &Mail| mail.chain.namespace_id == *namespace;
+        let is_heavy = |mail: &Mail| mail.entity.namespace_id == *namespace;
         if self.batch.of_deferred || !self.shared.iter().any(is_heavy) {
             return;
         }
@@ -160,20 +160,20 @@ impl IntoIterator for Ready {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_proto::chain::{ChainId, Wake, input};
+    use bristlecone_proto::entity::{EntityId, Wake, input};
 
     fn mail(namespace: &str, number: usize) -> Mail {
-        let chain = ChainId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..ChainId::default() };
-        Mail::unanswered(chain, input::Kind::Wake(Wake {}))
+        let entity = EntityId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..EntityId::default() };
+        Mail::unanswered(entity, input::Kind::Wake(Wake {}))
     }
 
     /// Runs one batch in which each step of the namespaces `x` and `y` uses the whole budget.
     fn batch(ready: &mut Ready) -> Vec<String> {
         ready.begin_batch();
         let (mut decided, now) = (Vec::new(), Instant::now());
-        while let Some(Mail { chain, .. }) = ready.next(0, 1_000, now) {
-            ready.charge(if ["x", "y"].contains(&chain.namespace_id.as_str()) { BATCH_WORK } else { 1 });
-            decided.push(chain.namespace_id + &chain.workflow_id);
+        while let Some(Mail { entity, .. }) = ready.next(0, 1_000, now) {
+            ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) { BATCH_WORK } else { 1 });
+            decided.push(entity.namespace_id + &entity.workflow_id);
         }
         decided
     }

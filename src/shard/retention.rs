@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Attribute, IndexValue, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
@@ -31,7 +31,7 @@ pub const RUNS_MAX: usize = 1_000;
 /// A run whose retention is over.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Expired {
-    pub chain: ChainId,
+    pub entity: EntityId,
     pub run_id: String,
 }
 
@@ -89,8 +89,8 @@ pub fn sweep(
             })?;
             for run_id in runs {
                 let Some(workflow_id) = load::listed_workflow(rows, slot, namespace_id, &run_id)? else { continue };
-                let chain = ChainId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
-                swept.expired.push(Expired { chain, run_id });
+                let entity = EntityId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
+                swept.expired.push(Expired { entity, run_id });
             }
             if room == 0 {
                 return Ok(swept);
@@ -135,7 +135,7 @@ mod tests {
         let found = |retention, now| {
             let retentions = BTreeMap::from([(NAMESPACE.to_string(), retention)]);
             let expired = sweep(&store, &[6, 7, 8], &retentions, now, None).expect("rows").expired;
-            expired.into_iter().map(|expired| expired.chain.workflow_id).collect::<Vec<_>>()
+            expired.into_iter().map(|expired| expired.entity.workflow_id).collect::<Vec<_>>()
         };
         assert_eq!(found(300, 401), ["w4", "w1"]);
         assert_eq!(found(300, 400), ["w4"]);

@@ -6,11 +6,11 @@
 
 use bristlecone_machine::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::state::BatchBuilder;
-use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, RunRow, Slot, Text};
+use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, Text};
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::message;
@@ -33,22 +33,22 @@ pub struct WrittenHistory {
 }
 
 /// Appends what a row comes to; a batch of events is handed back for the chain's recent history.
-pub fn write(slot: Slot, id: &ChainId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
+pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
     match row {
-        Row::Chain(record) => {
-            let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Record);
+        Row::Entity(record) => {
+            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record);
             put_or_delete(slot, &key, record.as_ref(), batch);
         }
         Row::Schedule(schedule) => {
-            let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::Schedule);
+            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Schedule);
             put_or_delete(slot, &key, schedule.as_deref(), batch);
         }
         Row::ScheduleHead(head) => {
-            let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::ScheduleHead);
+            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::ScheduleHead);
             put_or_delete(slot, &key, head.as_deref(), batch);
         }
         Row::ScheduleResult(result) => {
-            let key = Key::chain(&id.namespace_id, &id.workflow_id, ChainRow::ScheduleResult);
+            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::ScheduleResult);
             put_or_delete(slot, &key, result.as_deref(), batch);
         }
         Row::Head { run_id, head } => put_or_delete(slot, &Key::run(run_id, RunRow::Head), head.as_deref(), batch),
@@ -114,12 +114,12 @@ pub fn write(slot: Slot, id: &ChainId, row: &Row, batch: &mut BatchBuilder) -> O
             put_or_delete(slot, &key, send.as_deref(), batch);
         }
         Row::Receipt { key, receipt } => {
-            let row = ChainRow::Receipt {
+            let row = EntityRow::Receipt {
                 namespace: Id::new(&key.namespace_id),
                 workflow: Text::from(key.workflow_id.as_str()),
                 sequence: key.sequence,
             };
-            put_or_delete(slot, &Key::chain(&id.namespace_id, &id.workflow_id, row), receipt.as_deref(), batch);
+            put_or_delete(slot, &Key::entity(&id.namespace_id, &id.workflow_id, row), receipt.as_deref(), batch);
         }
         Row::Visibility { run_id, before, now } => {
             visibility::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);

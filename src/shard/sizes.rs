@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::{Chain, Row, Run, Step};
+use bristlecone_machine::{Entity, Row, Run, Step};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -21,12 +21,12 @@ const QUIET: Duration = Duration::from_secs(10);
 pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
 
 impl SizeWarnings {
-    pub fn look(&mut self, chain: &Chain, step: &Step, most: &Thresholds) {
-        let Some(run) = step.next.as_ref().and_then(Chain::current) else { return };
-        let before = chain.runs.get(&run.id);
+    pub fn look(&mut self, entity: &Entity, step: &Step, most: &Thresholds) {
+        let Some(run) = step.next.as_ref().and_then(Entity::current) else { return };
+        let before = entity.runs.get(&run.id);
         let mut grown = |key, threshold: i64, size: fn(&Run) -> i64| {
             if size(run) > threshold && before.is_none_or(|before| size(before) <= threshold) {
-                self.warn(chain, key, size(run));
+                self.warn(entity, key, size(run));
             }
         };
         grown("limit.historySize.warn", most.history_bytes, |run| run.head.history_size);
@@ -50,15 +50,15 @@ impl SizeWarnings {
                 _ => continue,
             };
             if size > threshold {
-                self.warn(chain, key, size);
+                self.warn(entity, key, size);
             }
         }
     }
 
-    fn warn(&mut self, chain: &Chain, threshold: &'static str, size: i64) {
+    fn warn(&mut self, entity: &Entity, threshold: &'static str, size: i64) {
         if self.0.get(threshold).is_none_or(|last| last.elapsed() >= QUIET) {
             self.0.insert(threshold, Instant::now());
-            let (namespace, workflow) = (&chain.id.namespace, &chain.id.workflow_id);
+            let (namespace, workflow) = (&entity.id.namespace, &entity.id.workflow_id);
             tracing::warn!(namespace, workflow, threshold, size, "a workflow grows large");
         }
     }

@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use bristlecone_proto::chain::{Send, input};
+use bristlecone_proto::entity::{Send, input};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Slot};
 
-use super::ChainKey;
+use super::EntityKey;
 
 const SECOND: i64 = 1_000_000_000;
 const SLOTS: i64 = keys::SLOTS as i64;
@@ -21,7 +21,7 @@ const SLOTS: i64 = keys::SLOTS as i64;
 const STRIDE: i64 = 633;
 
 /// An outbox row: its sender, sequence and message.
-pub type Row = (ChainKey, u64, Send);
+pub type Row = (EntityKey, u64, Send);
 
 #[derive(Debug, Default)]
 pub struct StartRate {
@@ -100,7 +100,7 @@ fn next_tick(slots: &Range<Slot>, rate: f64, after: UnixNanos) -> UnixNanos {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_proto::chain::{Input, ScheduledStart};
+    use bristlecone_proto::entity::{Input, ScheduledStart};
     use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
     const START: UnixNanos = 1_767_225_600 * SECOND;
@@ -110,7 +110,7 @@ mod tests {
         let start = ScheduledStart { request: Some(request), ..Default::default() };
         let input = Input { kind: Some(input::Kind::ScheduledStart(start.into())), origin: None };
         let send = Send { input: Some(input), ..Default::default() };
-        (0..count).map(|sequence| (ChainKey::new("n", "s"), sequence, send.clone())).collect()
+        (0..count).map(|sequence| (EntityKey::new("n", "s"), sequence, send.clone())).collect()
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn only_limited_starts_wait_and_lifting_the_limit_releases_those_that_still_exist() {
         let mut limiter = StartRate::default();
-        let other = (ChainKey::new("n", "w"), 0, Send::default());
+        let other = (EntityKey::new("n", "w"), 0, Send::default());
         let rows = [starts("limited", 5), starts("free", 5), vec![other]].concat();
         let rate_of = |namespace: &str| if namespace == "limited" { 1e-3 } else { 0.0 };
         assert_eq!(limiter.admit(rows, (&(0..1_024), START), rate_of, |_| true).len(), 6);

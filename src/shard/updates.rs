@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::{News, UpdateNews, reply};
-use bristlecone_proto::chain::{
-    ChainId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input, reply::Kind as ReplyKind,
+use bristlecone_proto::entity::{
+    EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionResponse;
 use tokio::time::Instant;
 
-use super::ChainKey;
+use super::EntityKey;
 use super::actor::Actor;
 use super::commit::Release;
 use super::mailbox::{Answer, Body, Mail, Respond};
@@ -41,7 +41,7 @@ pub struct WaitingUpdate {
 /// When callers have waited for long enough.
 #[derive(Debug, Default)]
 pub struct UpdateWaits {
-    ends: BTreeSet<(Instant, ChainKey)>,
+    ends: BTreeSet<(Instant, EntityKey)>,
 }
 
 impl UpdateWaits {
@@ -49,7 +49,7 @@ impl UpdateWaits {
         self.ends.is_empty()
     }
 
-    fn take_due(&mut self, now: Instant) -> BTreeSet<ChainKey> {
+    fn take_due(&mut self, now: Instant) -> BTreeSet<EntityKey> {
         let mut due = BTreeSet::new();
         while let Some((at, _)) = self.ends.first()
             && *at <= now
@@ -100,7 +100,7 @@ impl Actor {
     /// the answer back.
     pub fn wait_for_update(
         &mut self,
-        key: &ChainKey,
+        key: &EntityKey,
         input: &Input,
         reply: &Reply,
         respond: Answer,
@@ -117,11 +117,11 @@ impl Actor {
         if status.stage() >= wanted {
             return Some(respond);
         }
-        let Some(live) = self.chains.loaded(key).filter(|live| live.updates.len() < WAITING_MAX) else {
+        let Some(live) = self.entities.loaded(key).filter(|live| live.updates.len() < WAITING_MAX) else {
             return Some(respond);
         };
         // After so long the caller hears how far its update has come.
-        let wait_ms = self.around.dynamic.of(&live.chain.id.namespace).edge.history_wait_ms;
+        let wait_ms = self.around.dynamic.of(&live.entity.id.namespace).edge.history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
         let (input, status) = (input.clone(), status.clone());
@@ -131,30 +131,30 @@ impl Actor {
     }
 
     /// Tells those who wait what became of their updates. The last word of each counts.
-    pub fn settle_updates(&mut self, key: &ChainKey, chain: &ChainId, news: Vec<UpdateNews>) {
-        if self.chains.loaded(key).is_none_or(|live| live.updates.is_empty()) {
+    pub fn settle_updates(&mut self, key: &EntityKey, entity: &EntityId, news: Vec<UpdateNews>) {
+        if self.entities.loaded(key).is_none_or(|live| live.updates.is_empty()) {
             return;
         }
         let last: BTreeMap<(String, String), UpdateNews> =
             news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
-        let Some(live) = self.chains.loaded(key) else { return };
+        let Some(live) = self.entities.loaded(key) else { return };
         let news_of =
             |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
         let concerned: Vec<_> = live.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
         for waiting in concerned {
             if let Some(news) = news_of(&waiting) {
-                self.settle_update(key, chain, waiting, &news.news);
+                self.settle_update(key, entity, waiting, &news.news);
             }
         }
     }
 
-    fn settle_update(&mut self, key: &ChainKey, chain: &ChainId, mut waiting: WaitingUpdate, news: &News) {
+    fn settle_update(&mut self, key: &EntityKey, entity: &EntityId, mut waiting: WaitingUpdate, news: &News) {
         let asks_again = waiting.start.is_some() && !waiting.started_its_run();
         match news {
             News::Accepted => {
                 waiting.status.set_stage(Stage::Accepted);
                 if waiting.wanted > Stage::Accepted {
-                    if let Some(live) = self.chains.loaded(key) {
+                    if let Some(live) = self.entities.loaded(key) {
                         live.updates.push(waiting);
                     }
                     return;
@@ -169,7 +169,7 @@ impl Actor {
             }
             // The workflow closed under an update that was to start it otherwise: now it may.
             News::Aborted(rejection) if asks_again && rejection.code == reply::code::NOT_FOUND => {
-                self.ask_again(chain, waiting);
+                self.ask_again(entity, waiting);
             }
             News::Aborted(rejection) => self.pending.release(waiting.failed(rejection.clone())),
             // Clients ask again by themselves, and find the run that follows.
@@ -180,16 +180,16 @@ impl Actor {
         }
     }
 
-    fn ask_again(&mut self, chain: &ChainId, waiting: WaitingUpdate) {
+    fn ask_again(&mut self, entity: &EntityId, waiting: WaitingUpdate) {
         let WaitingUpdate { input, respond, deadline, .. } = waiting;
         let body = Body::Input { input: Box::new(input), respond: Respond::To(respond) };
-        self.ready.push_back(Mail { chain: chain.clone(), body, deadline });
+        self.ready.push_back(Mail { entity: entity.clone(), body, deadline });
     }
 
     /// Answers those who have waited for long enough.
     pub fn expire_updates(&mut self, now: Instant) {
         for key in self.update_waits.take_due(now) {
-            let Some(live) = self.chains.loaded(&key) else { continue };
+            let Some(live) = self.entities.loaded(&key) else { continue };
             let (over, waiting): (Vec<_>, Vec<_>) =
                 std::mem::take(&mut live.updates).into_iter().partition(|waiting| waiting.until <= now);
             live.updates = waiting;

@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 
-use bristlecone_proto::chain::input;
+use bristlecone_proto::entity::input;
 use bristlecone_proto::node::{Request, request};
 
 use super::lane::LaneLimits;
@@ -39,15 +39,15 @@ impl LongPoll {
     /// `None` for a request that is answered without waiting for a worker or for new events.
     pub(super) fn of(request: &Request, bytes: usize) -> Option<Self> {
         use input::Kind::{PollUpdate, Query, Update, UpdateWithStart};
-        let chain = match request.kind.as_ref()? {
-            request::Kind::AwaitHistory(head) if head.wait_after_event_id > 0 => head.chain.as_ref(),
-            request::Kind::Chain(call) => match call.input.as_ref()?.kind.as_ref()? {
-                Query(_) | Update(_) | PollUpdate(_) | UpdateWithStart(_) => call.chain.as_ref(),
+        let entity = match request.kind.as_ref()? {
+            request::Kind::AwaitHistory(head) if head.wait_after_event_id > 0 => head.entity.as_ref(),
+            request::Kind::Entity(call) => match call.input.as_ref()?.kind.as_ref()? {
+                Query(_) | Update(_) | PollUpdate(_) | UpdateWithStart(_) => call.entity.as_ref(),
                 _ => return None,
             },
             _ => return None,
         };
-        Some(Self { namespace_id: chain.map(|chain| chain.namespace_id.clone()).unwrap_or_default(), bytes })
+        Some(Self { namespace_id: entity.map(|entity| entity.namespace_id.clone()).unwrap_or_default(), bytes })
     }
 }
 

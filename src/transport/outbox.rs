@@ -82,7 +82,7 @@ impl Item {
         if let Payload::Notice(notice) = &self.payload
             && let Some(notice::Kind::Deliver(delivery)) = &notice.kind
         {
-            let tenant = delivery.chain.as_ref().map_or(Tenant::NONE, |chain| Tenant::of(&chain.namespace_id));
+            let tenant = delivery.entity.as_ref().map_or(Tenant::NONE, |entity| Tenant::of(&entity.namespace_id));
             let charge = memory.responses.try_charge(tenant, self.bytes, Priority::Completion);
             self.charge = Some(charge.map_err(|_| PeerError::Busy("for memory"))?);
         }

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use bristlecone_storage::state::keys::{ChainRow, Key, RunRow, history_rows, run_rows};
+use bristlecone_storage::state::keys::{EntityRow, Key, RunRow, history_rows, run_rows};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Read, RocksOptions, RocksStore, StateStore, keys};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -140,7 +140,7 @@ fn transition(numbers: &mut Numbers) -> Batch {
     };
     put(&mut batch, &Key::history(&run, event), &value(numbers));
     put(&mut batch, &Key::run(&run, RunRow::Head), &value(numbers));
-    put(&mut batch, &Key::chain("default", &workflow, ChainRow::Record), &value(numbers));
+    put(&mut batch, &Key::entity("default", &workflow, EntityRow::Record), &value(numbers));
     for offset in 0..7 {
         put(&mut batch, &Key::run(&run, RunRow::Activity { event: event + offset }), &value(numbers));
     }

@@ -346,8 +346,8 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             Some(Attributes::ChildWorkflowExecutionFailedEventAttributes(failed)) => failed.failure,
             _ => None,
         });
-        let chain = std::iter::successors(reported, |failure| failure.cause.as_deref().cloned());
-        assert_eq!(chain.count(), 65, "the failure, 63 causes and a note");
+        let entity = std::iter::successors(reported, |failure| failure.cause.as_deref().cloned());
+        assert_eq!(entity.count(), 65, "the failure, 63 causes and a note");
     }
 }
 

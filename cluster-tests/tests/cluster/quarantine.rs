@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::{Cluster, until};
-use bristlecone_proto::chain::{ChildClosed, Input, Send, input};
+use bristlecone_proto::entity::{ChildClosed, Input, Send, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, SignalExternalWorkflowExecutionCommandAttributes, command,
@@ -27,7 +27,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{protocol, update};
-use bristlecone_storage::state::keys::{ChainRow, Key, RunRow, slot_of};
+use bristlecone_storage::state::keys::{EntityRow, Key, RunRow, slot_of};
 use prost::Message;
 use prost_types::{Any, Timestamp};
 use tonic::Code;
@@ -133,12 +133,12 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
     assert!(cluster.node(1).stop().await.success());
     let bad_heads = [&runs[1], &runs[3], &old_run, &activity_run, &doomed_run];
     let corrupted = rewrite_rows(&mut cluster, |key, value| match key {
-        Key::Chain { workflow, row: ChainRow::Record, .. } if workflow == "bad-record" => Some(GARBAGE.into()),
-        Key::Chain { workflow, row: ChainRow::Record, .. } if workflow == "hoarder" => {
-            let record = record::Chain::decode(value).expect("a record");
-            Some(record::Chain { quarantined: "a step failed".into(), ..record }.encode_to_vec())
+        Key::Entity { workflow, row: EntityRow::Record, .. } if workflow == "bad-record" => Some(GARBAGE.into()),
+        Key::Entity { workflow, row: EntityRow::Record, .. } if workflow == "hoarder" => {
+            let record = record::Entity::decode(value).expect("a record");
+            Some(record::Entity { quarantined: "a step failed".into(), ..record }.encode_to_vec())
         }
-        Key::Chain { row: ChainRow::ScheduleHead, .. } => Some(GARBAGE.into()),
+        Key::Entity { row: EntityRow::ScheduleHead, .. } => Some(GARBAGE.into()),
         Key::Run { run, row: RunRow::Head } if bad_heads.contains(&&run.to_string()) => Some(GARBAGE.into()),
         Key::History { run, first_event: 1 } if run.to_string() == runs[2] => Some(GARBAGE.into()),
         // A batch of one event, which cannot be decoded.

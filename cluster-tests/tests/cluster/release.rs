@@ -5,7 +5,7 @@ use std::path::Path;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_proto::record;
-use bristlecone_storage::state::keys::{ChainRow, Id, Key, slot_of};
+use bristlecone_storage::state::keys::{EntityRow, Id, Key, slot_of};
 use bristlecone_storage::state::{BatchBuilder, Read, RocksOptions, RocksStore, StateStore};
 use prost::Message;
 use tonic::Code;
@@ -34,10 +34,10 @@ async fn a_workflow_that_is_out_of_service_is_released() {
 /// Writes what a shard writes when steps of a chain have failed.
 fn quarantine(state: &Path, namespace_id: &str, workflow_id: &str, reason: &str) {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node has stopped");
-    let key = Key::Chain { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row: ChainRow::Record };
+    let key = Key::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row: EntityRow::Record };
     let key = key.encode(slot_of(namespace_id, workflow_id));
-    let chain = record::Chain::decode(store.get(&key).expect("readable").expect("there")).expect("a chain");
+    let entity = record::Entity::decode(store.get(&key).expect("readable").expect("there")).expect("a chain");
     let mut batch = BatchBuilder::new();
-    batch.put(&key, &record::Chain { quarantined: reason.into(), ..chain }.encode_to_vec());
+    batch.put(&key, &record::Entity { quarantined: reason.into(), ..entity }.encode_to_vec());
     store.write(&[batch.finish().expect("small")]).and_then(|()| store.flush()).expect("writable");
 }

@@ -17,7 +17,7 @@ async fn all_nodes_crash_at_once_and_nothing_acknowledged_is_lost() {
             cluster.node(2).store.flush_some(usize::MAX).expect("flushed");
         }
     }
-    let hash = shard.group.cursor().chain;
+    let hash = shard.group.cursor().hash_chain;
     for node in 1..=3 {
         cluster.crash(node);
     }
@@ -31,7 +31,7 @@ async fn all_nodes_crash_at_once_and_nothing_acknowledged_is_lost() {
             assert_eq!(cluster.value(node, 1, &format!("row-{number}")), Some(number.to_le_bytes().to_vec()));
         }
     }
-    assert_ne!(shard.group.cursor().chain, hash, "the new epoch's begin is in the chain");
+    assert_ne!(shard.group.cursor().hash_chain, hash, "the new epoch's begin is in the chain");
     cluster.assert_healthy();
 }
 

@@ -2,12 +2,12 @@
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
-use bristlecone_proto::chain::{Release, input};
+use bristlecone_proto::entity::{Release, input};
 use tokio::time::Instant;
 
 use super::super::Result;
 use super::Admin;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 
 pub(super) async fn release_workflow(
     admin: &Admin,
@@ -19,7 +19,7 @@ pub(super) async fn release_workflow(
     let view = admin.cluster.meta();
     let known = view.namespace(&namespace);
     let known = known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?;
-    let chain = chain_id(&known.record, &workflow_id);
-    admin.cluster.call(&chain, input::Kind::Release(Release {}), by).await?;
+    let entity = entity_id(&known.record, &workflow_id);
+    admin.cluster.call(&entity, input::Kind::Release(Release {}), by).await?;
     Ok(ReleaseWorkflowResponse {})
 }

@@ -54,7 +54,7 @@ impl Model {
 }
 
 impl Histories for Model {
-    async fn end(&self, _: &ChainId, head: HistoryHead, wait_after: Option<i64>, by: Instant) -> Result<HistoryEnd> {
+    async fn end(&self, _: &EntityId, head: HistoryHead, wait_after: Option<i64>, by: Instant) -> Result<HistoryEnd> {
         self.asked.lock().push(head.clone());
         loop {
             let changed = self.changed.notified();
@@ -68,7 +68,7 @@ impl Histories for Model {
 
     async fn events(
         &self,
-        _: &ChainId,
+        _: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
         reverse: bool,
@@ -108,9 +108,9 @@ fn call(client: &'static str) -> Call {
 }
 
 fn reading(token: &[u8], page_size: i32) -> Result<Reading> {
-    let chain = ChainId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
+    let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
     let execution = WorkflowExecution { workflow_id: "w".into(), run_id: String::new() };
-    Reading::begin(chain, execution, page_size, token, (&tokens(), &Settings::default()))
+    Reading::begin(entity, execution, page_size, token, (&tokens(), &Settings::default()))
 }
 
 /// Event ids, and the token for the next page.
@@ -243,9 +243,9 @@ fn tokens_are_good_for_their_own_run_only() {
         tokens().seal(&token)
     };
     let refused = |token: &[u8], run_id: &str| {
-        let chain = ChainId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
+        let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
         let execution = WorkflowExecution { workflow_id: "w".into(), run_id: run_id.into() };
-        Reading::begin(chain, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
+        Reading::begin(entity, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
     };
     assert_eq!(refused(&seal("n", RUN), RUN), None);
     assert_eq!(refused(&seal("n", RUN), ""), None);

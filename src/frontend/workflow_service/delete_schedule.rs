@@ -1,14 +1,14 @@
 //! DeleteSchedule: what the schedule has started goes on.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteScheduleRequest, DeleteScheduleResponse};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Edge, Result, errors};
 
 pub async fn handle(edge: Edge, call: Call, request: DeleteScheduleRequest) -> Result<DeleteScheduleResponse> {
-    let (_, chain) = edge.schedule(&request.namespace, &request.schedule_id)?;
-    match edge.cluster().call(&chain, input::Kind::DeleteSchedule(request), call.answer_by()).await? {
+    let (_, entity) = edge.schedule(&request.namespace, &request.schedule_id)?;
+    match edge.cluster().call(&entity, input::Kind::DeleteSchedule(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(DeleteScheduleResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -5,14 +5,14 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::stamp::duration_nanos;
-use bristlecone_proto::chain::{Rejection, UpdateWithStart};
+use bristlecone_proto::entity::{Rejection, UpdateWithStart};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, ExecuteMultiOperationResponse, StartWorkflowExecutionRequest,
     UpdateWorkflowExecutionRequest, execute_multi_operation_request,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{no_wait, prepared};
 use crate::frontend::{Edge, Result, check};
 
@@ -41,10 +41,10 @@ pub async fn handle(
         start.request_id = edge.cluster().new_id();
     }
     check::note_types(start.search_attributes.as_mut(), &namespace.record);
-    let chain = chain_id(&namespace.record, &start.workflow_id);
+    let entity = entity_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _place = edge.wait_in(&request.namespace)?;
-    let execute = |both| edge.cluster().update_with_start(&chain, both, call.answer_by());
+    let execute = |both| edge.cluster().update_with_start(&entity, both, call.answer_by());
     edge.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
 

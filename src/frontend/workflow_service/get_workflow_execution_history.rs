@@ -4,7 +4,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionH
 
 use crate::frontend::call::Call;
 use crate::frontend::history::{HistoryResponse, Reading};
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check};
 
 pub async fn handle(edge: Edge, call: Call, request: GetWorkflowExecutionHistoryRequest) -> Result<HistoryResponse> {
@@ -14,10 +14,10 @@ pub async fn handle(edge: Edge, call: Call, request: GetWorkflowExecutionHistory
     let cluster = edge.cluster();
     let settings = cluster.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (cluster.tokens(), &*settings);
     let _place = request.wait_new_event.then(|| edge.wait_in(&request.namespace)).transpose()?;
-    let mut reading = Reading::begin(chain, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    let mut reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
     reading.forward(&edge, &call, cluster.tokens()).await

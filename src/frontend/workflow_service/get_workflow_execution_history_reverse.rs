@@ -4,7 +4,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionH
 
 use crate::frontend::call::Call;
 use crate::frontend::history::{HistoryResponse, Reading};
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check};
 
 pub async fn handle(
@@ -16,8 +16,8 @@ pub async fn handle(
     let cluster = edge.cluster();
     let settings = cluster.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (cluster.tokens(), &*settings);
-    let reading = Reading::begin(chain, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    let reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.backward(&edge, &call, cluster.tokens()).await
 }

@@ -1,12 +1,12 @@
 //! PauseWorkflowExecution: no task of the workflow is handed out until it goes on.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, PauseWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -17,8 +17,8 @@ pub async fn handle(
     edge.check_pauses(&request.namespace)?;
     let namespace = edge.namespace(&request.namespace)?;
     check::changed_run(&request.workflow_id, &request.run_id, &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &request.workflow_id);
-    match edge.cluster().call(&chain, input::Kind::PauseWorkflow(request), call.answer_by()).await? {
+    let entity = entity_id(&namespace.record, &request.workflow_id);
+    match edge.cluster().call(&entity, input::Kind::PauseWorkflow(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(PauseWorkflowExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::no_wait;
 use crate::frontend::{Edge, Result, check};
 
@@ -21,8 +21,8 @@ pub async fn handle(
         return Err(reply::invalid_argument("UpdateRef is not set on request."));
     };
     let execution = check::execution(reference.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let poll = |request| edge.cluster().poll_update(&chain, request, call.answer_by());
+    let poll = |request| edge.cluster().poll_update(&entity, request, call.answer_by());
     edge.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

@@ -5,7 +5,7 @@ use bristlecone_machine::validate;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, QueryWorkflowResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
@@ -21,9 +21,9 @@ pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Re
     if !validate::payloads_fit(query.query_args.as_ref(), limits) {
         return Err(invalid_argument(validate::BLOB_TOO_LARGE));
     }
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let query = edge.cluster().query(&chain, request, call.answer_by());
+    let query = edge.cluster().query(&entity, request, call.answer_by());
     let answer = edge.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
     answer.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),

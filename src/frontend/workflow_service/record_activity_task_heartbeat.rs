@@ -1,6 +1,6 @@
 //! RecordActivityTaskHeartbeat: an activity tells that it is alive, and learns whether to stop.
 
-use bristlecone_proto::chain::{HeartbeatActivity, input, reply};
+use bristlecone_proto::entity::{HeartbeatActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RecordActivityTaskHeartbeatRequest, RecordActivityTaskHeartbeatResponse,
 };
@@ -13,13 +13,13 @@ pub async fn handle(
     call: Call,
     request: RecordActivityTaskHeartbeatRequest,
 ) -> Result<RecordActivityTaskHeartbeatResponse> {
-    let (chain, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
+    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
     let input = input::Kind::HeartbeatActivity(HeartbeatActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Heartbeat(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

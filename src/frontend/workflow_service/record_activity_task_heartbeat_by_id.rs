@@ -1,6 +1,6 @@
 //! RecordActivityTaskHeartbeatById.
 
-use bristlecone_proto::chain::{HeartbeatActivity, input, reply};
+use bristlecone_proto::entity::{HeartbeatActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RecordActivityTaskHeartbeatByIdRequest, RecordActivityTaskHeartbeatByIdResponse,
 };
@@ -13,14 +13,14 @@ pub async fn handle(
     call: Call,
     request: RecordActivityTaskHeartbeatByIdRequest,
 ) -> Result<RecordActivityTaskHeartbeatByIdResponse> {
-    let (chain, activity) =
+    let (entity, activity) =
         edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     let input = input::Kind::HeartbeatActivity(HeartbeatActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Heartbeat(response) => Ok(RecordActivityTaskHeartbeatByIdResponse {
             cancel_requested: response.cancel_requested,
             activity_paused: response.activity_paused,

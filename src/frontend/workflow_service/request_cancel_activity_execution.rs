@@ -1,6 +1,6 @@
 //! RequestCancelActivityExecution: a standalone activity is asked to end.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelActivityExecutionRequest, RequestCancelActivityExecutionResponse,
 };
@@ -18,8 +18,8 @@ pub async fn handle(
     if request.request_id.is_empty() {
         request.request_id = edge.cluster().new_id();
     }
-    let chain = activities::chain(&namespace.record, &request.activity_id);
-    match edge.cluster().call(&chain, input::Kind::CancelStandalone(request), call.answer_by()).await? {
+    let entity = activities::entity(&namespace.record, &request.activity_id);
+    match edge.cluster().call(&entity, input::Kind::CancelStandalone(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RequestCancelActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

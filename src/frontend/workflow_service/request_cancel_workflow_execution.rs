@@ -1,12 +1,12 @@
 //! RequestCancelWorkflowExecution.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, RequestCancelWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -16,11 +16,11 @@ pub async fn handle(
 ) -> Result<RequestCancelWorkflowExecutionResponse> {
     let namespace = edge.namespace(&request.namespace)?;
     let execution = check::execution(request.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
     if request.request_id.is_empty() {
         request.request_id = edge.cluster().new_id();
     }
-    match edge.cluster().call(&chain, input::Kind::RequestCancel(request), call.answer_by()).await? {
+    match edge.cluster().call(&entity, input::Kind::RequestCancel(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RequestCancelWorkflowExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -1,6 +1,6 @@
 //! ResetActivityExecution: the attempts of an activity, of a workflow or standalone, are counted anew.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetActivityExecutionRequest, ResetActivityExecutionResponse, ResetActivityRequest, reset_activity_request,
 };
@@ -14,7 +14,7 @@ pub async fn handle(
     request: ResetActivityExecutionRequest,
 ) -> Result<ResetActivityExecutionResponse> {
     let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (chain, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
+    let (entity, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
     let wanted = ResetActivityRequest {
         execution: Some(execution),
         activity: Some(reset_activity_request::Activity::Id(request.activity_id)),
@@ -25,7 +25,7 @@ pub async fn handle(
         reset_heartbeat: request.reset_heartbeat,
         ..ResetActivityRequest::default()
     };
-    match edge.cluster().call(&chain, input::Kind::ResetActivity(wanted), call.answer_by()).await? {
+    match edge.cluster().call(&entity, input::Kind::ResetActivity(wanted), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(ResetActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

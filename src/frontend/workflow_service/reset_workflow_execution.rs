@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check};
 
 pub async fn handle(
@@ -29,6 +29,6 @@ pub async fn handle(
         // Temporal reports INTERNAL, which SDKs retry.
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
-    edge.cluster().reset_workflow(&chain, request, call.answer_by()).await
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    edge.cluster().reset_workflow(&entity, request, call.answer_by()).await
 }

@@ -1,6 +1,6 @@
 //! RespondActivityTaskCanceled, of an activity that was asked to cancel.
 
-use bristlecone_proto::chain::{CancelActivity, input, reply};
+use bristlecone_proto::entity::{CancelActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCanceledRequest, RespondActivityTaskCanceledResponse,
 };
@@ -13,14 +13,14 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCanceledRequest,
 ) -> Result<RespondActivityTaskCanceledResponse> {
-    let (chain, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
+    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let input = input::Kind::CancelActivity(CancelActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RespondActivityTaskCanceledResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

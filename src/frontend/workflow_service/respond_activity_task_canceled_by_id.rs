@@ -1,6 +1,6 @@
 //! RespondActivityTaskCanceledById.
 
-use bristlecone_proto::chain::{CancelActivity, input, reply};
+use bristlecone_proto::entity::{CancelActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCanceledByIdRequest, RespondActivityTaskCanceledByIdResponse,
 };
@@ -13,7 +13,7 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCanceledByIdRequest,
 ) -> Result<RespondActivityTaskCanceledByIdResponse> {
-    let (chain, activity) =
+    let (entity, activity) =
         edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let input = input::Kind::CancelActivity(CancelActivity {
@@ -21,7 +21,7 @@ pub async fn handle(
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RespondActivityTaskCanceledByIdResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

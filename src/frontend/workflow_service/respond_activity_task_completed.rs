@@ -1,6 +1,6 @@
 //! RespondActivityTaskCompleted.
 
-use bristlecone_proto::chain::{CompleteActivity, input, reply};
+use bristlecone_proto::entity::{CompleteActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCompletedRequest, RespondActivityTaskCompletedResponse,
 };
@@ -14,7 +14,7 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCompletedRequest,
 ) -> Result<RespondActivityTaskCompletedResponse> {
-    let (chain, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
+    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let input = input::Kind::CompleteActivity(CompleteActivity {
         activity: Some(activity),
@@ -22,7 +22,7 @@ pub async fn handle(
         identity: request.identity,
         worker_version: request.worker_version,
     });
-    let answer = edge.cluster().call(&chain, input, call.answer_by()).await;
+    let answer = edge.cluster().call(&entity, input, call.answer_by()).await;
     if planted::has(Bug::DoubleCompletion) && answer.is_err() {
         return Ok(RespondActivityTaskCompletedResponse {});
     }

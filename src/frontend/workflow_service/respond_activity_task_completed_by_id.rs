@@ -1,6 +1,6 @@
 //! RespondActivityTaskCompletedById, also of an activity that no worker has started.
 
-use bristlecone_proto::chain::{CompleteActivity, input, reply};
+use bristlecone_proto::entity::{CompleteActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCompletedByIdRequest, RespondActivityTaskCompletedByIdResponse,
 };
@@ -13,7 +13,7 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCompletedByIdRequest,
 ) -> Result<RespondActivityTaskCompletedByIdResponse> {
-    let (chain, activity) =
+    let (entity, activity) =
         edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let input = input::Kind::CompleteActivity(CompleteActivity {
@@ -22,7 +22,7 @@ pub async fn handle(
         identity: request.identity,
         worker_version: None,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RespondActivityTaskCompletedByIdResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -1,6 +1,6 @@
 //! RespondActivityTaskFailedById.
 
-use bristlecone_proto::chain::{FailActivity, input, reply};
+use bristlecone_proto::entity::{FailActivity, input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskFailedByIdRequest, RespondActivityTaskFailedByIdResponse,
 };
@@ -13,7 +13,7 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskFailedByIdRequest,
 ) -> Result<RespondActivityTaskFailedByIdResponse> {
-    let (chain, activity) =
+    let (entity, activity) =
         edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     check::identity(&request.identity, &edge.cluster().settings().core)?;
     let input = input::Kind::FailActivity(FailActivity {
@@ -23,7 +23,7 @@ pub async fn handle(
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: None,
     });
-    match edge.cluster().call(&chain, input, call.answer_by()).await? {
+    match edge.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::ActivityFailed(response) => {
             Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
         }

@@ -1,7 +1,7 @@
 //! RespondQueryTaskCompleted: a worker's answer to a query that was handed to it by itself.
 
 use bristlecone_machine::validate;
-use bristlecone_proto::chain::QueryTaskToken;
+use bristlecone_proto::entity::QueryTaskToken;
 use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondQueryTaskCompletedRequest, RespondQueryTaskCompletedResponse,

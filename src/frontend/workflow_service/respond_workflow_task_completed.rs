@@ -2,7 +2,7 @@
 
 use bristlecone_machine::stamp::timestamp;
 use bristlecone_machine::{reply, validate};
-use bristlecone_proto::chain::WorkflowTaskToken;
+use bristlecone_proto::entity::WorkflowTaskToken;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -12,7 +12,7 @@ use bristlecone_storage::planted::{self, Bug};
 use bytes::Bytes;
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check};
 
 pub async fn handle(
@@ -42,8 +42,8 @@ pub async fn handle(
     }
     // The opened token travels on in its place.
     request.task_token = Bytes::new();
-    let chain = chain_id(&namespace.record, &token.workflow_id);
-    edge.cluster().complete_workflow_task(&chain, token, request, call.answer_by()).await
+    let entity = entity_id(&namespace.record, &token.workflow_id);
+    edge.cluster().complete_workflow_task(&entity, token, request, call.answer_by()).await
 }
 
 fn without_eager_start(command: &mut Command) {

@@ -1,12 +1,12 @@
 //! SignalWithStartWorkflowExecution.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
 use crate::frontend::{Edge, Result, check, errors};
 
@@ -23,9 +23,9 @@ pub async fn handle(
         request.request_id = edge.cluster().new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
-    let chain = chain_id(&namespace.record, &request.workflow_id);
+    let entity = entity_id(&namespace.record, &request.workflow_id);
     let input = input::Kind::SignalWithStart(request.into());
-    match Start::finish(start, edge.cluster().call(&chain, input, call.answer_by()).await)? {
+    match Start::finish(start, edge.cluster().call(&entity, input, call.answer_by()).await)? {
         reply::Kind::SignalWithStart(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

@@ -1,7 +1,7 @@
 //! StartActivityExecution: an activity without a workflow.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::chain::{input, reply::Kind};
+use bristlecone_proto::entity::{input, reply::Kind};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
@@ -25,10 +25,10 @@ pub async fn handle(
     if request.request_id.is_empty() {
         request.request_id = edge.cluster().new_id();
     }
-    let chain = activities::chain(&namespace.record, &request.activity_id);
+    let entity = activities::entity(&namespace.record, &request.activity_id);
     match Start::finish(
         start,
-        edge.cluster().call(&chain, input::Kind::StartStandalone(request.into()), call.answer_by()).await,
+        edge.cluster().call(&entity, input::Kind::StartStandalone(request.into()), call.answer_by()).await,
     )? {
         Kind::StartStandalone(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),

@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationR
 use crate::jobs::batch;
 use crate::query::{self, FilterError, Query};
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 use crate::memory;
 
@@ -31,9 +31,9 @@ pub async fn handle(
     if open >= limits.batch_jobs_max {
         return Err(errors::too_many_batches());
     }
-    let chain = chain_id(&namespace.record, &request.job_id);
+    let entity = entity_id(&namespace.record, &request.job_id);
     let start = batch::start_request(&request, cluster.new_id());
-    cluster.start_workflow(&chain, start, call.answer_by()).await?;
+    cluster.start_workflow(&entity, start, call.answer_by()).await?;
     Ok(StartBatchOperationResponse {})
 }
 

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
 use crate::frontend::{Edge, Result, check};
 
@@ -25,6 +25,6 @@ pub async fn handle(
         request.request_id = edge.cluster().new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
-    let chain = chain_id(&namespace.record, &request.workflow_id);
-    Start::finish(start, edge.cluster().start_workflow(&chain, request, call.answer_by()).await)
+    let entity = entity_id(&namespace.record, &request.workflow_id);
+    Start::finish(start, edge.cluster().start_workflow(&entity, request, call.answer_by()).await)
 }

@@ -1,6 +1,6 @@
 //! TerminateActivityExecution: a standalone activity ends now.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateActivityExecutionRequest, TerminateActivityExecutionResponse,
 };
@@ -18,8 +18,8 @@ pub async fn handle(
     if request.request_id.is_empty() {
         request.request_id = edge.cluster().new_id();
     }
-    let chain = activities::chain(&namespace.record, &request.activity_id);
-    match edge.cluster().call(&chain, input::Kind::TerminateStandalone(request), call.answer_by()).await? {
+    let entity = activities::entity(&namespace.record, &request.activity_id);
+    match edge.cluster().call(&entity, input::Kind::TerminateStandalone(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(TerminateActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

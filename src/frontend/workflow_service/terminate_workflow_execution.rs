@@ -1,12 +1,12 @@
 //! TerminateWorkflowExecution.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateWorkflowExecutionRequest, TerminateWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -16,8 +16,8 @@ pub async fn handle(
 ) -> Result<TerminateWorkflowExecutionResponse> {
     let namespace = edge.namespace(&request.namespace)?;
     let execution = check::execution(request.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&chain, input::Kind::Terminate(request), call.answer_by()).await? {
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    match edge.cluster().call(&entity, input::Kind::Terminate(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(TerminateWorkflowExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -1,17 +1,17 @@
 //! UnpauseActivity: a paused activity goes on.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{UnpauseActivityRequest, UnpauseActivityResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(edge: Edge, call: Call, mut request: UnpauseActivityRequest) -> Result<UnpauseActivityResponse> {
     let namespace = edge.namespace(&request.namespace)?;
     let execution = check::operated(&mut request.execution, &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&chain, input::Kind::UnpauseActivity(request), call.answer_by()).await? {
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    match edge.cluster().call(&entity, input::Kind::UnpauseActivity(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(UnpauseActivityResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -1,6 +1,6 @@
 //! UnpauseActivityExecution: a paused activity, of a workflow or standalone, goes on.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse, UnpauseActivityRequest, unpause_activity_request,
 };
@@ -14,7 +14,7 @@ pub async fn handle(
     request: UnpauseActivityExecutionRequest,
 ) -> Result<UnpauseActivityExecutionResponse> {
     let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (chain, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
+    let (entity, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
     let wanted = UnpauseActivityRequest {
         execution: Some(execution),
         activity: Some(unpause_activity_request::Activity::Id(request.activity_id)),
@@ -22,7 +22,7 @@ pub async fn handle(
         jitter: request.jitter,
         ..UnpauseActivityRequest::default()
     };
-    match edge.cluster().call(&chain, input::Kind::UnpauseActivity(wanted), call.answer_by()).await? {
+    match edge.cluster().call(&entity, input::Kind::UnpauseActivity(wanted), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(UnpauseActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

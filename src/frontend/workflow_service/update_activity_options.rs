@@ -1,12 +1,12 @@
 //! UpdateActivityOptions: timeouts, queue, priority and retries of a pending activity change.
 
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityOptionsRequest, UpdateActivityOptionsResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -16,8 +16,8 @@ pub async fn handle(
 ) -> Result<UpdateActivityOptionsResponse> {
     let namespace = edge.namespace(&request.namespace)?;
     let execution = check::operated(&mut request.execution, &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&chain, input::Kind::UpdateActivityOptions(request), call.answer_by()).await? {
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    match edge.cluster().call(&entity, input::Kind::UpdateActivityOptions(request), call.answer_by()).await? {
         reply::Kind::ActivityOptions(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{no_wait, prepared};
 use crate::frontend::{Edge, Result};
 
@@ -16,8 +16,8 @@ pub async fn handle(
 ) -> Result<UpdateWorkflowExecutionResponse> {
     let namespace = edge.namespace(&request.namespace)?;
     let (request, workflow_id) = prepared(&edge, request)?;
-    let chain = chain_id(&namespace.record, &workflow_id);
+    let entity = entity_id(&namespace.record, &workflow_id);
     let _place = edge.wait_in(&request.namespace)?;
-    let update = |request| edge.cluster().update_workflow(&chain, request, call.answer_by());
+    let update = |request| edge.cluster().update_workflow(&entity, request, call.answer_by());
     edge.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

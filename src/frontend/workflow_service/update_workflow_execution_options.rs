@@ -1,13 +1,13 @@
 //! UpdateWorkflowExecutionOptions: priority and versioning override of an open workflow change.
 
 use bristlecone_machine::reply::invalid_argument;
-use bristlecone_proto::chain::{input, reply};
+use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::namespaces::chain_id;
+use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Edge, Result, check, errors};
 
 pub async fn handle(
@@ -21,8 +21,8 @@ pub async fn handle(
         return Err(invalid_argument("WorkflowId is not set on request."));
     }
     check::changed_run(&execution.workflow_id, &execution.run_id, &edge.cluster().settings().core)?;
-    let chain = chain_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&chain, input::Kind::UpdateWorkflowOptions(request), call.answer_by()).await? {
+    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    match edge.cluster().call(&entity, input::Kind::UpdateWorkflowOptions(request), call.answer_by()).await? {
         reply::Kind::WorkflowOptions(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

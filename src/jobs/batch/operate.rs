@@ -1,7 +1,7 @@
 //! The operation on one execution.
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::batch::v1::{
     BatchOperationReset, BatchOperationResetActivities, BatchOperationUnpauseActivities,
     BatchOperationUpdateActivityOptions, batch_operation_reset_activities, batch_operation_unpause_activities,

@@ -1,7 +1,7 @@
 //! Where an execution is reset to.
 
 use bristlecone_machine::stamp;
-use bristlecone_proto::chain::HistoryHead;
+use bristlecone_proto::entity::HistoryHead;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::common::v1::reset_options::Target;
@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::operate::Failed;
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge, chain_id};
+use crate::frontend::{Call, Edge, entity_id};
 
 /// A run, and the event to which it is reset.
 #[derive(Debug)]
@@ -39,9 +39,9 @@ pub async fn point(
     // The point belongs to one run, which must not be replaced by the next before it is reset.
     let mut execution = execution.clone();
     if execution.run_id.is_empty() {
-        let chain = chain_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
+        let entity = entity_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
         let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-        execution.run_id = edge.cluster().history_end(&chain, head, None, Call::own().answer_by()).await?.run_id;
+        execution.run_id = edge.cluster().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
     }
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
@@ -68,14 +68,14 @@ async fn task(edge: &Edge, namespace: &str, execution: &WorkflowExecution, which
     const PAGE_EVENTS: u32 = 1_000;
     let cluster = edge.cluster();
     let deadline = Call::own().answer_by();
-    let chain = chain_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
+    let entity = entity_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
     let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-    let history = cluster.history_end(&chain, head, None, deadline).await?;
+    let history = cluster.history_end(&entity, head, None, deadline).await?;
     let reverse = matches!(which, Which::Last);
     let (mut first, mut end) = (1, history.next_event_id);
     let mut scheduled = None;
     loop {
-        let page = cluster.read_events(&chain, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline).await?;
+        let page = cluster.read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline).await?;
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|error| Failed::Finally(error.to_string()))?;
             let mut events = batch.events;

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_machine::stamp::nanos;
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};

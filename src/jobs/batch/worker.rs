@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -26,7 +26,7 @@ use super::progress::{json, payloads};
 use super::run::{End, run};
 use super::{TASK_QUEUE, job};
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge, chain_id};
+use crate::frontend::{Call, Edge, entity_id};
 use crate::in_flight::InFlight;
 
 pub const IDENTITY: &str = "temporal-system";
@@ -145,13 +145,13 @@ impl Worker<'_> {
         }
         let cluster = self.edge.cluster();
         let execution = task.workflow_execution.clone().unwrap_or_default();
-        let chain = chain_id(&self.edge.namespace(self.namespace)?.record, &execution.workflow_id);
+        let entity = entity_id(&self.edge.namespace(self.namespace)?.record, &execution.workflow_id);
         // The started event may stand in no row yet, and decides nothing.
         let end = task.started_event_id;
         let mut next = events.last().map_or(1, |event| event.event_id + 1);
         while next != 0 && next < end {
             let by = Call::own().answer_by();
-            let page = cluster.read_events(&chain, &execution.run_id, next, end, PAGE_EVENTS, false, by).await?;
+            let page = cluster.read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, by).await?;
             for batch in page.batches {
                 let batch = History::decode(batch).unwrap_or_default();
                 events.extend(batch.events.into_iter().filter(|event| event.event_id >= next));

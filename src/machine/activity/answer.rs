@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{CancelActivity, CompleteActivity, FailActivity, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{CancelActivity, CompleteActivity, FailActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::failure::v1::Failure;

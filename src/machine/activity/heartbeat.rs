@@ -1,6 +1,6 @@
 //! A worker tells that it is alive and how far it came.
 
-use bristlecone_proto::chain::{HeartbeatActivity, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
 use super::{answer, find_started};

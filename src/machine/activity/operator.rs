@@ -14,7 +14,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{Rejection, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{RetryPolicy, WorkflowExecution};
@@ -27,7 +27,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{is_started, options};
 use crate::budget::MASK_PATHS_MAX;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::{Step, fold, reply, retry, standalone, validate};

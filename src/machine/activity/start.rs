@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::{
     ActivityStarted, ActivityTaskToken, Poll, Rejection, StartActivity, UndoActivityStart, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::is_started;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::stamp::timestamp;
 use crate::{Step, reply, rules, standalone, tasks};

@@ -14,8 +14,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{
-    AwaitChild, ChainId, ChildOutcome, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
+use bristlecone_proto::entity::{
+    AwaitChild, EntityId, ChildOutcome, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -25,7 +25,7 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use prost::Message;
 
 use super::{Ended, is_child_of, waits_for};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::validate::failure;
 use crate::{Step, reply};
@@ -45,11 +45,11 @@ pub(crate) fn await_children(draft: &mut Draft<'_>, run_id: &str) {
 pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
     let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
     let is_awaited = |run: &&Run| is_child_of(run, parent) && draft.belongs_to_chain(&run.id, &input.first_run_id);
-    let current = draft.chain().current().filter(is_awaited);
+    let current = draft.entity().current().filter(is_awaited);
     if current.is_some_and(Run::is_running) {
         return draft.unchanged(reply::done());
     }
-    let is_in_flight = draft.chain().sends.iter().any(|(_, send)| {
+    let is_in_flight = draft.entity().sends.iter().any(|(_, send)| {
         let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
         matches!(kind, Some(input::Kind::ChildClosed(message)) if message.first_run_id == input.first_run_id)
     });
@@ -96,9 +96,9 @@ pub(crate) fn awaited(
 }
 
 fn ask(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
-    let parent = RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() };
+    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let target =
-        ChainId { namespace_id: child.namespace_id, workflow_id: child.workflow_id, namespace: child.namespace };
+        EntityId { namespace_id: child.namespace_id, workflow_id: child.workflow_id, namespace: child.namespace };
     let message = AwaitChild {
         parent: Some(parent),
         initiated_event_id: child.initiated_event_id,

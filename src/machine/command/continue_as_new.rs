@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, close, nothing_buffered};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::{Draft, normal_queue};
 use crate::stamp::{Stamp, duration_nanos};
 use crate::validate::{self, search_attributes};

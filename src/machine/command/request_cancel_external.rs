@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{CancelExternal, Input, RunRef, input};
+use bristlecone_proto::entity::{CancelExternal, Input, RunRef, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
@@ -23,7 +23,7 @@ pub(crate) fn apply(
     attributes: &RequestCancelExternalWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     let limits = draft.at().limits;
-    let chain = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
+    let entity = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
     check(attributes, ctx, limits.id_bytes_max).map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_cancels.len();
     let cause = Cause::PendingRequestCancelLimitExceeded;
@@ -32,7 +32,7 @@ pub(crate) fn apply(
     let initiated = RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         namespace: attributes.namespace.clone(),
-        namespace_id: chain.namespace_id.clone(),
+        namespace_id: entity.namespace_id.clone(),
         workflow_execution: Some(WorkflowExecution {
             workflow_id: attributes.workflow_id.clone(),
             run_id: attributes.run_id.clone(),
@@ -44,7 +44,7 @@ pub(crate) fn apply(
     let initiated = Attributes::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated);
     let initiated_event_id = draft.add_command_event(&ctx.run_id, initiated, command.user_metadata.as_ref());
     let message = CancelExternal {
-        sender: Some(RunRef { chain: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
+        sender: Some(RunRef { entity: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
         initiated_event_id,
         run_id: attributes.run_id.clone(),
         child_workflow_only: attributes.child_workflow_only,
@@ -52,7 +52,7 @@ pub(crate) fn apply(
         request_id: ids::derived(&ctx.run_id, initiated_event_id),
     };
     let input = Input { kind: Some(input::Kind::CancelExternal(message)), ..Input::default() };
-    draft.send(&ctx.run_id, chain, input);
+    draft.send(&ctx.run_id, entity, input);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{Input, RunRef, SignalExternal, input};
+use bristlecone_proto::entity::{Input, RunRef, SignalExternal, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, SignalExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::SignalExternalWorkflowExecutionInitiatedEventAttributes;
@@ -26,7 +26,7 @@ pub(crate) fn apply(
         let message = "Execution is not set on SignalExternalWorkflowExecutionCommand.";
         return Err(CommandFailure::new(CAUSE, message));
     };
-    let chain = resolve_target(draft, &attributes.namespace, &target.workflow_id, CAUSE)?;
+    let entity = resolve_target(draft, &attributes.namespace, &target.workflow_id, CAUSE)?;
     check(attributes, &target.workflow_id, &target.run_id, limits.id_bytes_max)
         .map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_signals.len();
@@ -40,7 +40,7 @@ pub(crate) fn apply(
     let initiated = SignalExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         namespace: attributes.namespace.clone(),
-        namespace_id: chain.namespace_id.clone(),
+        namespace_id: entity.namespace_id.clone(),
         workflow_execution: Some(target.clone()),
         signal_name: attributes.signal_name.clone(),
         input: attributes.input.clone(),
@@ -51,7 +51,7 @@ pub(crate) fn apply(
     let initiated = Attributes::SignalExternalWorkflowExecutionInitiatedEventAttributes(initiated);
     let initiated_event_id = draft.add_command_event(&ctx.run_id, initiated, command.user_metadata.as_ref());
     let message = SignalExternal {
-        sender: Some(RunRef { chain: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
+        sender: Some(RunRef { entity: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
         initiated_event_id,
         run_id: target.run_id.clone(),
         signal_name: attributes.signal_name.clone(),
@@ -61,7 +61,7 @@ pub(crate) fn apply(
         request_id: ids::derived(&ctx.run_id, initiated_event_id),
     };
     let input = Input { kind: Some(input::Kind::SignalExternal(message)), ..Input::default() };
-    draft.send(&ctx.run_id, chain, input);
+    draft.send(&ctx.run_id, entity, input);
     Ok(())
 }
 

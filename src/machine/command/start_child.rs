@@ -4,7 +4,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{ChainId, Input, RunRef, StartChild, input};
+use bristlecone_proto::entity::{EntityId, Input, RunRef, StartChild, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartChildWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -55,13 +55,13 @@ pub(crate) fn send(
 ) {
     let run = draft.run(run_id);
     let itself = WorkflowExecution { workflow_id: draft.id().workflow_id.clone(), run_id: run_id.into() };
-    let target = ChainId {
+    let target = EntityId {
         namespace_id: initiated.namespace_id.clone(),
         workflow_id: initiated.workflow_id.clone(),
         namespace: initiated.namespace.clone(),
     };
     let message = StartChild {
-        parent: Some(RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() }),
+        parent: Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() }),
         initiated_event_id,
         root: Some(run.started.root_workflow_execution.clone().unwrap_or(itself)),
         user_metadata,
@@ -73,7 +73,7 @@ pub(crate) fn send(
 }
 
 fn initiated(
-    target: ChainId,
+    target: EntityId,
     ctx: &CommandContext,
     command: StartChildWorkflowExecutionCommandAttributes,
 ) -> StartChildWorkflowExecutionInitiatedEventAttributes {
@@ -116,7 +116,7 @@ fn check(
     draft: &Draft<'_>,
     command: &mut StartChildWorkflowExecutionCommandAttributes,
     ctx: &CommandContext,
-    target: &ChainId,
+    target: &EntityId,
 ) -> Result<(), CommandFailure> {
     let at = draft.at();
     let namespace = &target.namespace;
@@ -170,7 +170,7 @@ fn check(
 fn check_search_attributes(
     draft: &Draft<'_>,
     command: &StartChildWorkflowExecutionCommandAttributes,
-    target: &ChainId,
+    target: &EntityId,
 ) -> Result<(), String> {
     let (at, attributes) = (draft.at(), command.search_attributes.as_ref());
     if target.namespace_id == draft.id().namespace_id {

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use super::{Draft, Writing};
-use crate::chain::{Due, DueKind, Run, Schedule};
+use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::row::Row;
 use crate::stamp::nanos;
 use crate::{activity, deadline, schedule, tasks, visibility};
@@ -28,12 +28,12 @@ impl Draft<'_> {
             self.purge_rows(run_id, &mut rows);
         }
         self.schedule_rows(&mut rows);
-        rows.extend(self.chain.sends.writes().map(|(sequence, send)| Row::Send { sequence: *sequence, send }));
-        rows.extend(self.chain.receipts.writes().map(|(key, receipt)| Row::Receipt { key: key.clone(), receipt }));
+        rows.extend(self.entity.sends.writes().map(|(sequence, send)| Row::Send { sequence: *sequence, send }));
+        rows.extend(self.entity.receipts.writes().map(|(key, receipt)| Row::Receipt { key: key.clone(), receipt }));
         self.deadline_rows(&mut rows);
         self.drop_empty_record();
-        if self.chain.record != self.before.record {
-            rows.push(Row::Chain(self.chain.record.clone()));
+        if self.entity.record != self.before.record {
+            rows.push(Row::Entity(self.entity.record.clone()));
         }
         if self.forgets_counts {
             rows.push(Row::ForgetCounts);
@@ -43,12 +43,12 @@ impl Draft<'_> {
 
     /// The chain's own row repeats what has to be known of the current run without loading it.
     fn align_record(&mut self) {
-        let Some(record) = &mut self.chain.record else { return };
+        let Some(record) = &mut self.entity.record else { return };
         if record.current_run_id.is_empty() {
             record.request_ids.clear();
             return;
         }
-        let Some(run) = self.chain.runs.get(&record.current_run_id) else { return };
+        let Some(run) = self.entity.runs.get(&record.current_run_id) else { return };
         record.current_status = run.head.status;
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
@@ -61,7 +61,7 @@ impl Draft<'_> {
 
     /// Keeps the index of due times equal to what the pending activities and timers say.
     fn index_due(&mut self, run_id: &str) {
-        let Some(run) = self.chain.runs.get_mut(run_id) else { return };
+        let Some(run) = self.entity.runs.get_mut(run_id) else { return };
         let activities = run.activities.changes().map(|(id, before, now)| {
             let due = |activity: &record::Activity| activity::due(activity);
             (DueKind::Activity, *id, before.and_then(due), now.and_then(due))
@@ -86,7 +86,7 @@ impl Draft<'_> {
     }
 
     fn run_rows(&self, run_id: &str, writing: Writing, rows: &mut Vec<Row>) {
-        let Some(run) = self.chain.runs.get(run_id) else { return };
+        let Some(run) = self.entity.runs.get(run_id) else { return };
         let before = self.before.runs.get(run_id).map(|run| &**run);
         for events in writing.finished {
             let first_event_id = events.first().map_or(0, |event| event.event_id);
@@ -129,7 +129,7 @@ impl Draft<'_> {
     }
 
     fn task_rows(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        let workflow_id = &self.chain.id.workflow_id;
+        let workflow_id = &self.entity.id.workflow_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
         // Pausing, going on and another priority change every activity that is offered, so these are all that may differ.
@@ -148,8 +148,8 @@ impl Draft<'_> {
         if now.head.standalone.is_none() && before.is_some_and(same) {
             return;
         }
-        let before = before.map(|run| visibility::of(&self.chain.id, run));
-        let listed = visibility::of(&self.chain.id, now);
+        let before = before.map(|run| visibility::of(&self.entity.id, run));
+        let listed = visibility::of(&self.entity.id, now);
         if before.as_ref() != Some(&listed) {
             rows.push(Row::Visibility { run_id: now.id.clone(), before, now: Some(listed) });
         }
@@ -157,14 +157,14 @@ impl Draft<'_> {
 
     fn purge_rows(&self, run_id: String, rows: &mut Vec<Row>) {
         if let Some(run) = self.before.runs.get(&run_id) {
-            let workflow_id = &self.chain.id.workflow_id;
+            let workflow_id = &self.entity.id.workflow_id;
             tasks::change(tasks::of_workflow(workflow_id, run), None, rows);
             for (_, activity) in run.activities.iter() {
                 tasks::change(tasks::of_activity(workflow_id, run, activity), None, rows);
             }
             rows.push(Row::Visibility {
                 run_id: run_id.clone(),
-                before: Some(visibility::of(&self.chain.id, run)),
+                before: Some(visibility::of(&self.entity.id, run)),
                 now: None,
             });
         }
@@ -172,7 +172,7 @@ impl Draft<'_> {
     }
 
     fn schedule_rows(&self, rows: &mut Vec<Row>) {
-        let (before, now) = (self.before.schedule.as_ref(), self.chain.schedule.as_ref());
+        let (before, now) = (self.before.schedule.as_ref(), self.entity.schedule.as_ref());
         let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else { return };
         // A schedule that was removed and made again in one step is another one.
         let before = before.filter(|before| now.is_none_or(|now| now.definition.run_id == before.definition.run_id));
@@ -200,24 +200,24 @@ impl Draft<'_> {
 
     /// A chain without a current run, and with nothing sent or received that matters, is forgotten.
     fn drop_empty_record(&mut self) {
-        let chain = &mut self.chain;
-        let empty = |record: &record::Chain| record.current_run_id.is_empty() && record.quarantined.is_empty();
-        if chain.schedule.is_none()
-            && chain.sends.is_empty()
-            && chain.receipts.is_empty()
-            && chain.record.as_ref().is_some_and(empty)
+        let entity = &mut self.entity;
+        let empty = |record: &record::Entity| record.current_run_id.is_empty() && record.quarantined.is_empty();
+        if entity.schedule.is_none()
+            && entity.sends.is_empty()
+            && entity.receipts.is_empty()
+            && entity.record.as_ref().is_some_and(empty)
         {
-            chain.record = None;
+            entity.record = None;
         }
     }
 
     /// The deadline row may be early, never late: it moves when the deadline comes earlier, when the row's
     /// own time has come, when a wake found nothing due, and it goes when nothing is waited for.
     fn deadline_rows(&mut self, rows: &mut Vec<Row>) {
-        let earliest = deadline::durable(&self.chain);
-        let Some(record) = &mut self.chain.record else { return };
+        let earliest = deadline::durable(&self.entity);
+        let Some(record) = &mut self.entity.record else { return };
         let current = &record.current_run_id;
-        if !current.is_empty() && !self.chain.runs.contains_key(current) {
+        if !current.is_empty() && !self.entity.runs.contains_key(current) {
             return;
         }
         let row = record.deadline_row;

@@ -14,7 +14,7 @@ impl Draft<'_> {
     /// Updates the registered types of every run, and of the schedule, whose attributes this step may have changed.
     pub(super) fn record_search_types(&mut self) {
         for run_id in self.writing.keys() {
-            let Some(run) = self.chain.runs.get_mut(run_id) else { continue };
+            let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
             if self.before.runs.get(run_id).is_some_and(|before| Arc::ptr_eq(&before.fields, &run.fields)) {
                 continue;
             }
@@ -23,7 +23,7 @@ impl Draft<'_> {
                 Arc::make_mut(&mut Arc::make_mut(run).fields).registered_types = types;
             }
         }
-        let Some(schedule) = &mut self.chain.schedule else { return };
+        let Some(schedule) = &mut self.entity.schedule else { return };
         let definition = &mut schedule.definition;
         if self.before.schedule.as_ref().is_some_and(|before| Arc::ptr_eq(&before.definition, definition)) {
             return;

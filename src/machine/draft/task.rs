@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::{Duration, Timestamp};
 
 use super::Draft;
-use crate::chain::{Run, SoftStart};
+use crate::entity::{Run, SoftStart};
 use crate::stamp::{Limits, duration, duration_nanos, timestamp};
 use crate::{event, fold, standalone};
 

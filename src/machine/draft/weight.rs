@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use prost::Message;
 
 use super::Draft;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::rows::Rows;
 
 impl Draft<'_> {

@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     ActivityTaskStartedEventAttributes, HistoryEvent,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::stamp::Limits;
 use crate::{payload, tasks};
 

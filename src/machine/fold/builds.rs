@@ -16,7 +16,7 @@ use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::options::effective;
 use crate::payload;
 use crate::stamp::Limits;

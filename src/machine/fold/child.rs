@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 
 use super::BUFFERED_EVENT_ID;
-use crate::chain::Run;
+use crate::entity::Run;
 
 pub fn initiated(
     run: &mut Run,

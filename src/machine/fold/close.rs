@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionFailedEventAttributes, WorkflowExecutionTimedOutEventAttributes,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::rows::Rows;
 
 pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionCompletedEventAttributes) {

@@ -5,7 +5,7 @@
 use super::activity::{note_pauses, restamp};
 use super::builds::Builds;
 use super::pause::end_exemptions;
-use crate::chain::Run;
+use crate::entity::Run;
 
 /// What the events folded so far have left to do. The run is incomplete until [`Deferred::finish`] is called.
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     SignalExternalWorkflowExecutionInitiatedEventAttributes,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 
 pub fn signal_initiated(
     run: &mut Run,

@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionSignaledEventAttributes, WorkflowPropertiesModifiedEventAttributes,
 };
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::stamp::{duration_nanos, nanos, timestamp};
 
 pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes) {

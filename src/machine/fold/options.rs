@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 
 use super::Deferred;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::options::{effective, in_new_fields};
 use crate::stamp::Limits;
 

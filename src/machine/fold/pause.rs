@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionPauseInfo;
 
 use super::Deferred;
-use crate::chain::Run;
+use crate::entity::Run;
 
 /// Tasks that were offered already are not started any more: their stamps are of before.
 pub fn paused(

@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 
 use super::builds::Builds;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::event;
 use crate::rows::{Rows, Shared};
 use crate::stamp::{Limits, duration_nanos, nanos, timestamp};

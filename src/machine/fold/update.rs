@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::update::v1::Request;
 
 use super::BUFFERED_EVENT_ID;
-use crate::chain::Run;
+use crate::entity::Run;
 
 pub fn admitted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAdmittedEventAttributes) {
     let Some(id) = update_id(a.request.as_ref()) else { return };

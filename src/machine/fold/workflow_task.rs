@@ -16,7 +16,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 
 use super::builds::Builds;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::command::camel;
 use crate::payload;
 use crate::stamp::Limits;

@@ -5,12 +5,12 @@
 //! point of one sends the reset to the run's own chain, since the shell has to read histories for it. By then the
 //! run may have been followed by another, which is left alone, as is one with children.
 
-use bristlecone_proto::chain::{Input, Reset, input::Kind};
+use bristlecone_proto::entity::{Input, Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::stamp::{Stamp, nanos};
 
@@ -39,7 +39,7 @@ impl Draft<'_> {
     }
 
     fn is_reset_under_way(&self, run_id: &str) -> bool {
-        self.chain().sends.iter().any(|(_, send)| {
+        self.entity().sends.iter().any(|(_, send)| {
             let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
             matches!(kind, Some(Kind::Reset(reset)) if reset.bad_run_id == run_id)
         })

@@ -12,7 +12,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
 };

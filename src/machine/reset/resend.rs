@@ -4,7 +4,7 @@
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-use bristlecone_proto::chain::{CancelExternal, ChainId, Input, RunRef, SignalExternal, input};
+use bristlecone_proto::entity::{CancelExternal, EntityId, Input, RunRef, SignalExternal, input};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::command::start_child;
@@ -18,7 +18,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
     let unanswered: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
     for id in unanswered {
         let Some(event) = draft.new_event(run_id, id).cloned() else { continue };
-        let sender = || Some(RunRef { chain: Some(draft.id().clone()), run_id: run_id.into() });
+        let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
         match &event.attributes {
             Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {
                 start_child::send(draft, run_id, id, a.clone(), event.user_metadata);
@@ -35,8 +35,8 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     child_workflow_only: a.child_workflow_only,
                     request_id: ids::derived(run_id, id),
                 };
-                let chain = chain_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
-                send(draft, run_id, chain, input::Kind::SignalExternal(message));
+                let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, entity, input::Kind::SignalExternal(message));
             }
             Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
                 let target = a.workflow_execution.clone().unwrap_or_default();
@@ -48,8 +48,8 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     reason: a.reason.clone(),
                     request_id: ids::derived(run_id, id),
                 };
-                let chain = chain_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
-                send(draft, run_id, chain, input::Kind::CancelExternal(message));
+                let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, entity, input::Kind::CancelExternal(message));
             }
             _ => {}
         }
@@ -57,11 +57,11 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
 }
 
 /// The target that an initiated event names. The event leaves the name of the run's own namespace empty.
-fn chain_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> ChainId {
+fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
     let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
-    ChainId { namespace_id: namespace_id.into(), workflow_id, namespace: namespace.into() }
+    EntityId { namespace_id: namespace_id.into(), workflow_id, namespace: namespace.into() }
 }
 
-fn send(draft: &mut Draft<'_>, run_id: &str, target: ChainId, kind: input::Kind) {
+fn send(draft: &mut Draft<'_>, run_id: &str, target: EntityId, kind: input::Kind) {
     draft.send(run_id, target, Input { kind: Some(kind), ..Input::default() });
 }

@@ -10,8 +10,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{
-    ChainId, Input, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
+use bristlecone_proto::entity::{
+    EntityId, Input, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
@@ -47,7 +47,7 @@ pub(super) fn send_start(
     start: &record::ScheduleBuffered,
     overlapping: bool,
 ) {
-    let Some(schedule) = draft.chain().schedule.clone() else { return };
+    let Some(schedule) = draft.entity().schedule.clone() else { return };
     let nominal = start.nominal_time.as_ref().map_or(0, nanos);
     let time = seconds_text(nominal);
     let keeps_id = schedule.definition.policies.is_some_and(|policies| policies.keep_original_workflow_id);
@@ -158,12 +158,12 @@ fn of_workflow(workflow_id: &str) -> WorkflowExecution {
 }
 
 fn send(draft: &mut Draft<'_>, workflow_id: &str, kind: input::Kind) {
-    let target = ChainId { workflow_id: workflow_id.to_string(), ..draft.id().clone() };
+    let target = EntityId { workflow_id: workflow_id.to_string(), ..draft.id().clone() };
     draft.send("", target, Input { kind: Some(kind), ..Input::default() });
 }
 
 fn own_identity(draft: &Draft<'_>) -> String {
-    draft.chain().schedule.as_ref().map(|schedule| identity(draft, &schedule.definition)).unwrap_or_default()
+    draft.entity().schedule.as_ref().map(|schedule| identity(draft, &schedule.definition)).unwrap_or_default()
 }
 
 fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
@@ -244,19 +244,19 @@ pub(crate) fn tell(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
         result: result.filter(|result| result.encoded_len() <= most),
         failure: failure.filter(|failure| failure.encoded_len() <= most),
     };
-    let target = ChainId { workflow_id: by.workflow_id, ..draft.id().clone() };
+    let target = EntityId { workflow_id: by.workflow_id, ..draft.id().clone() };
     let input = Input { kind: Some(input::Kind::ScheduledClosed(message)), ..Input::default() };
     draft.send(run_id, target, input);
 }
 
 /// A schedule asks whether a chain of runs is open still.
 pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
-    let open = draft.chain().current().filter(|run| run.is_running());
+    let open = draft.entity().current().filter(|run| run.is_running());
     if open.is_some_and(|run| run.started.first_execution_run_id == input.first_run_id) {
         return draft.unchanged(reply::done());
     }
     // Its end may be on its way to the schedule.
-    let told = draft.chain().sends.iter().find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+    let told = draft.entity().sends.iter().find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
         input::Kind::ScheduledClosed(message) if is_of(message, &input.first_run_id) => Some(message.clone()),
         _ => None,
     });
@@ -290,7 +290,7 @@ pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, answer: &
 
 /// A workflow that the schedule started is closed.
 pub(crate) fn closed(mut draft: Draft<'_>, message: &ScheduledClosed) -> Step {
-    if draft.chain().schedule.is_none() {
+    if draft.entity().schedule.is_none() {
         return draft.unchanged(reply::done());
     }
     note_end(&mut draft, message);
@@ -302,7 +302,7 @@ pub(crate) fn closed(mut draft: Draft<'_>, message: &ScheduledClosed) -> Step {
 pub(crate) fn watched(
     draft: &mut Draft<'_>,
     message: &ScheduledWatch,
-    target: &ChainId,
+    target: &EntityId,
     answer: &Result<ReplyKind, Rejection>,
 ) {
     // Its end may have been told since: then this answer knows less.
@@ -318,7 +318,7 @@ pub(crate) fn watched(
             note_end(draft, &ScheduledClosed { execution: Some(execution), ..ScheduledClosed::default() });
         }
     }
-    if draft.chain().schedule.is_some() {
+    if draft.entity().schedule.is_some() {
         advance::go_on(draft);
     }
 }

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::show::{FutureTimes, future_times};
 use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, spend, start_workflow};
-use crate::chain::Schedule;
+use crate::entity::Schedule;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, duration_nanos, nanos, timestamp};
 
@@ -84,7 +84,7 @@ pub(super) fn catch_up(draft: &mut Draft<'_>) {
 /// Buffers the actions whose times have come. Says whether no more are left.
 fn take_times(draft: &mut Draft<'_>, looks: &mut usize) -> bool {
     let now = draft.now();
-    let Some(schedule) = &draft.chain().schedule else { return true };
+    let Some(schedule) = &draft.entity().schedule else { return true };
     let Ok(spec) = schedule.spec.clone() else { return true };
     let seed = seed(draft, schedule);
     if !takes_actions(schedule) {
@@ -125,7 +125,7 @@ fn charge(draft: &Draft<'_>, left: &mut usize, used: usize) {
 /// Leaves out what a new spec names before now: nothing of it is taken, and there may be millions of times since the
 /// last action. Those that jitter may move past now stay.
 pub(super) fn pass_over(draft: &mut Draft<'_>) {
-    let Some(schedule) = &draft.chain().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else { return };
     let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref())).max(0);
     let earliest = draft.now().saturating_sub(jitter).saturating_sub(SECOND);
     set_processed(draft, earliest);
@@ -161,13 +161,13 @@ pub(super) fn buffer(draft: &mut Draft<'_>, at: Next, overlap_policy: ScheduleOv
 
 /// Takes the next times of the first backfill, and of those after it.
 fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
-    let Some(schedule) = &draft.chain().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else { return };
     let Ok(spec) = schedule.spec.clone() else { return };
     let seed = seed(draft, schedule);
     let mut left = BACKFILL_TIMES_MAX;
     while left > 0
         && *looks > 0
-        && let Some(schedule) = &draft.chain().schedule
+        && let Some(schedule) = &draft.entity().schedule
         && schedule.head.buffered.len() < BACKFILL_BUFFER_MAX
         && let Some(backfill) = schedule.head.backfills.first().copied()
     {
@@ -199,7 +199,7 @@ fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
 fn work_off(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {
-        let Some(schedule) = &draft.chain().schedule else { return false };
+        let Some(schedule) = &draft.entity().schedule else { return false };
         let definition = schedule.definition.clone();
         let Some(workflow) = start_workflow(definition.action.as_ref()) else {
             // Nothing is to be done: nothing waits.
@@ -210,7 +210,7 @@ fn work_off(draft: &mut Draft<'_>) -> bool {
             return false;
         };
         ask_running(draft);
-        let Some(schedule) = &draft.chain().schedule else { return false };
+        let Some(schedule) = &draft.entity().schedule else { return false };
         let head = &schedule.head;
         if head.buffered.is_empty() {
             return false;
@@ -265,7 +265,7 @@ fn room_for_starts(workflow_bytes: usize, under_way: usize) -> usize {
 
 /// Asks after the workflows that were running when last heard of, if that matters to what is in the buffer.
 fn ask_running(draft: &mut Draft<'_>) {
-    let Some(schedule) = &draft.chain().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else { return };
     let head = &schedule.head;
     if !head.ask_running || head.buffered.is_empty() {
         return;
@@ -307,7 +307,7 @@ fn take_one(draft: &mut Draft<'_>, manual: bool) -> bool {
 
 fn note_wake(draft: &mut Draft<'_>, all_taken: bool, is_held: bool, looks: usize) {
     let now = draft.now();
-    let Some(schedule) = &draft.chain().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else { return };
     let next = if !all_taken || can_backfill(schedule) {
         Some(if looks == 0 { now.saturating_add(SEARCH_PAUSE) } else { now })
     } else {

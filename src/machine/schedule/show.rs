@@ -3,7 +3,7 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, ScheduleDescription, reply::Kind};
+use bristlecone_proto::entity::{EntityId, ScheduleDescription, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload, SearchAttributes, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
@@ -17,7 +17,7 @@ use prost::Message;
 use super::{
     NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
 };
-use crate::chain::Schedule;
+use crate::entity::Schedule;
 use crate::draft::Draft;
 use crate::stamp::{UnixNanos, nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
@@ -47,7 +47,7 @@ pub(super) struct FutureTimes {
 }
 
 pub(crate) fn describe(draft: Draft<'_>) -> Step {
-    let Some(schedule) = &draft.chain().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     let (definition, head) = (&schedule.definition, &schedule.head);
     let mut spec = definition.spec.clone().unwrap_or_default();
     complete_ranges(&mut spec);
@@ -111,8 +111,8 @@ pub(super) fn future_times(
 }
 
 /// The row behind listings: among workflows a schedule is an open run of its own kind.
-pub fn listed(chain: &ChainId, schedule: &Schedule) -> record::Visibility {
-    record_with(chain, schedule, listed_times(chain, schedule).times)
+pub fn listed(entity: &EntityId, schedule: &Schedule) -> record::Visibility {
+    record_with(entity, schedule, listed_times(entity, schedule).times)
 }
 
 /// As [`listed`], charging the search to the step.
@@ -122,12 +122,12 @@ pub(crate) fn listed_in(draft: &Draft<'_>, schedule: &Schedule) -> record::Visib
     record_with(draft.id(), schedule, future.times)
 }
 
-fn listed_times(chain: &ChainId, schedule: &Schedule) -> FutureTimes {
-    let seed = alloc::format!("{}-{}", chain.namespace_id, schedule.definition.schedule_id);
+fn listed_times(entity: &EntityId, schedule: &Schedule) -> FutureTimes {
+    let seed = alloc::format!("{}-{}", entity.namespace_id, schedule.definition.schedule_id);
     future_times(schedule, &seed, 0, LISTED_TIMES, LISTED_LOOKS)
 }
 
-fn record_with(chain: &ChainId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
+fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
     let (definition, head) = (&schedule.definition, &schedule.head);
     let mut memo = definition.memo.clone().unwrap_or_default();
     memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
@@ -141,7 +141,7 @@ fn record_with(chain: &ChainId, schedule: &Schedule, times: Vec<UnixNanos>) -> r
         attributes.indexed_fields.insert(name.to_string(), json_payload(kind, value));
     }
     record::Visibility {
-        workflow_id: chain.workflow_id.clone(),
+        workflow_id: entity.workflow_id.clone(),
         run_id: definition.run_id.clone(),
         workflow_type: WORKFLOW_TYPE.to_string(),
         task_queue: TASK_QUEUE.to_string(),
@@ -150,7 +150,7 @@ fn record_with(chain: &ChainId, schedule: &Schedule, times: Vec<UnixNanos>) -> r
         execution_time: head.create_time,
         memo: Some(Memo { fields: memo.fields }),
         search_attributes: Some(SearchAttributes { indexed_fields: attributes.indexed_fields }),
-        root_workflow_id: chain.workflow_id.clone(),
+        root_workflow_id: entity.workflow_id.clone(),
         root_run_id: definition.run_id.clone(),
         ..record::Visibility::default()
     }

@@ -3,13 +3,13 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartActivityExecutionRequest;
 
 use super::{SCHEDULED_EVENT_ID, started};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::{Step, reply};
 

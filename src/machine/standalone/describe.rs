@@ -1,6 +1,6 @@
 //! DescribeActivityExecution.
 
-use bristlecone_proto::chain::{ChainId, reply::Kind};
+use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::{
     ActivityExecutionInfo, ActivityExecutionOutcome, activity_execution_outcome::Value,
@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost_types::Timestamp;
 
 use super::{SCHEDULED_EVENT_ID, attach, find, type_of};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::describe::activity_state;
 use crate::draft::Draft;
 use crate::stamp::{duration, duration_nanos, nanos, timestamp};
@@ -48,7 +48,7 @@ fn outcome(run: &Run) -> Option<ActivityExecutionOutcome> {
     Some(ActivityExecutionOutcome { value: Some(value), retry_state: known.retry_state })
 }
 
-fn info(chain: &ChainId, run: &Run) -> ActivityExecutionInfo {
+fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
     let nothing = record::Standalone::default();
     let known = run.head.standalone.as_deref().unwrap_or(&nothing);
     let pending = run.activities.get(&SCHEDULED_EVENT_ID);
@@ -64,7 +64,7 @@ fn info(chain: &ChainId, run: &Run) -> ActivityExecutionInfo {
         None => PendingActivityState::Unspecified,
     };
     ActivityExecutionInfo {
-        activity_id: super::activity_id(&chain.workflow_id).unwrap_or_default().into(),
+        activity_id: super::activity_id(&entity.workflow_id).unwrap_or_default().into(),
         run_id: run.id.clone(),
         activity_type: Some(type_of(run)),
         status: status(run.head.status()).into(),

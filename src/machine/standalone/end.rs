@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -16,7 +16,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{SCHEDULED_EVENT_ID, find, length};
 use crate::activity::is_started;
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::stamp::Limits;
 use crate::{Step, payload, reply, validate};

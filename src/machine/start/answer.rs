@@ -4,7 +4,7 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{Reply, reply};
+use bristlecone_proto::entity::{Reply, reply};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{
     EventReference, Reference, RequestIdReference,
 };
@@ -16,13 +16,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost::Message;
 
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::draft::Draft;
 use crate::fold;
 use crate::workflow_task::answer as task_answer;
 
 /// A run was started; `eager`: the events of its first workflow task, which goes with the answer. The
-/// token in it is the encoded `chain.v1.WorkflowTaskToken`, for the service to seal.
+/// token in it is the encoded `entity.v1.WorkflowTaskToken`, for the service to seal.
 pub fn started(draft: &Draft<'_>, run_id: &str, eager: Option<Vec<HistoryEvent>>) -> Reply {
     let run = draft.run(run_id);
     of(StartWorkflowExecutionResponse {

@@ -4,7 +4,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::chain::Rejection;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{
     EventType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
@@ -78,7 +78,7 @@ pub(crate) fn decide(
 }
 
 /// Whether a start may follow that of the current run so soon.
-fn check_spacing(draft: &Draft<'_>, record: &record::Chain, what: &str) -> Result<(), Rejection> {
+fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Result<(), Rejection> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let limits = draft.at().limits;
     let least = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
@@ -90,7 +90,7 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Chain, what: &str) -> Resul
     Err(reply::busy_workflow(format!("Too many {what} for workflow {workflow_id}. Time since last start: {passed} ms")))
 }
 
-fn already_started(record: &record::Chain, message: String) -> Rejection {
+fn already_started(record: &record::Entity, message: String) -> Rejection {
     let create =
         record.request_ids.iter().find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
     let request_id = create.map_or("", |(request_id, _)| request_id);

@@ -12,9 +12,9 @@ use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
 use bristlecone_machine::reply::code;
 use bristlecone_machine::schedule::ID_PREFIX;
 use bristlecone_machine::stamp::{NamespaceLookup, duration, timestamp};
-use bristlecone_machine::{Chain, Input, Limits, Namespace, Row, Stamp, Step, check, step};
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{ChainId, CompleteWorkflowTask, Poll, Rejection, StartWorkflowTask, Wake, reply};
+use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Stamp, Step, check, step};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{EntityId, CompleteWorkflowTask, Poll, Rejection, StartWorkflowTask, Wake, reply};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -55,8 +55,8 @@ impl NamespaceLookup for NoNamespaces {
 }
 
 /// One entity, woken the way a shard does it: only for a deadline row that was written since the last wake.
-struct Entity {
-    chain: Chain,
+struct Fixture {
+    entity: Entity,
     now: i64,
     steps: u128,
     limits: Limits,
@@ -65,11 +65,11 @@ struct Entity {
     slowest: Duration,
 }
 
-impl Entity {
+impl Fixture {
     fn new(workflow_id: &str) -> Self {
-        let id = ChainId { namespace_id: "n".into(), workflow_id: workflow_id.into(), namespace: "default".into() };
+        let id = EntityId { namespace_id: "n".into(), workflow_id: workflow_id.into(), namespace: "default".into() };
         Self {
-            chain: Chain::new(id),
+            entity: Entity::new(id),
             now: START,
             steps: 0,
             limits: Limits::default(),
@@ -79,9 +79,9 @@ impl Entity {
     }
 
     fn workflow() -> Self {
-        let mut entity = Self::new("wf");
-        assert_eq!(rejection(&entity.send(Kind::Start(start().into()))), None);
-        entity
+        let mut fixture = Self::new("wf");
+        assert_eq!(rejection(&fixture.send(Kind::Start(start().into()))), None);
+        fixture
     }
 
     fn schedule(spec: ScheduleSpec, backfill_request: Vec<BackfillRequest>) -> (Self, Step) {
@@ -98,9 +98,9 @@ impl Entity {
             initial_patch: Some(SchedulePatch { backfill_request, ..Default::default() }),
             ..Default::default()
         };
-        let mut entity = Self::new(&format!("{ID_PREFIX}s"));
-        let step = entity.send(Kind::CreateSchedule(request.into()));
-        (entity, step)
+        let mut fixture = Self::new(&format!("{ID_PREFIX}s"));
+        let step = fixture.send(Kind::CreateSchedule(request.into()));
+        (fixture, step)
     }
 
     fn send(&mut self, kind: Kind) -> Step {
@@ -117,13 +117,13 @@ impl Entity {
             schedule_starts_max: usize::MAX,
         };
         let (input, before) = (Input { kind: Some(kind), origin: None }, cpu_time());
-        let mut step = step(&self.chain, &input, &at);
+        let mut step = step(&self.entity, &input, &at);
         if let Some(next) = step.next.take() {
-            self.chain = next;
-            self.chain.settle();
+            self.entity = next;
+            self.entity.settle();
         }
         self.slowest = self.slowest.max(cpu_time().saturating_sub(before));
-        check(&self.chain).expect("the invariants hold");
+        check(&self.entity).expect("the invariants hold");
         for row in &step.rows {
             match row {
                 Row::Deadline { due, armed: true } => self.armed.insert(*due),
@@ -143,7 +143,7 @@ impl Entity {
 
     /// Starts the first workflow task and completes it.
     fn complete(&mut self, request: RespondWorkflowTaskCompletedRequest) -> Step {
-        let run_id = self.chain.current().expect("a run").id.clone();
+        let run_id = self.entity.current().expect("a run").id.clone();
         let poll = Some(Poll { request_id: "poll".into(), queue: queue(), ..Default::default() });
         let start = StartWorkflowTask { run_id, scheduled_event_id: 2, attempt: 1, stamp: 0, poll };
         let Some(reply::Kind::WorkflowTaskStarted(started)) = self.send(Kind::StartWorkflowTask(start)).reply.kind
@@ -167,16 +167,16 @@ impl Entity {
     }
 
     fn is_running(&self) -> bool {
-        self.chain.current().expect("a run").is_running()
+        self.entity.current().expect("a run").is_running()
     }
 
     fn backfills(&self) -> usize {
-        self.chain.schedule.as_ref().expect("a schedule").head.backfills.len()
+        self.entity.schedule.as_ref().expect("a schedule").head.backfills.len()
     }
 
     /// Ids of the workflows that the schedule has asked to start.
     fn started(&self) -> Vec<String> {
-        let head = &self.chain.schedule.as_ref().expect("a schedule").head;
+        let head = &self.entity.schedule.as_ref().expect("a schedule").head;
         head.starting.iter().map(|start| start.workflow_id.clone()).collect()
     }
 }
@@ -291,33 +291,33 @@ fn backfill(start: i64, end: i64) -> BackfillRequest {
 #[test]
 fn timers_due_together_fire_over_several_steps_with_one_workflow_task() {
     const TIMERS: usize = 5_500;
-    let mut entity = Entity::workflow();
-    assert_eq!(rejection(&entity.commands((0..TIMERS).map(timer))), None);
+    let mut fixture = Fixture::workflow();
+    assert_eq!(rejection(&fixture.commands((0..TIMERS).map(timer))), None);
     let mut fired = 0;
     while fired < TIMERS {
-        let step = entity.wake();
+        let step = fixture.wake();
         assert_eq!(events(&step, EventType::TimerFired), DUE_PER_STEP_MAX.min(TIMERS - fired));
         fired += events(&step, EventType::TimerFired);
         assert_eq!(events(&step, EventType::WorkflowTaskScheduled), usize::from(fired == TIMERS));
     }
-    assert!(entity.armed.is_empty());
+    assert!(fixture.armed.is_empty());
 }
 
 #[test]
 fn activities_that_time_out_together_take_several_steps() {
-    let mut entity = Entity::workflow();
-    assert_eq!(rejection(&entity.commands((0..1_500).map(activity))), None);
-    let timed_out = [entity.wake(), entity.wake()].map(|step| events(&step, EventType::ActivityTaskTimedOut));
+    let mut fixture = Fixture::workflow();
+    assert_eq!(rejection(&fixture.commands((0..1_500).map(activity))), None);
+    let timed_out = [fixture.wake(), fixture.wake()].map(|step| events(&step, EventType::ActivityTaskTimedOut));
     assert_eq!(timed_out, [1_000, 500]);
-    assert!(entity.chain.current().expect("a run").pending_task().is_some());
+    assert!(fixture.entity.current().expect("a run").pending_task().is_some());
 }
 
 #[test]
 fn completions_with_too_many_commands_or_messages_are_rejected() {
-    let step = Entity::workflow().commands((0..=COMMANDS_MAX).map(timer));
+    let step = Fixture::workflow().commands((0..=COMMANDS_MAX).map(timer));
     assert_rejected(&step, code::INVALID_ARGUMENT, "51201 commands; the limit is 51200");
     let messages = vec![Default::default(); MESSAGES_MAX + 1];
-    let step = Entity::workflow().complete(RespondWorkflowTaskCompletedRequest { messages, ..Default::default() });
+    let step = Fixture::workflow().complete(RespondWorkflowTaskCompletedRequest { messages, ..Default::default() });
     assert_rejected(&step, code::INVALID_ARGUMENT, "4001 messages; the limit is 4000");
 }
 
@@ -328,12 +328,12 @@ fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
     let small = |key: usize| memo([(key.to_string(), payload(if key.is_multiple_of(2) { "" } else { "22" }))]);
     let last = || memo([("last".to_string(), payload(&"3".repeat(400_000)))]);
     let run = |memo_bytes_max| {
-        let mut entity = Entity::workflow();
-        entity.limits.memo_bytes_max = memo_bytes_max;
-        entity.commands([large()].into_iter().chain((0..10_000).map(small)).chain([last()]));
-        entity
+        let mut fixture = Fixture::workflow();
+        fixture.limits.memo_bytes_max = memo_bytes_max;
+        fixture.commands([large()].into_iter().chain((0..10_000).map(small)).chain([last()]));
+        fixture
     };
-    let bytes = run(usize::MAX).chain.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
+    let bytes = run(usize::MAX).entity.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
     assert!(run(bytes).is_running());
     assert!(!run(bytes - 1).is_running());
 }
@@ -341,14 +341,14 @@ fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
 #[test]
 fn repeated_upserts_keep_the_size_of_the_search_attributes_exactly() {
     let run = |bytes_max| {
-        let mut entity = Entity::workflow();
-        entity.limits.search_attributes_bytes_max = bytes_max;
-        entity
+        let mut fixture = Fixture::workflow();
+        fixture.limits.search_attributes_bytes_max = bytes_max;
+        fixture
             .commands([("A", "\"a\""), ("B", "\"b\""), ("A", "\"\""), ("B", "\"longer\"")].map(|(k, v)| upsert(k, v)));
-        entity
+        fixture
     };
     let unlimited = run(usize::MAX);
-    let attributes = unlimited.chain.current().and_then(|run| run.fields.search_attributes.as_ref());
+    let attributes = unlimited.entity.current().and_then(|run| run.fields.search_attributes.as_ref());
     let bytes = attributes.expect("attributes").encoded_len();
     assert!(run(bytes).is_running());
     assert!(!run(bytes - 1).is_running());
@@ -356,8 +356,8 @@ fn repeated_upserts_keep_the_size_of_the_search_attributes_exactly() {
 
 #[test]
 fn a_large_request_is_not_copied_into_every_activity() {
-    let mut entity = Entity::workflow();
-    entity.commands((0..100).map(activity));
+    let mut fixture = Fixture::workflow();
+    fixture.commands((0..100).map(activity));
     let execution = Some(WorkflowExecution { workflow_id: "wf".into(), run_id: String::new() });
     let large = "x".repeat(100_000);
     let pause = PauseActivityRequest {
@@ -366,7 +366,7 @@ fn a_large_request_is_not_copied_into_every_activity() {
         activity: Some(pause_activity_request::Activity::Type("A".into())),
         ..Default::default()
     };
-    assert_rejected(&entity.send(Kind::PauseActivity(pause)), code::INVALID_ARGUMENT, "each of 100 activities");
+    assert_rejected(&fixture.send(Kind::PauseActivity(pause)), code::INVALID_ARGUMENT, "each of 100 activities");
     let retry_policy = Some(RetryPolicy { non_retryable_error_types: vec![large], ..Default::default() });
     let update = UpdateActivityOptionsRequest {
         execution,
@@ -376,7 +376,7 @@ fn a_large_request_is_not_copied_into_every_activity() {
         ..Default::default()
     };
     assert_rejected(
-        &entity.send(Kind::UpdateActivityOptions(update)),
+        &fixture.send(Kind::UpdateActivityOptions(update)),
         code::INVALID_ARGUMENT,
         "each of 100 activities",
     );
@@ -388,47 +388,47 @@ fn backfills_in_excluded_time_share_one_budget_and_stop_at_their_end() {
     let mut backfills = vec![backfill(year_ago, year_ago + 200 * SECOND); 999];
     // A day of excluded seconds, then two that match.
     backfills.push(backfill(year_ago + 30 * 24 * HOUR, year_ago + 31 * 24 * HOUR + SECOND));
-    let (mut entity, created) = Entity::schedule(expensive_spec(31), backfills);
+    let (mut fixture, created) = Fixture::schedule(expensive_spec(31), backfills);
     assert_eq!(rejection(&created), None);
     assert!(created.work <= STEP_WORK_MAX, "{}", created.work);
-    while entity.backfills() > 0 {
-        entity.wake();
-        assert!(entity.steps < 20, "each backfill searches its own range only");
+    while fixture.backfills() > 0 {
+        fixture.wake();
+        assert!(fixture.steps < 20, "each backfill searches its own range only");
     }
-    entity.report("1,000 backfills in excluded time");
-    assert_eq!(entity.started(), ["w-2025-02-01T00:00:00Z", "w-2025-02-01T00:00:01Z"]);
+    fixture.report("1,000 backfills in excluded time");
+    assert_eq!(fixture.started(), ["w-2025-02-01T00:00:00Z", "w-2025-02-01T00:00:01Z"]);
 }
 
 #[test]
 fn a_time_beyond_one_search_is_not_lost() {
-    let (mut entity, _) = Entity::schedule(expensive_spec(3), Vec::new());
+    let (mut fixture, _) = Fixture::schedule(expensive_spec(3), Vec::new());
     let times = ListScheduleMatchingTimesRequest {
         start_time: Some(timestamp(START)),
         end_time: Some(timestamp(START + 100 * HOUR)),
         ..Default::default()
     };
-    assert_rejected(&entity.send(Kind::ScheduleMatchingTimes(times)), code::INVALID_ARGUMENT, "shorter range");
-    while entity.started().is_empty() {
-        entity.wake();
-        assert!(entity.steps < 30);
+    assert_rejected(&fixture.send(Kind::ScheduleMatchingTimes(times)), code::INVALID_ARGUMENT, "shorter range");
+    while fixture.started().is_empty() {
+        fixture.wake();
+        assert!(fixture.steps < 30);
     }
-    assert_eq!((entity.started(), entity.now), (vec!["w-2026-01-04T00:00:00Z".to_string()], START + 72 * HOUR));
+    assert_eq!((fixture.started(), fixture.now), (vec!["w-2026-01-04T00:00:00Z".to_string()], START + 72 * HOUR));
 }
 
 #[test]
 fn backfills_beyond_the_limit_are_rejected_as_a_whole() {
     let every_second = ScheduleSpec { exclude_calendar: Vec::new(), ..expensive_spec(1) };
     let backfills = |count| vec![backfill(START - HOUR, START); count];
-    let (_, created) = Entity::schedule(every_second.clone(), backfills(1_001));
+    let (_, created) = Fixture::schedule(every_second.clone(), backfills(1_001));
     assert_rejected(&created, code::FAILED_PRECONDITION, "too many concurrent backfills");
-    let (mut entity, _) = Entity::schedule(every_second, backfills(990));
+    let (mut fixture, _) = Fixture::schedule(every_second, backfills(990));
     let mut patch = |count| {
         let patch = Some(SchedulePatch { backfill_request: backfills(count), ..Default::default() });
-        entity.send(Kind::PatchSchedule(PatchScheduleRequest { patch, ..Default::default() }))
+        fixture.send(Kind::PatchSchedule(PatchScheduleRequest { patch, ..Default::default() }))
     };
     assert_rejected(&patch(11), code::FAILED_PRECONDITION, "990 are pending and 11 were requested");
     assert_eq!(rejection(&patch(10)), None);
-    assert_eq!(entity.backfills(), 1_000);
+    assert_eq!(fixture.backfills(), 1_000);
 }
 
 #[test]
@@ -444,6 +444,6 @@ fn specs_are_limited_in_size() {
         ),
         (ScheduleSpec { timezone_data: vec![0; 20_000].into(), ..Default::default() }, "time zone data"),
     ] {
-        assert_rejected(&Entity::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, says);
+        assert_rejected(&Fixture::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, says);
     }
 }

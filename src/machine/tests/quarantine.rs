@@ -1,8 +1,8 @@
 //! A chain that is quarantined takes nothing until an operator releases or deletes it.
 
 use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Chain, Input, Limits, Namespace, Row, Stamp, step};
-use bristlecone_proto::chain::{ChainId, Release, Wake, input, reply};
+use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Stamp, step};
+use bristlecone_proto::entity::{EntityId, Release, Wake, input, reply};
 use bristlecone_proto::record;
 
 #[derive(Debug)]
@@ -26,19 +26,19 @@ fn only_a_release_is_taken() {
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
     };
-    let mut chain = Chain::new(ChainId { workflow_id: "wf".into(), ..ChainId::default() });
-    chain.record = Some(record::Chain {
+    let mut entity = Entity::new(EntityId { workflow_id: "wf".into(), ..EntityId::default() });
+    entity.record = Some(record::Entity {
         current_run_id: "run".into(),
         quarantined: "event ids".into(),
-        ..record::Chain::default()
+        ..record::Entity::default()
     });
-    let refused = step(&chain, &of(input::Kind::Wake(Wake {})), &at);
+    let refused = step(&entity, &of(input::Kind::Wake(Wake {})), &at);
     let Some(reply::Kind::Rejected(rejection)) = refused.reply.kind else { panic!("it is refused") };
     assert_eq!((rejection.code, rejection.message.as_str()), (9, "the workflow is quarantined: event ids"));
     assert!(refused.next.is_none());
 
-    let released = step(&chain, &of(input::Kind::Release(Release {})), &at);
-    let [Row::Chain(Some(record))] = released.rows.as_slice() else { panic!("one row: {:?}", released.rows) };
+    let released = step(&entity, &of(input::Kind::Release(Release {})), &at);
+    let [Row::Entity(Some(record))] = released.rows.as_slice() else { panic!("one row: {:?}", released.rows) };
     assert_eq!(record.quarantined, "");
     let next = released.next.expect("the chain changed");
     assert!(step(&next, &of(input::Kind::Release(Release {})), &at).next.is_none());

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::sync::Arc;
 
-use bristlecone_proto::chain::{Rejection, UpdateStatus, reply::Kind};
+use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bristlecone_proto::temporal::api::update::v1::Request;
@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecuti
 use prost::Message;
 
 use super::{in_flight, status};
-use crate::chain::{Admitted, Run};
+use crate::entity::{Admitted, Run};
 use crate::draft::Draft;
 use crate::stamp::Limits;
 use crate::{Step, reply, validate};

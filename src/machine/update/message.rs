@@ -21,7 +21,7 @@ use prost_types::Any;
 
 use super::admit::check_total;
 use super::{News, aborted_by_closing, failed, outgoing_id};
-use crate::chain::Admitted;
+use crate::entity::Admitted;
 use crate::command::{CommandContext, CommandFailure};
 use crate::draft::Draft;
 use crate::{reply, validate};

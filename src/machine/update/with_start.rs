@@ -9,7 +9,7 @@
 //!
 //! Either both operations are carried out or none is; whoever refuses names the operation.
 
-use bristlecone_proto::chain::{Rejection, Reply, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, reply::Kind};
+use bristlecone_proto::entity::{Rejection, Reply, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
@@ -85,7 +85,7 @@ fn start_and_update(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest
 }
 
 /// Whether this very request started the run.
-fn started_by(run: &crate::chain::Run, request: &StartWorkflowExecutionRequest) -> bool {
+fn started_by(run: &crate::entity::Run, request: &StartWorkflowExecutionRequest) -> bool {
     let info = run.head.request_ids.get(&request.request_id);
     info.is_some_and(|info| info.event_type == EventType::WorkflowExecutionStarted as i32)
 }

@@ -3,31 +3,31 @@
 use alloc::vec;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, WorkflowTaskStarted, WorkflowTaskToken};
+use bristlecone_proto::entity::{EntityId, WorkflowTaskStarted, WorkflowTaskToken};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskScheduledEventAttributes};
 
-use crate::chain::{Run, SoftStart};
+use crate::entity::{Run, SoftStart};
 use crate::draft::normal_queue;
 use crate::event;
 use crate::stamp::nanos;
 
 /// Of a start that is in memory only.
-pub(crate) fn of_soft_start(chain: &ChainId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {
+pub(crate) fn of_soft_start(entity: &EntityId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {
     let task = run.pending_task()?;
-    Some(of(chain, run, task, &soft.started_event, true))
+    Some(of(entity, run, task, &soft.started_event, true))
 }
 
 /// Of a durable start.
-pub(crate) fn of_hard_start(chain: &ChainId, run: &Run) -> Option<WorkflowTaskStarted> {
+pub(crate) fn of_hard_start(entity: &EntityId, run: &Run) -> Option<WorkflowTaskStarted> {
     let task = run.head.workflow_task.as_ref()?;
-    Some(of(chain, run, task, task.started_event.as_ref()?, false))
+    Some(of(entity, run, task, task.started_event.as_ref()?, false))
 }
 
 fn of(
-    chain: &ChainId,
+    entity: &EntityId,
     run: &Run,
     task: &record::WorkflowTask,
     started_event: &HistoryEvent,
@@ -36,8 +36,8 @@ fn of(
     // A speculative task that left the sticky queue has not moved the run.
     let is_sticky = run.head.sticky.is_some() && (run.speculative.is_none() || is_sticky(task));
     let token = WorkflowTaskToken {
-        namespace_id: chain.namespace_id.clone(),
-        workflow_id: chain.workflow_id.clone(),
+        namespace_id: entity.namespace_id.clone(),
+        workflow_id: entity.workflow_id.clone(),
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
         attempt: task.attempt,

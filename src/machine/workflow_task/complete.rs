@@ -11,7 +11,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::{
     CompleteWorkflowTask, Rejection, WorkflowTaskCompleted, WorkflowTaskStarted, WorkflowTaskToken, reply::Kind,
 };
 use bristlecone_proto::record;
@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCo
 use prost_types::Timestamp;
 
 use super::{answer, start, timeout, token};
-use crate::chain::Run;
+use crate::entity::Run;
 use crate::command::{self, CommandContext, CommandFailure};
 use crate::draft::Draft;
 use crate::stamp::{Limits, nanos};

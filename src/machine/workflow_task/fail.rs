@@ -1,6 +1,6 @@
 //! RespondWorkflowTaskFailed: the worker gives up on a workflow task.
 
-use bristlecone_proto::chain::FailWorkflowTask;
+use bristlecone_proto::entity::FailWorkflowTask;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 
 use super::token;

@@ -6,7 +6,7 @@
 
 use alloc::string::ToString;
 
-use bristlecone_proto::chain::{Poll, Rejection, Reply, StartWorkflowTask, WorkflowTaskStarted, reply::Kind};
+use bristlecone_proto::entity::{Poll, Rejection, Reply, StartWorkflowTask, WorkflowTaskStarted, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::{SuggestContinueAsNewReason, TaskQueueKind, WorkerVersioningMode};
@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
 use super::answer::{of_hard_start, of_soft_start};
-use crate::chain::{Run, SoftStart};
+use crate::entity::{Run, SoftStart};
 use crate::draft::Draft;
 use crate::stamp::{Stamp, duration_nanos};
 use crate::{Step, event, reply, update};

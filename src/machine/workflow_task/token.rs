@@ -1,9 +1,9 @@
 //! Whether a worker's token still stands for the pending workflow task.
 
-use bristlecone_proto::chain::{Rejection, WorkflowTaskToken};
+use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use crate::chain::{Run, SoftStart};
+use crate::entity::{Run, SoftStart};
 use crate::draft::Draft;
 use crate::reply;
 use crate::stamp::nanos;

@@ -1,6 +1,6 @@
 //! A start is taken back, made durable, or moved to the normal queue.
 
-use bristlecone_proto::chain::{Harden, StickyUnavailable, UndoWorkflowTaskStart};
+use bristlecone_proto::entity::{Harden, StickyUnavailable, UndoWorkflowTaskStart};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;

@@ -100,7 +100,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_proto::chain::Poll;
+    use bristlecone_proto::entity::Poll;
     use bristlecone_proto::node::claim_result::Outcome;
     use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister};
 

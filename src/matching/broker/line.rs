@@ -2,7 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use bristlecone_proto::chain::Poll;
+use bristlecone_proto::entity::Poll;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone)]

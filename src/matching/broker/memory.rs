@@ -5,7 +5,7 @@
 //! claim stays, with its most urgent tasks. Whatever is dropped is requested from the shards by the queue's next poll.
 //! Waiting polls are not counted here: they are charged on the node that their worker called.
 
-use bristlecone_proto::chain::Poll;
+use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use prost::Message;
 use tokio::time::Instant;
@@ -118,8 +118,8 @@ fn queue_bytes(key: &QueueKey) -> usize {
 }
 
 fn task_bytes(task: &OfferedTask) -> usize {
-    let chain = task.chain.as_ref().map_or(0, |chain| chain.namespace_id.len() + chain.workflow_id.len());
-    TASK_BYTES + chain + task.run_id.len() + task.fairness_key.len()
+    let entity = task.entity.as_ref().map_or(0, |entity| entity.namespace_id.len() + entity.workflow_id.len());
+    TASK_BYTES + entity + task.run_id.len() + task.fairness_key.len()
 }
 
 /// Tables of polls have at least four entries.

@@ -21,8 +21,8 @@ const WORKFLOW: &str = "order-1";
 const OPEN_RUN: &str = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853";
 const CLOSED_RUN: &str = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b854";
 
-fn chain() -> ChainId {
-    chain_id(NAMESPACE, WORKFLOW)
+fn entity() -> EntityId {
+    entity_id(NAMESPACE, WORKFLOW)
 }
 
 fn slot() -> Slot {
@@ -76,14 +76,14 @@ fn run(run_id: &str, closed: bool) -> Vec<Row> {
 fn stored() -> ModelStore {
     let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
     write(&store, |batch| {
-        let record = record::Chain { current_run_id: OPEN_RUN.into(), ..record::Chain::default() };
-        rows::write(slot(), &chain(), &Row::Chain(Some(record)), batch);
+        let record = record::Entity { current_run_id: OPEN_RUN.into(), ..record::Entity::default() };
+        rows::write(slot(), &entity(), &Row::Entity(Some(record)), batch);
         for row in [run(OPEN_RUN, false), run(CLOSED_RUN, true)].concat() {
-            rows::write(slot(), &chain(), &row, batch);
+            rows::write(slot(), &entity(), &row, batch);
         }
     });
     for run_id in [OPEN_RUN, CLOSED_RUN] {
-        let listed = expected(&store, slot(), &chain(), run_id).expect("read").expect("it is there");
+        let listed = expected(&store, slot(), &entity(), run_id).expect("read").expect("it is there");
         write(&store, |batch| visibility::write(slot(), NAMESPACE, run_id, None, Some(&listed), batch));
     }
     store
@@ -198,12 +198,12 @@ fn only_the_namespace_that_is_asked_for_is_looked_at() {
 }
 
 #[test]
-fn older_runs_are_their_chains_when_the_latest_was_deleted() {
+fn older_runs_are_their_entities_when_the_latest_was_deleted() {
     let store = stored();
     write(&store, |batch| {
         visibility::write(slot(), NAMESPACE, OPEN_RUN, Some(&listed(&store, OPEN_RUN)), None, batch);
-        for row in [Row::PurgeRun { run_id: OPEN_RUN.into() }, Row::Chain(None)] {
-            rows::write(slot(), &chain(), &row, batch);
+        for row in [Row::PurgeRun { run_id: OPEN_RUN.into() }, Row::Entity(None)] {
+            rows::write(slot(), &entity(), &row, batch);
         }
     });
     let whole = hash(&store);

@@ -52,8 +52,8 @@ impl Shard {
     fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
         let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
         self.backlog.row(namespace, &key, task.clone());
-        let chain = ChainId { namespace_id: namespace.into(), ..ChainId::default() };
-        rows::write((number % i64::from(SLOTS)) as Slot, &chain, &Row::Task { key, task }, &mut batch);
+        let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
+        rows::write((number % i64::from(SLOTS)) as Slot, &entity, &Row::Task { key, task }, &mut batch);
         self.store.write(&[batch.finish().unwrap()]).unwrap();
     }
 

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::Slot;
 
-use crate::shard::ChainKey;
+use crate::shard::EntityKey;
 
 /// A row without its ids: its place in the set, and the allocations of its key.
 const ROW_BYTES: usize = 128;
 
 /// When an entity is due. Rows sort as their keys do.
-pub(super) type Row = (UnixNanos, ChainKey);
+pub(super) type Row = (UnixNanos, EntityKey);
 
 #[derive(Debug)]
 pub(super) struct Near {
@@ -96,6 +96,6 @@ impl Near {
     }
 }
 
-fn row_bytes((_, chain): &Row) -> usize {
-    ROW_BYTES + chain.namespace_id().len() + chain.workflow_id().len()
+fn row_bytes((_, entity): &Row) -> usize {
+    ROW_BYTES + entity.namespace_id().len() + entity.workflow_id().len()
 }

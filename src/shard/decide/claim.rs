@@ -2,31 +2,31 @@
 
 use bristlecone_machine::row::{TaskKey, TaskKind};
 use bristlecone_machine::stamp::nanos;
-use bristlecone_proto::chain::{ChainId, Input, QueryTaskToken, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{EntityId, Input, QueryTaskToken, reply::Kind as ReplyKind};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{self, QueryDelivery, WorkflowDelivery};
 use bristlecone_proto::record;
 
-use crate::shard::ChainKey;
+use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
 use crate::shard::commit::{Delivery, Release};
 use crate::shard::mailbox::Claim;
 
 impl Actor {
-    pub(super) fn decide_claim(&mut self, key: &ChainKey, chain: ChainId, claim: Claim, input: &Input) {
+    pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, input: &Input) {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
         self.backlog.polled(&claim.queue);
-        let Ok((reply, _)) = self.step(key, &chain, input, 0) else {
+        let Ok((reply, _)) = self.step(key, &entity, input, 0) else {
             let outcome = Outcome::Retry;
             return self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery: None });
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                self.backlog.take(&chain.namespace_id, claim.task_key(), || {
-                    let run = self.chains.loaded(key)?.chain.runs.get(&claim.task.run_id)?;
-                    (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(&chain))
+                self.backlog.take(&entity.namespace_id, claim.task_key(), || {
+                    let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
+                    (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(&entity))
                 });
                 let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
                 let delivery = WorkflowDelivery { started: Some(started), events: None, queries };
@@ -35,7 +35,7 @@ impl Actor {
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
             _ => {
                 let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
-                self.backlog.stale(&chain.namespace_id, &claim.task_key(), attempt, stamp);
+                self.backlog.stale(&entity.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
             }
         };
@@ -43,15 +43,15 @@ impl Actor {
         self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery });
     }
 
-    fn claim_query(&mut self, key: &ChainKey, claim: Claim) {
+    fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
         let id = claim.task.query_id;
         let me = self.around.me;
         let delivery = self.queries.get_mut(id).filter(|query| !query.taken).map(|query| {
             query.taken = true;
             Delivery::Query(Box::new(QueryDelivery {
                 token: Some(QueryTaskToken {
-                    namespace_id: query.chain.namespace_id.clone(),
-                    workflow_id: query.chain.workflow_id.clone(),
+                    namespace_id: query.entity.namespace_id.clone(),
+                    workflow_id: query.entity.workflow_id.clone(),
                     node_id: me,
                     query_id: id,
                 }),
@@ -73,9 +73,9 @@ impl Actor {
 
 impl Claim {
     /// The content of the claimed task's row.
-    fn task_row(&self, chain: &ChainId) -> record::Task {
+    fn task_row(&self, entity: &EntityId) -> record::Task {
         let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
-        let (workflow_id, fairness_key) = (chain.workflow_id.clone(), self.task.fairness_key.clone());
+        let (workflow_id, fairness_key) = (entity.workflow_id.clone(), self.task.fairness_key.clone());
         record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
     }
 

@@ -2,8 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_machine::{self as machine, Chain, Stamp, Step, reply};
-use bristlecone_proto::chain::{Input, input::Kind};
+use bristlecone_machine::{self as machine, Entity, Stamp, Step, reply};
+use bristlecone_proto::entity::{Input, input::Kind};
 use bristlecone_storage::runtime::panic_message;
 
 use crate::shard::actor::Actor;
@@ -11,7 +11,7 @@ use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
 use crate::shard::memory::check_growth;
 use crate::shard::rows::WrittenHistory;
-use crate::shard::{CallError, ChainKey};
+use crate::shard::{CallError, EntityKey};
 
 /// Failed steps, with no successful write in between, after which an entity is quarantined.
 const FAILURES_MAX: u32 = 2;
@@ -25,13 +25,13 @@ impl Actor {
     ///
     /// # Errors
     /// The step panicked or its result breaks an invariant: `Busy` at first, then `Quarantined`.
-    pub(super) fn guarded_step(&mut self, key: &ChainKey, input: &Input, stamp: &Stamp<'_>) -> Result<Step, CallError> {
-        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
+    pub(super) fn guarded_step(&mut self, key: &EntityKey, input: &Input, stamp: &Stamp<'_>) -> Result<Step, CallError> {
+        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = input.kind.as_ref().is_some_and(machine::ends_quarantine);
-        let is_checked = !is_exempt && (live.failures > 0 || is_sampled(&live.chain, stamp.seed));
+        let is_checked = !is_exempt && (live.failures > 0 || is_sampled(&live.entity, stamp.seed));
         let attempt = || {
-            let step = machine::step(&live.chain, input, stamp);
+            let step = machine::step(&live.entity, input, stamp);
             match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
                 Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
                 Some(Ok(())) | None => Ok(step),
@@ -57,7 +57,7 @@ impl Actor {
     /// `Quarantined`: the rows do not fit and the input cannot be rejected. `StateTooLarge`: the step is dropped.
     pub(super) fn append_step(
         &mut self,
-        key: &ChainKey,
+        key: &EntityKey,
         input: &Input,
         step: Step,
     ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
@@ -65,10 +65,10 @@ impl Actor {
             return Ok((step, Vec::new()));
         }
         let limits = self.batch_limits();
-        let Some(live) = self.chains.loaded(key) else { return Err(CallError::Busy) };
+        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let batch = &mut self.pending.rows;
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
-        let error = match limits.append(key.slot(), &live.chain, &step.rows, batch) {
+        let error = match limits.append(key.slot(), &live.entity, &step.rows, batch) {
             Ok(written) => {
                 // Clients and outboxes retry. The shard's own inputs bring no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
@@ -84,7 +84,7 @@ impl Actor {
             Err(error) => error,
         };
         metrics::counter!("shard_steps_over_limit").increment(1);
-        if live.chain.record.is_some() && input.kind.as_ref().is_some_and(cannot_be_rejected) {
+        if live.entity.record.is_some() && input.kind.as_ref().is_some_and(cannot_be_rejected) {
             return Err(self.quarantine(key, &format!("a step exceeds a storage limit: {error}")));
         }
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
@@ -94,8 +94,8 @@ impl Actor {
             }
             _ => format!("The request exceeds a storage limit ({error})."),
         });
-        let mut step = machine::reject(&live.chain, input, rejection);
-        if limits.append(key.slot(), &live.chain, &step.rows, &mut self.pending.rows).is_err() {
+        let mut step = machine::reject(&live.entity, input, rejection);
+        if limits.append(key.slot(), &live.entity, &step.rows, &mut self.pending.rows).is_err() {
             // Not even the receipt fits, so every redelivery is rejected as well.
             (step.next, step.rows) = (None, Vec::new());
         }
@@ -103,10 +103,10 @@ impl Actor {
     }
 }
 
-fn is_sampled(chain: &Chain, seed: u128) -> bool {
+fn is_sampled(entity: &Entity, seed: u128) -> bool {
     let rows = || -> usize {
-        let of_runs = chain.runs.values().map(|run| run.due.len() + run.children.len() + run.signal_requests.len());
-        of_runs.sum::<usize>() + chain.sends.len()
+        let of_runs = entity.runs.values().map(|run| run.due.len() + run.children.len() + run.signal_requests.len());
+        of_runs.sum::<usize>() + entity.sends.len()
     };
     seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
 }

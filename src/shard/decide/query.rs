@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::{self as machine, reply};
-use bristlecone_proto::chain::{ChainId, Input, QueryRoute, Reply, input, query_route, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{EntityId, Input, QueryRoute, Reply, input, query_route, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::enums::v1::QueryRejectCondition;
 use bristlecone_proto::temporal::api::query::v1::{WorkflowQuery, WorkflowQueryResult};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowResponse, RespondQueryTaskCompletedRequest};
@@ -14,18 +14,18 @@ use crate::shard::actor::Actor;
 use crate::shard::commit::Release;
 use crate::shard::mailbox::Answer;
 use crate::shard::queries::{self, WaitingQuery};
-use crate::shard::{CallError, ChainKey};
+use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Decides how a query is answered, and sets it on its way.
-    pub(super) fn route_query(&mut self, key: &ChainKey, chain: &ChainId, mut query: WaitingQuery) {
+    pub(super) fn route_query(&mut self, key: &EntityKey, entity: &EntityId, mut query: WaitingQuery) {
         // No worker is to answer whoever has given up.
         if query.respond.is_closed() {
             return;
         }
         let input = Input { kind: Some(input::Kind::Query((*query.request).clone())), origin: None };
         let left = millis(query.deadline.saturating_duration_since(Instant::now()));
-        let reply = match self.step(key, chain, &input, left) {
+        let reply = match self.step(key, entity, &input, left) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(query.respond.send(Err(error))),
         };
@@ -43,12 +43,12 @@ impl Actor {
                 if self.queries.is_full() {
                     return drop(query.respond.send(Err(CallError::Busy)));
                 }
-                let id = self.queries.add(query, chain.clone(), route, Instant::now());
+                let id = self.queries.add(query, entity.clone(), route, Instant::now());
                 self.pending.release(Release::OfferQuery(id));
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
                 let limit = self.around.dynamic.all().core.buffered_queries_max;
-                let Some(live) = self.chains.loaded(key) else { return };
+                let Some(live) = self.entities.loaded(key) else { return };
                 // Whoever has given up takes no room.
                 live.queries.retain(|query| !query.respond.is_closed());
                 if live.queries.len() >= limit.max(1) {
@@ -69,8 +69,8 @@ impl Actor {
     }
 
     /// The queries of a run that go with its workflow task.
-    pub(super) fn attach_queries(&mut self, key: &ChainKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
-        let Some(live) = self.chains.loaded(key) else { return Default::default() };
+    pub(super) fn attach_queries(&mut self, key: &EntityKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
+        let Some(live) = self.entities.loaded(key) else { return Default::default() };
         live.queries.retain(|query| !query.respond.is_closed());
         let mut attached = BTreeMap::new();
         for query in live.queries.iter_mut().filter(|query| query.run_id == run_id) {
@@ -84,13 +84,13 @@ impl Actor {
     /// lost what they were waiting for.
     pub(super) fn settle_queries(
         &mut self,
-        key: &ChainKey,
-        chain: &ChainId,
+        key: &EntityKey,
+        entity: &EntityId,
         input: &mut Input,
         reply: &Reply,
         noted: &Noted,
     ) {
-        let Some(live) = self.chains.loaded(key) else { return };
+        let Some(live) = self.entities.loaded(key) else { return };
         if live.queries.is_empty() {
             return;
         }
@@ -103,7 +103,7 @@ impl Actor {
             let (answered, waiting): (Vec<_>, Vec<_>) =
                 std::mem::take(&mut live.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
             live.queries = waiting;
-            let settings = self.around.dynamic.of(&live.chain.id.namespace);
+            let settings = self.around.dynamic.of(&live.entity.id.namespace);
             for query in answered {
                 let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
                 let reply = answer_of(result, &settings.core);
@@ -113,10 +113,10 @@ impl Actor {
         if !noted.task_closed {
             return;
         }
-        let Some(live) = self.chains.loaded(key) else { return };
+        let Some(live) = self.entities.loaded(key) else { return };
         for query in std::mem::take(&mut live.queries) {
             let query = WaitingQuery { with_task: false, ..query };
-            self.route_query(key, chain, query);
+            self.route_query(key, entity, query);
         }
     }
 

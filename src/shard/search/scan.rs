@@ -12,7 +12,7 @@ use bristlecone_machine::stamp::nanos;
 use bristlecone_proto::node::{ListPage, ListShards, Scan, ScanPosition, list_page};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
-use bristlecone_storage::state::keys::{self, ChainRow, Id, Key, Slot};
+use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, Slot};
 use bristlecone_storage::state::{Error, Read, StateStore};
 use bytes::Bytes;
 use prost::Message;
@@ -125,9 +125,9 @@ impl SlotScan<'_> {
         if in_time(run) {
             return Ok(true);
         }
-        let chain: Option<record::Chain> =
-            self.get(&Key::chain(self.namespace_id, &run.workflow_id, ChainRow::Record))?;
-        let Some(first_run_id) = chain.map(|chain| chain.first_run_id).filter(|id| !id.is_empty()) else {
+        let entity: Option<record::Entity> =
+            self.get(&Key::entity(self.namespace_id, &run.workflow_id, EntityRow::Record))?;
+        let Some(first_run_id) = entity.map(|entity| entity.first_run_id).filter(|id| !id.is_empty()) else {
             return Ok(false);
         };
         let first =

@@ -89,13 +89,13 @@ async fn requests_that_are_given_up_leave_the_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn updates_and_queries_leave_room_for_other_calls_and_other_namespaces() {
-    use bristlecone_proto::chain::{Input, input};
+    use bristlecone_proto::entity::{Input, input};
     let (one, _two) = cut_off(&Model::new(1)).await;
     let calls_max = Lane::Calls.limits().calls_max;
     let send = |namespace: &str, kind: input::Kind| {
-        let chain = Some(ChainId { namespace_id: namespace.into(), ..ChainId::default() });
-        let call = ChainCall { chain, input: Some(Input { kind: Some(kind), origin: None }), ..ChainCall::default() };
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Chain(call.into())) };
+        let entity = Some(EntityId { namespace_id: namespace.into(), ..EntityId::default() });
+        let call = EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
+        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) };
         // A call that was admitted is pending, because the other node is cut off.
         let mut call = Box::pin(one.peers.call(2, request, SOON));
         (&mut call).now_or_never().is_none().then_some(call)

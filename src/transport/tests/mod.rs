@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{
-    ChainCall, LeaderHint, NodeStatus, Notice, Request, Response, StatusReply, StatusRequest, notice, request, response,
+    EntityCall, LeaderHint, NodeStatus, Notice, Request, Response, StatusReply, StatusRequest, notice, request, response,
 };
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
@@ -141,9 +141,9 @@ async fn pair(net: &Net) -> (Node, Node) {
 
 /// Something to ask: the words say how it is answered, `padding` bytes longer.
 pub(super) fn read(words: &str, padding: u64) -> Request {
-    let chain = ChainId { workflow_id: words.into(), ..ChainId::default() };
-    let call = ChainCall { chain: Some(chain), generation: padding, ..ChainCall::default() };
-    Request { timeout_ms: 0, kind: Some(request::Kind::Chain(call.into())) }
+    let entity = EntityId { workflow_id: words.into(), ..EntityId::default() };
+    let call = EntityCall { entity: Some(entity), generation: padding, ..EntityCall::default() };
+    Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) }
 }
 
 fn status() -> Request {
@@ -233,7 +233,7 @@ impl Handler for TestHandler {
         self.timeouts_ms.lock().push(request.timeout_ms);
         let node_id = self.node_id;
         let (words, padding) = match request.kind {
-            Some(request::Kind::Chain(call)) => (call.chain.expect("words").workflow_id, call.generation as usize),
+            Some(request::Kind::Entity(call)) => (call.entity.expect("words").workflow_id, call.generation as usize),
             _ => (String::new(), 0),
         };
         let answer = self.answer(words);

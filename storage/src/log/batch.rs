@@ -93,19 +93,19 @@ impl Batch {
     }
 
     /// Makes the sectors final and returns the chain after this batch.
-    pub(super) fn seal(&mut self, session: u32, chain: u64) -> u64 {
+    pub(super) fn seal(&mut self, session: u32, hash_chain: u64) -> u64 {
         let mut head = Vec::with_capacity(HEAD);
         head.extend_from_slice(&MAGIC.to_le_bytes());
         let len = u32::try_from(self.len - HEAD).expect("a batch is smaller than its segment, at most 1 GiB");
         head.extend_from_slice(&len.to_le_bytes());
         head.extend_from_slice(&self.segment.to_le_bytes());
-        head.extend_from_slice(&chain.to_le_bytes());
+        head.extend_from_slice(&hash_chain.to_le_bytes());
         head.extend_from_slice(&u32::from(self.begins_segment).to_le_bytes());
         head.extend_from_slice(&[0; 4]);
         let place = sector::position(0)..sector::position(0) + HEAD;
         self.sectors.get_mut(place).expect("a started batch has a head").copy_from_slice(&head);
         sector::seal(&mut self.sectors, self.offset, session, self.number);
-        chain_after(chain, &self.sectors)
+        hash_chain_after(hash_chain, &self.sectors)
     }
 
     /// The bytes for the file, after [`Batch::seal`].
@@ -126,8 +126,8 @@ impl Batch {
 }
 
 /// The chain after a batch with these sealed bytes.
-pub(super) fn chain_after(chain: u64, sealed: &[u8]) -> u64 {
-    xxh3_64_with_seed(sealed, chain)
+pub(super) fn hash_chain_after(hash_chain: u64, sealed: &[u8]) -> u64 {
+    xxh3_64_with_seed(sealed, hash_chain)
 }
 
 /// The head of a batch as read.
@@ -136,7 +136,7 @@ pub(super) struct Head {
     /// Bytes of the stream, head included.
     pub(super) len: usize,
     pub(super) segment: u64,
-    pub(super) chain: u64,
+    pub(super) hash_chain: u64,
     pub(super) begins_segment: bool,
 }
 
@@ -146,7 +146,7 @@ impl Head {
         let (magic, rest) = stream.split_first_chunk::<4>()?;
         let (len, rest) = rest.split_first_chunk::<4>()?;
         let (segment, rest) = rest.split_first_chunk::<8>()?;
-        let (chain, rest) = rest.split_first_chunk::<8>()?;
+        let (hash_chain, rest) = rest.split_first_chunk::<8>()?;
         let (begins, rest) = rest.split_first_chunk::<4>()?;
         let (zero, _) = rest.split_first_chunk::<4>()?;
         let begins_segment = match u32::from_le_bytes(*begins) {
@@ -160,7 +160,7 @@ impl Head {
         Some(Self {
             len: HEAD.checked_add(usize::try_from(u32::from_le_bytes(*len)).ok()?)?,
             segment: u64::from_le_bytes(*segment),
-            chain: u64::from_le_bytes(*chain),
+            hash_chain: u64::from_le_bytes(*hash_chain),
             begins_segment,
         })
     }

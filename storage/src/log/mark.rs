@@ -56,7 +56,7 @@ pub fn mark_path(dir: &Path) -> PathBuf {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) batch: u64,
-    pub(super) chain: u64,
+    pub(super) hash_chain: u64,
     pub(super) segment: u64,
     pub(super) segment_bytes: u64,
     /// Newest first. Only used to name a file that is missing.
@@ -81,7 +81,7 @@ impl Position {
         let mut slot = Vec::with_capacity(SECTOR);
         slot.extend_from_slice(&[0; 4]);
         slot.extend_from_slice(&MAGIC);
-        for field in [self.batch, self.chain, self.segment, self.segment_bytes] {
+        for field in [self.batch, self.hash_chain, self.segment, self.segment_bytes] {
             slot.extend_from_slice(&field.to_le_bytes());
         }
         for number in &self.files {
@@ -102,7 +102,7 @@ impl Position {
         let mut fields = fields.as_chunks::<8>().0.iter().map(|field| u64::from_le_bytes(*field));
         Some(Self {
             batch: fields.next()?,
-            chain: fields.next()?,
+            hash_chain: fields.next()?,
             segment: fields.next()?,
             segment_bytes: fields.next()?,
             files: files.as_chunks::<4>().0.iter().map(|number| u32::from_le_bytes(*number)).collect(),

@@ -91,7 +91,7 @@ pub(super) fn recover(
             tracing::info!(batch = state.next_number, "discarding a torn batch that was never acknowledged");
         }
         settle(last).map_err(|error| open_error(&last.scan.file, &error))?;
-        (position.batch, position.chain) = (state.synced, last.scan.chain().unwrap_or(0));
+        (position.batch, position.hash_chain) = (state.synced, last.scan.hash_chain().unwrap_or(0));
         let live = claims.split_off(&last.first_live);
         for (number, claim) in live {
             position.enter(number, &claim.file);
@@ -114,7 +114,7 @@ pub(super) fn recover(
 
 /// Checks that the log holds every batch that the mark says was synced.
 fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
-    let (batch, chain) = last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.chain().unwrap_or(0)));
+    let (batch, hash_chain) = last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
     let offset = last.filter(|last| last.segment == mark.segment).map_or(0, |last| last.scan.end());
     let corrupt = |what: String| Err(blame(files, mark.file_of(mark.segment), offset, what));
     if batch < mark.batch {
@@ -124,7 +124,7 @@ fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Fil
             mark.batch
         ));
     }
-    if batch == mark.batch && chain != mark.chain {
+    if batch == mark.batch && hash_chain != mark.hash_chain {
         return corrupt(format!("batch {batch} is not the one that was synced"));
     }
     // After a power loss the mark may lag, so a cut behind it is no proof that nothing was lost.
@@ -234,16 +234,16 @@ fn read(
         let claim = claims.get(&segment).ok_or_else(|| {
             blame(files, mark.and_then(|mark| mark.file_of(segment)), 0, format!("segment {segment} is missing"))
         })?;
-        let (number, chain) = match before.take() {
+        let (number, hash_chain) = match before.take() {
             Some(before) if before.next_number() < claim.number => {
                 let (end, next) = (before.next_number() - 1, claim.number);
                 let what = format!("the segment ends at batch {end}, but the next one begins with batch {next}");
                 return Err(before.file.damage(before.end(), &what));
             }
-            Some(before) => (before.next_number(), before.chain()),
+            Some(before) => (before.next_number(), before.hash_chain()),
             None => (claim.number, None),
         };
-        let mut scan = Scan::open(&claim.file, segment, number, chain)?;
+        let mut scan = Scan::open(&claim.file, segment, number, hash_chain)?;
         replay.segment(segment, &mut scan)?;
         before = Some(scan);
         longest = longest.max(claim.file.bytes);

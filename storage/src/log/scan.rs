@@ -37,7 +37,7 @@ pub(super) struct Scan {
     /// Number of the next batch.
     number: u64,
     /// Chain before the next batch, when it is known.
-    chain: Option<u64>,
+    hash_chain: Option<u64>,
 }
 
 /// A complete batch.
@@ -51,17 +51,17 @@ pub(super) struct Found {
 }
 
 impl Scan {
-    /// Reads a segment that begins with this batch; `chain` is the one before it, when it is known.
+    /// Reads a segment that begins with this batch; `hash_chain` is the one before it, when it is known.
     pub(super) fn open(
         file: &Arc<SegmentFile>,
         segment: u64,
         number: u64,
-        chain: Option<u64>,
+        hash_chain: Option<u64>,
     ) -> Result<Self, Corruption> {
         let mut bytes = vec![0; usize::try_from(file.bytes).unwrap_or(usize::MAX)];
         let read = file.file.read_at(&mut bytes, 0).map_err(|error| file.unreadable(0, &error))?;
         bytes.truncate(read);
-        Ok(Self { file: Arc::clone(file), bytes, segment, at: 0, number, chain })
+        Ok(Self { file: Arc::clone(file), bytes, segment, at: 0, number, hash_chain })
     }
 
     /// Where the batches that were found end.
@@ -74,8 +74,8 @@ impl Scan {
         self.number
     }
 
-    pub(super) fn chain(&self) -> Option<u64> {
-        self.chain
+    pub(super) fn hash_chain(&self) -> Option<u64> {
+        self.hash_chain
     }
 
     /// Bytes of the file as they were read.
@@ -101,7 +101,7 @@ impl Scan {
         if head.segment != self.segment || head.begins_segment != (self.at == 0) {
             return Err(self.damage(self.at, &format!("a batch is of segment {}", head.segment)));
         }
-        if self.chain.is_some_and(|chain| chain != head.chain) {
+        if self.hash_chain.is_some_and(|hash_chain| hash_chain != head.hash_chain) {
             return Err(self.damage(self.at, &format!("batch {number} does not follow the one before it")));
         }
         if !self.is_complete(session, sector::count(head.len))? {
@@ -109,13 +109,13 @@ impl Scan {
         }
         let (offset, extent) = (self.at, sector::extent(head.len));
         let sealed = self.bytes(offset, extent);
-        let chain = batch::chain_after(head.chain, sealed);
+        let hash_chain = batch::hash_chain_after(head.hash_chain, sealed);
         let mut stream = Vec::with_capacity(extent);
         for sector in sealed.chunks(SECTOR) {
             stream.extend_from_slice(sector::piece(sector));
         }
         stream.truncate(head.len);
-        (self.at, self.number, self.chain) = (offset + extent, number + 1, Some(chain));
+        (self.at, self.number, self.hash_chain) = (offset + extent, number + 1, Some(hash_chain));
         Ok(Some(Found { offset, stream, extent, begins_segment: head.begins_segment }))
     }
 

@@ -103,7 +103,7 @@ impl Writer {
             self.position.enter(batch.segment, &file);
         }
         self.position.batch = batch.number;
-        self.position.chain = batch.seal(self.session, self.position.chain);
+        self.position.hash_chain = batch.seal(self.session, self.position.hash_chain);
         file.file.write_at(batch.sealed(), batch.offset).map_err(|error| stopped("write", &file.path, &error))
     }
 

@@ -40,7 +40,7 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     for check in [
         writes_are_read_back,
         scans_keep_to_their_range,
-        a_probe_never_denies_a_chain_that_has_rows,
+        a_probe_never_denies_an_entity_that_has_rows,
         cursors_stay_within_their_bounds_and_as_they_were,
         pages_keep_to_their_limits,
         views_stay_as_they_were,
@@ -150,25 +150,25 @@ fn scans_keep_to_their_range(subject: &mut dyn Subject) {
     assert_eq!(scan(&KeyRange::one(&b"b"[..]), Direction::Forward, 9), ["b"]);
 }
 
-fn a_probe_never_denies_a_chain_that_has_rows(subject: &mut dyn Subject) {
+fn a_probe_never_denies_an_entity_that_has_rows(subject: &mut dyn Subject) {
     let store = subject.store();
-    let chain = |number: u16| keys::chain_rows(number % 3, "n", &format!("w{number}"));
+    let entity = |number: u16| keys::entity_rows(number % 3, "n", &format!("w{number}"));
     // Every other chain has a row: in one of three files, or in memory.
     for part in 0..4 {
         store.flush().expect("it is flushed");
         let mut rows = BatchBuilder::new();
         for number in (2 * part..2_000).step_by(8) {
-            rows.put(&[&chain(number).start[..], b"row"].concat(), &[7; 100]);
+            rows.put(&[&entity(number).start[..], b"row"].concat(), &[7; 100]);
         }
         store.write(&[rows.finish().expect("it is well formed")]).expect("it is written");
     }
     // Before and after the rows were read into memory.
     for _ in 0..2 {
         let mut is_empty = store.probe();
-        let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&chain(*number))).collect();
+        let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&entity(*number))).collect();
         assert!(empty.iter().all(|number| number % 2 == 1), "{empty:?}");
         assert!(empty.len() > 900, "it is sure of only {} of 1,000", empty.len());
-        assert!(!is_empty(&KeyRange::new(chain(3).start, chain(2).end)), "of several owners");
+        assert!(!is_empty(&KeyRange::new(entity(3).start, entity(2).end)), "of several owners");
         store.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(())).expect("it is read");
     }
 }

@@ -48,7 +48,7 @@ tagged! {
     pub enum Key<'a> {
         // ------------------------------------------------ workflow slots
         /// Everything of a chain that is no run's and that only the chain itself reads.
-        0x01 => Chain { namespace: Id<'a>, workflow: Text<'a>, row: ChainRow<'a> },
+        0x01 => Entity { namespace: Id<'a>, workflow: Text<'a>, row: EntityRow<'a> },
         /// A run, without its history: one short scan loads it.
         0x10 => Run { run: Id<'a>, row: RunRow<'a> },
         /// `temporal.api.history.v1.History`: a batch of events.
@@ -63,7 +63,7 @@ tagged! {
         0x21 => TaskCount { namespace: Id<'a>, kind: u8, queue: Text<'a>, version: Text<'a> },
         /// When a chain has to be woken (Unix nanoseconds); no value.
         0x22 => Deadline { due: i64, namespace: Id<'a>, workflow: Text<'a> },
-        /// `chain.Send`.
+        /// `entity.Send`.
         0x23 => Outbox { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
         /// Index of quarantined entities; the value is the reason, as text.
         0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
@@ -109,8 +109,8 @@ tagged! {
 }
 
 tagged! {
-    pub enum ChainRow<'a> {
-        /// `Chain`.
+    pub enum EntityRow<'a> {
+        /// `Entity`.
         0x01 => Record,
         /// `Receipt` of the outbox row of another chain.
         0x02 => Receipt { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
@@ -232,8 +232,8 @@ impl<'a> Key<'a> {
         Self::Run { run: Id::new(run_id), row }
     }
 
-    pub fn chain(namespace_id: &'a str, workflow_id: &'a str, row: ChainRow<'a>) -> Self {
-        Self::Chain { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row }
+    pub fn entity(namespace_id: &'a str, workflow_id: &'a str, row: EntityRow<'a>) -> Self {
+        Self::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row }
     }
 
     pub fn history(run_id: &'a str, first_event: i64) -> Self {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, ensure};
 use bristlecone::shard::load;
 use bristlecone_machine::Run;
-use bristlecone_proto::chain::ChainId;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_raft::Group;
-use bristlecone_storage::state::keys::{self, ChainRow, Key, Slot};
+use bristlecone_storage::state::keys::{self, EntityRow, Key, Slot};
 use bristlecone_storage::state::{Direction, Limit, ModelStore, Read};
 
 use crate::world::World;
@@ -49,9 +49,9 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
                 found.push(Wake::Deadline { workflow_id: workflow.into(), due });
             }
             (_, Key::Task { run, event, .. }) => found.push(Wake::Task { run_id: run.to_string(), event }),
-            (slot, Key::Chain { namespace, workflow, row: ChainRow::Record }) => {
+            (slot, Key::Entity { namespace, workflow, row: EntityRow::Record }) => {
                 let id =
-                    ChainId { namespace_id: namespace.to_string(), workflow_id: workflow.into(), ..ChainId::default() };
+                    EntityId { namespace_id: namespace.to_string(), workflow_id: workflow.into(), ..EntityId::default() };
                 wanted.extend(demanded(store, slot, &id).context(id.workflow_id)?);
             }
             _ => {}
@@ -63,16 +63,16 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
     Ok(found.len())
 }
 
-fn demanded(store: &ModelStore, slot: Slot, id: &ChainId) -> anyhow::Result<Vec<Wake>> {
-    let mut chain = load::chain(store, slot, id)?;
-    let record = chain.record.clone().unwrap_or_default();
+fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec<Wake>> {
+    let mut entity = load::entity(store, slot, id)?;
+    let record = entity.record.clone().unwrap_or_default();
     let mut wakes = Vec::new();
     if let Some((run, _)) = load::run(store, slot, id, &record.current_run_id)? {
         wakes.extend(waiting_tasks(&run).map(|event| Wake::Task { run_id: run.id.clone(), event }));
-        chain.runs.insert(run.id.clone(), Arc::new(run));
+        entity.runs.insert(run.id.clone(), Arc::new(run));
     }
     // Among others: no timer or timeout is due before the deadline row, and children and signals are in the outbox.
-    bristlecone_machine::check(&chain).map_err(|violation| anyhow!(violation.0))?;
+    bristlecone_machine::check(&entity).map_err(|violation| anyhow!(violation.0))?;
     if record.deadline_row != 0 {
         wakes.push(Wake::Deadline { workflow_id: id.workflow_id.clone(), due: record.deadline_row });
     }

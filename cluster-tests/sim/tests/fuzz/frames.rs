@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use bristlecone::transport::frame::{self, Decoder, Frame, Kind};
-use bristlecone_proto::chain::{ChainId, Input, Reply, input, reply};
+use bristlecone_proto::entity::{EntityId, Input, Reply, input, reply};
 use bristlecone_proto::node::{
-    ChainCall, Hello, Notice, Offer, OfferedTask, QueueKey, Request, Response, notice, request, response,
+    EntityCall, Hello, Notice, Offer, OfferedTask, QueueKey, Request, Response, notice, request, response,
 };
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -26,13 +26,13 @@ fn hello() -> Hello {
 
 fn request() -> Request {
     let start = StartWorkflowExecutionRequest { workflow_id: "order".into(), ..Default::default() };
-    let call = ChainCall {
-        chain: Some(ChainId { namespace_id: "n".into(), workflow_id: "order".into(), namespace: "default".into() }),
+    let call = EntityCall {
+        entity: Some(EntityId { namespace_id: "n".into(), workflow_id: "order".into(), namespace: "default".into() }),
         input: Some(Input { kind: Some(input::Kind::Start(start.into())), origin: None }),
         group_id: 2,
         generation: 1,
     };
-    Request { timeout_ms: 5_000, kind: Some(request::Kind::Chain(call.into())) }
+    Request { timeout_ms: 5_000, kind: Some(request::Kind::Entity(call.into())) }
 }
 
 fn response() -> Response {

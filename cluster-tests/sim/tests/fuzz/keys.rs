@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use bristlecone_storage::state::keys::{
-    Attribute, ChainRow, Double, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
+    Attribute, EntityRow, Double, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
 };
 
 use crate::target::{Answer, Target};
@@ -13,7 +13,7 @@ const RUN: &str = "00010203-0405-0607-0809-0a0b0c0d0e0f";
 fn own() -> Vec<(Slot, Key<'static>)> {
     let namespace = || Id::new("32049b68-7872-4094-8e63-d0dd59896a83");
     let run = || Id::new(RUN);
-    let receipt = ChainRow::Receipt { namespace: Id::new("n"), workflow: "a\0b\u{1}".into(), sequence: 7 };
+    let receipt = EntityRow::Receipt { namespace: Id::new("n"), workflow: "a\0b\u{1}".into(), sequence: 7 };
     let index = |attribute, value| Key::Index {
         namespace: namespace(),
         attribute,
@@ -24,8 +24,8 @@ fn own() -> Vec<(Slot, Key<'static>)> {
     };
     let queue = || "queue".into();
     let of_workflows = [
-        Key::Chain { namespace: namespace(), workflow: "w".into(), row: receipt },
-        Key::chain("namespace", "workflow", ChainRow::ScheduleHead),
+        Key::Entity { namespace: namespace(), workflow: "w".into(), row: receipt },
+        Key::entity("namespace", "workflow", EntityRow::ScheduleHead),
         Key::run(RUN, RunRow::Activity { event: 5 }),
         Key::run(RUN, RunRow::Update { update: "update".into() }),
         Key::history(RUN, 1),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bristlecone::shard::load;
 use bristlecone::shard::rows::write;
-use bristlecone_machine::chain::ReceiptKey;
+use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::{Row, deadline};
-use bristlecone_proto::chain::{ChainId, Send};
+use bristlecone_proto::entity::{EntityId, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -24,8 +24,8 @@ use crate::target::{Answer, Target};
 const RUN: &str = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853";
 const SLOT: Slot = 7;
 
-fn id() -> ChainId {
-    ChainId {
+fn id() -> EntityId {
+    EntityId {
         namespace_id: "32049b68-7872-4094-8e63-d0dd59896a83".into(),
         workflow_id: "order-1".into(),
         namespace: String::new(),
@@ -49,12 +49,12 @@ fn stored() -> Vec<Row> {
         attributes: Some(attributes),
         ..HistoryEvent::default()
     };
-    let chain = record::Chain { current_run_id: run_id.clone(), ..record::Chain::default() };
+    let entity = record::Entity { current_run_id: run_id.clone(), ..record::Entity::default() };
     let receipt = ReceiptKey { namespace_id: id().namespace_id, workflow_id: "other".into(), sequence: 3 };
     let activity = record::Activity { activity_id: "a".into(), scheduled_time: at, ..record::Activity::default() };
     let timer = record::Timer { timer_id: "t".into(), due: at, ..record::Timer::default() };
     vec![
-        Row::Chain(Some(chain)),
+        Row::Entity(Some(entity)),
         Row::Receipt { key: receipt, receipt: Some(record::Receipt { reply: Bytes::from_static(b"x") }.into()) },
         Row::Send { sequence: 1, send: Some(Send { run_id: run_id.clone(), ..Send::default() }.into()) },
         Row::History { run_id: run_id.clone(), first_event_id: 1, events: vec![started] },
@@ -88,12 +88,12 @@ fn rows() {
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         store.write(&[batch]).expect("written");
         let loaded =
-            load::chain(&store, SLOT, &id()).and_then(|chain| Ok((chain, load::run(&store, SLOT, &id(), RUN)?)));
+            load::entity(&store, SLOT, &id()).and_then(|entity| Ok((entity, load::run(&store, SLOT, &id(), RUN)?)));
         match loaded {
-            Ok((mut chain, Some((run, _)))) => {
-                chain.runs.insert(RUN.into(), run.into());
-                let deadlines = deadline(&chain);
-                Answer::Taken(format!("{} {}", deadlines.durable.is_some(), chain.schedule.is_some()))
+            Ok((mut entity, Some((run, _)))) => {
+                entity.runs.insert(RUN.into(), run.into());
+                let deadlines = deadline(&entity);
+                Answer::Taken(format!("{} {}", deadlines.durable.is_some(), entity.schedule.is_some()))
             }
             Ok((_, None)) => Answer::Refused("no run".into()),
             Err(error) => Answer::Refused(error.to_string()),

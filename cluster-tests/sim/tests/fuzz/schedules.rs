@@ -4,8 +4,8 @@
 
 use bristlecone_machine::schedule::ID_PREFIX;
 use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Chain, Limits, Namespace, Stamp, deadline, step};
-use bristlecone_proto::chain::{ChainId, Input, Rejection, input, reply};
+use bristlecone_machine::{Entity, Limits, Namespace, Stamp, deadline, step};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, input, reply};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::schedule::v1::{
     CalendarSpec, IntervalSpec, Range, Schedule, ScheduleAction, ScheduleSpec, StructuredCalendarSpec, schedule_action,
@@ -33,7 +33,7 @@ impl NamespaceLookup for NoOther {
 }
 
 /// What the chain comes to, or why it does not.
-fn sent(chain: &Chain, kind: input::Kind) -> Result<(Chain, reply::Kind), Rejection> {
+fn sent(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
     let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
     let at = Stamp {
         now: NOW * 1_000_000_000,
@@ -44,15 +44,15 @@ fn sent(chain: &Chain, kind: input::Kind) -> Result<(Chain, reply::Kind), Reject
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
     };
-    let step = step(chain, &Input { kind: Some(kind), origin: None }, &at);
+    let step = step(entity, &Input { kind: Some(kind), origin: None }, &at);
     match step.reply.kind.expect("an answer") {
         reply::Kind::Rejected(rejection) => Err(rejection),
-        reply => Ok((step.next.unwrap_or_else(|| chain.clone()), reply)),
+        reply => Ok((step.next.unwrap_or_else(|| entity.clone()), reply)),
     }
 }
 
-fn chain(workflow_id: String) -> Chain {
-    Chain::new(ChainId { namespace_id: "n".into(), workflow_id, namespace: "default".into() })
+fn entity(workflow_id: String) -> Entity {
+    Entity::new(EntityId { namespace_id: "n".into(), workflow_id, namespace: "default".into() })
 }
 
 fn queue() -> Option<TaskQueue> {
@@ -116,7 +116,7 @@ fn times(spec: ScheduleSpec) -> Answer {
         schedule: Some(Schedule { spec: Some(spec), action: Some(ScheduleAction { action }), ..Schedule::default() }),
         ..CreateScheduleRequest::default()
     };
-    let created = sent(&chain(format!("{ID_PREFIX}nightly")), input::Kind::CreateSchedule(create.into()));
+    let created = sent(&entity(format!("{ID_PREFIX}nightly")), input::Kind::CreateSchedule(create.into()));
     let created = match created {
         Ok((created, _)) => created,
         Err(rejection) => return Answer::Refused(rejection.message),
@@ -212,7 +212,7 @@ fn crons() {
             request_id: "r".into(),
             ..StartWorkflowExecutionRequest::default()
         };
-        match sent(&chain("order".into()), input::Kind::Start(start.into())) {
+        match sent(&entity("order".into()), input::Kind::Start(start.into())) {
             Ok((started, _)) => Answer::Taken(format!("{}", deadline(&started).soft.is_some())),
             Err(rejection) => Answer::Refused(rejection.message),
         }

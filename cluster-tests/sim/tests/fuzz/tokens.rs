@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use bristlecone::token::{ActivityChangeToken, BadToken, ListPageToken, NamePageToken, Token, Tokens};
-use bristlecone_proto::chain::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::target::{Answer, Target};

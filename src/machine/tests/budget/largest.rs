@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bristlecone_machine::Run;
 use bristlecone_machine::budget::{MASK_PATHS_MAX, RESET_OPERATIONS_MAX};
-use bristlecone_proto::chain::{Reset, RunHistory};
+use bristlecone_proto::entity::{Reset, RunHistory};
 use bristlecone_proto::temporal::api::command::v1::{
     CancelTimerCommandAttributes, ProtocolMessageCommandAttributes, RecordMarkerCommandAttributes,
     RequestCancelActivityTaskCommandAttributes, RequestCancelExternalWorkflowExecutionCommandAttributes,
@@ -63,14 +63,14 @@ fn completions_with_the_most_commands() {
         ("2,000 of each pending kind", &|| (0..PENDING).flat_map(pending).collect()),
     ];
     for (what, commands) in cases {
-        let mut entity = Entity::workflow();
+        let mut fixture = Fixture::workflow();
         // Several cases exceed these, which would discard their events and hide the cost of their rows.
-        (entity.limits.transaction_bytes_max, entity.limits.history_events_max) = (i64::MAX, i64::MAX);
-        assert_eq!(rejection(&entity.commands(commands())), None, "{what}");
-        entity.report(what);
+        (fixture.limits.transaction_bytes_max, fixture.limits.history_events_max) = (i64::MAX, i64::MAX);
+        assert_eq!(rejection(&fixture.commands(commands())), None, "{what}");
+        fixture.report(what);
         let terminate = TerminateWorkflowExecutionRequest { workflow_execution: execution(), ..Default::default() };
-        assert_eq!(rejection(&entity.send(Kind::Terminate(terminate))), None);
-        entity.report("    then terminated");
+        assert_eq!(rejection(&fixture.send(Kind::Terminate(terminate))), None);
+        fixture.report("    then terminated");
     }
 }
 
@@ -86,13 +86,13 @@ fn a_completion_with_the_most_messages() {
         let attributes = ProtocolMessageCommandAttributes { message_id: id(number) };
         command(CommandType::ProtocolMessage, Attributes::ProtocolMessageCommandAttributes(attributes))
     };
-    let mut entity = Entity::workflow();
-    let step = entity.complete(RespondWorkflowTaskCompletedRequest {
+    let mut fixture = Fixture::workflow();
+    let step = fixture.complete(RespondWorkflowTaskCompletedRequest {
         commands: (20..MESSAGES_MAX).rev().map(name).collect(),
         messages: (0..MESSAGES_MAX).map(message).collect(),
         ..Default::default()
     });
-    entity.report("update messages");
+    fixture.report("update messages");
     let order: Vec<usize> = step.news.iter().map(|news| news.update_id.parse().expect("a number")).collect();
     assert_eq!(order, (20..MESSAGES_MAX).rev().chain(0..20).collect::<Vec<_>>());
 }
@@ -142,7 +142,7 @@ fn a_reset_limits_its_operations_and_what_it_reapplies() {
     let mut base = Base::new();
     let point = base.append(task(Default::default()));
     base.append((0..101).map(options));
-    base.entity.limits.history_events_max = 100;
+    base.fixture.limits.history_events_max = 100;
     assert_rejected(&base.try_reset(point, Vec::new()), code::INVALID_ARGUMENT, "reapply more than 100 events");
     let operations = vec![PostResetOperation::default(); RESET_OPERATIONS_MAX + 1];
     assert_rejected(&base.try_reset(point, operations), code::INVALID_ARGUMENT, "101 post-reset operations");
@@ -157,17 +157,17 @@ fn links_are_counted_before_they_are_compared() {
     let nexus = callback::Nexus { url: "temporal://system".into(), ..Default::default() };
     let callback = Callback { variant: Some(callback::Variant::Nexus(nexus)), links: links("a") };
     let request = StartWorkflowExecutionRequest { links: links("b"), completion_callbacks: vec![callback], ..start() };
-    let mut entity = Entity::new("wf");
-    assert_rejected(&entity.send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "more than 10 links");
-    entity.report("200,000 links");
+    let mut fixture = Fixture::new("wf");
+    assert_rejected(&fixture.send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "more than 10 links");
+    fixture.report("200,000 links");
 }
 
 #[test]
 fn an_update_mask_is_limited() {
-    let mut entity = Entity::workflow();
-    entity.commands((0..PENDING).map(activity));
+    let mut fixture = Fixture::workflow();
+    fixture.commands((0..PENDING).map(activity));
     let mut update = |paths: usize| {
-        entity.send(Kind::UpdateActivityOptions(UpdateActivityOptionsRequest {
+        fixture.send(Kind::UpdateActivityOptions(UpdateActivityOptionsRequest {
             execution: execution(),
             activity_options: Some(Default::default()),
             update_mask: Some(prost_types::FieldMask { paths: (0..paths).map(|path| path.to_string()).collect() }),
@@ -183,12 +183,12 @@ fn an_update_mask_is_limited() {
 fn what_every_step_copies_is_limited() {
     let long = "x".repeat(4_001);
     let request = RespondWorkflowTaskCompletedRequest { binary_checksum: long.clone(), ..Default::default() };
-    assert_rejected(&Entity::workflow().complete(request), code::INVALID_ARGUMENT, "BinaryChecksum length");
+    assert_rejected(&Fixture::workflow().complete(request), code::INVALID_ARGUMENT, "BinaryChecksum length");
     let request = StartWorkflowExecutionRequest { versioning_override: pinned(long), ..start() };
-    assert_rejected(&Entity::new("wf").send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "VersioningOverride");
+    assert_rejected(&Fixture::new("wf").send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "VersioningOverride");
 
-    let mut entity = Entity::workflow();
-    entity.limits.state_bytes_max = 3_000;
+    let mut fixture = Fixture::workflow();
+    fixture.limits.state_bytes_max = 3_000;
     let mut attach = |id: &str| {
         let request = StartWorkflowExecutionRequest {
             request_id: id.repeat(1_000),
@@ -196,7 +196,7 @@ fn what_every_step_copies_is_limited() {
             on_conflict_options: Some(OnConflictOptions { attach_request_id: true, ..Default::default() }),
             ..start()
         };
-        entity.send(Kind::Start(request.into()))
+        fixture.send(Kind::Start(request.into()))
     };
     assert!(["a", "b"].into_iter().all(|id| rejection(&attach(id)).is_none()));
     assert_rejected(&attach("c"), code::FAILED_PRECONDITION, "mutable state size limit");
@@ -205,24 +205,24 @@ fn what_every_step_copies_is_limited() {
 
 /// A run with the most pending activities, whose history is extended directly: real steps would take minutes.
 struct Base {
-    entity: Entity,
+    fixture: Fixture,
     batches: Vec<Vec<HistoryEvent>>,
 }
 
 impl Base {
     fn new() -> Self {
-        let mut entity = Entity::new("wf");
-        let steps = [entity.send(Kind::Start(start().into())), entity.commands((0..PENDING).map(activity))];
+        let mut fixture = Fixture::new("wf");
+        let steps = [fixture.send(Kind::Start(start().into())), fixture.commands((0..PENDING).map(activity))];
         let batches = steps.into_iter().flat_map(|step| step.rows).filter_map(|row| match row {
             Row::History { events, .. } => Some(events),
             _ => None,
         });
-        Self { batches: batches.collect(), entity }
+        Self { batches: batches.collect(), fixture }
     }
 
     /// Appends one batch for each event; returns the id of the last.
     fn append(&mut self, events: impl IntoIterator<Item = Event>) -> i64 {
-        let run = Arc::make_mut(self.entity.chain.runs.values_mut().next().expect("a run"));
+        let run = Arc::make_mut(self.fixture.entity.runs.values_mut().next().expect("a run"));
         for attributes in events {
             let (event_id, event_time) = (run.head.next_event_id, Some(timestamp(START)));
             run.head.next_event_id += 1;
@@ -237,7 +237,7 @@ impl Base {
     }
 
     fn try_reset(&mut self, point: i64, post_reset_operations: Vec<PostResetOperation>) -> Step {
-        let run_id = self.entity.chain.current().expect("a run").id.clone();
+        let run_id = self.fixture.entity.current().expect("a run").id.clone();
         let encode = |events: &Vec<HistoryEvent>| History { events: events.clone() }.encode_to_vec().into();
         let request = ResetWorkflowExecutionRequest {
             workflow_execution: execution(),
@@ -247,14 +247,14 @@ impl Base {
             ..Default::default()
         };
         let runs = vec![RunHistory { run_id, batches: self.batches.iter().map(encode).collect() }];
-        self.entity.send(Kind::Reset(Reset { request: Some(request), runs, ..Default::default() }))
+        self.fixture.send(Kind::Reset(Reset { request: Some(request), runs, ..Default::default() }))
     }
 
     /// Returns the new run.
     fn reset(mut self, what: &str, point: i64) -> Run {
         assert_eq!(rejection(&self.try_reset(point, Vec::new())), None);
-        self.entity.report(what);
-        self.entity.chain.current().expect("a run").clone()
+        self.fixture.report(what);
+        self.fixture.entity.current().expect("a run").clone()
     }
 }
 

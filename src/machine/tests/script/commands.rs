@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::row::{TaskKey, TaskKind};
 use bristlecone_machine::stamp::QueueLevels;
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::{
     ActivityStarted, Answer, Forget, Harden, Input, Origin, Poll, Purge, Raze, StartActivity, StartWorkflowTask,
     StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
 };
@@ -47,10 +47,10 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::Duration;
 
-use self::standalone::chain_of;
+use self::standalone::entity_of;
 use super::{Line, Step, span};
 use crate::shell::print::{self, Names};
-use crate::shell::{Outcome, SECOND, Shell, chain_id, of};
+use crate::shell::{Outcome, SECOND, Shell, entity_id, of};
 
 #[derive(Debug, Default)]
 pub struct Commands {
@@ -92,7 +92,7 @@ impl Commands {
                 "set\n".into()
             }
             "task-ids" => {
-                let store = self.shell.store(&chain_of(line)).expect("a workflow of that id");
+                let store = self.shell.store(&entity_of(line)).expect("a workflow of that id");
                 let events = store.batches(&self.names.id(line.what())).into_iter().flatten();
                 format!("{:?}\n", events.map(|event| event.task_id).collect::<Vec<_>>())
             }
@@ -105,16 +105,16 @@ impl Commands {
             }
             "forget" => {
                 let (sender, target, answer) = self.delivered.clone().expect("a message was delivered");
-                let forget = Forget { sender: Some(chain_id(&sender)), sequence: answer.sequence };
+                let forget = Forget { sender: Some(entity_id(&sender)), sequence: answer.sequence };
                 let outcome = self.shell.send(&target, of(input::Kind::Forget(forget)));
                 print::outcome(&outcome, &mut self.names)
             }
             _ => {
                 let kind = self.input(step).unwrap_or_else(|| panic!("{script}: unknown command {line:?}"));
-                let chain = schedules::chain_of(line).unwrap_or_else(|| chain_of(line));
+                let entity = schedules::entity_of(line).unwrap_or_else(|| entity_of(line));
                 let job = line.or("job", "0").parse().expect("the number of a batch job");
                 let origin = (job != 0).then(|| Origin { batch_job: job, ..Origin::default() });
-                let outcome = self.shell.send(&chain, Input { origin, ..of(kind) });
+                let outcome = self.shell.send(&entity, Input { origin, ..of(kind) });
                 self.remember(line, &outcome);
                 print::outcome(&outcome, &mut self.names)
             }
@@ -128,7 +128,7 @@ impl Commands {
             return Some(kind);
         }
         Some(match line.name() {
-            "wake" => input::Kind::Wake(bristlecone_proto::chain::Wake {}),
+            "wake" => input::Kind::Wake(bristlecone_proto::entity::Wake {}),
             "harden" => input::Kind::Harden(Harden { run_id: self.names.id(&line.or("run", "")) }),
             "purge" => input::Kind::Purge(Purge { run_id: self.names.id(&line.or("run", "")) }),
             "raze" => input::Kind::Raze(Raze {}),
@@ -173,7 +173,7 @@ impl Commands {
     /// The task that waits in the backlog of the queue that is the second word; `task=` picks one by the
     /// id of its scheduled event.
     fn offered(&self, line: &Line, kind: TaskKind) -> (TaskKey, record::Task) {
-        let tasks = self.shell.offered(&chain_of(line));
+        let tasks = self.shell.offered(&entity_of(line));
         let wanted = line.number("task");
         let found = tasks.iter().find(|(key, _)| {
             key.kind == kind
@@ -281,7 +281,7 @@ impl Commands {
             sender == line.what() && line.value("to").is_none_or(|wanted| wanted == target)
         };
         let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a row waits");
-        let run_id = self.shell.chain(&sender).and_then(|chain| Some(chain.sends.get(&sequence)?.run_id.clone()));
+        let run_id = self.shell.chain(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let (target, outcome) = self.shell.deliver(&sender, sequence);
         let reply = Some(outcome.reply.clone().into());
         let answer = Answer { sequence, run_id: run_id.unwrap_or_default(), reply };
@@ -330,7 +330,7 @@ impl Commands {
     }
 
     fn execution(&self, line: &Line) -> Option<WorkflowExecution> {
-        Some(WorkflowExecution { workflow_id: chain_of(line), run_id: self.names.id(&line.or("run", "")) })
+        Some(WorkflowExecution { workflow_id: entity_of(line), run_id: self.names.id(&line.or("run", "")) })
     }
 
     fn request_id(&mut self, line: &Line) -> String {

@@ -14,13 +14,13 @@ pub mod store;
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::chain::ReceiptKey;
+use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::load::{Loader, runs_needed};
 use bristlecone_machine::row::TaskKey;
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Chain, Deadlines, Limits, Namespace, Row, Stamp, UpdateNews, check, deadline, step};
-use bristlecone_proto::chain::{Answer, ChainId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};
+use bristlecone_machine::{Entity, Deadlines, Limits, Namespace, Row, Stamp, UpdateNews, check, deadline, step};
+use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -56,12 +56,12 @@ pub struct Shell {
     pub namespace: Namespace,
     pub caller_timeout_ms: u64,
     inputs: u128,
-    chains: BTreeMap<String, Held>,
+    entities: BTreeMap<String, Held>,
 }
 
 #[derive(Debug)]
 struct Held {
-    chain: Chain,
+    entity: Entity,
     store: Store,
     /// Tasks that are offered without rows.
     offers: BTreeMap<TaskKey, record::Task>,
@@ -95,7 +95,7 @@ impl Default for Shell {
             },
             caller_timeout_ms: 0,
             inputs: 0,
-            chains: BTreeMap::new(),
+            entities: BTreeMap::new(),
         }
     }
 }
@@ -104,12 +104,12 @@ impl Shell {
     /// Sends an input to a chain, as the leader of its shard does.
     pub fn send(&mut self, workflow_id: &str, input: Input) -> Outcome {
         self.inputs += 1;
-        let held = self.chains.entry(workflow_id.to_string()).or_insert_with(|| Held {
-            chain: Chain::new(chain_id(workflow_id)),
+        let held = self.entities.entry(workflow_id.to_string()).or_insert_with(|| Held {
+            entity: Entity::new(entity_id(workflow_id)),
             store: Store::default(),
             offers: BTreeMap::new(),
         });
-        let needed = runs_needed(&input, held.chain.record.as_ref());
+        let needed = runs_needed(&input, held.entity.record.as_ref());
         held.load(&needed);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
         let at = Stamp {
@@ -121,7 +121,7 @@ impl Shell {
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
         };
-        let step = step(&held.chain, &input, &at);
+        let step = step(&held.entity, &input, &at);
         let changed = step.next.is_some();
         for (key, task) in &step.offers {
             match task {
@@ -133,10 +133,10 @@ impl Shell {
         if let Some(mut next) = step.next {
             next.settle();
             held.store.apply(&step.rows);
-            held.chain = next;
+            held.entity = next;
         }
-        if let Err(violation) = check(&held.chain) {
-            panic!("{violation:?}\nafter {input:?}\nrows {:#?}\nchain {:#?}", step.rows, held.chain);
+        if let Err(violation) = check(&held.entity) {
+            panic!("{violation:?}\nafter {input:?}\nrows {:#?}\nchain {:#?}", step.rows, held.entity);
         }
         held.verify(&self.limits);
         Outcome {
@@ -146,7 +146,7 @@ impl Shell {
             news: step.news,
             missed: step.missed,
             changed,
-            deadlines: deadline(&held.chain),
+            deadlines: deadline(&held.entity),
         }
     }
 
@@ -157,10 +157,10 @@ impl Shell {
 
     /// The leader dies: what was in memory only is gone.
     pub fn fail_over(&mut self) {
-        for held in self.chains.values_mut() {
-            let mut loader = Loader::new(held.chain.id.clone());
-            held.store.chain_rows().into_iter().for_each(|row| loader.row(row));
-            held.chain = loader.finish();
+        for held in self.entities.values_mut() {
+            let mut loader = Loader::new(held.entity.id.clone());
+            held.store.entity_rows().into_iter().for_each(|row| loader.row(row));
+            held.entity = loader.finish();
             held.offers.clear();
         }
     }
@@ -168,7 +168,7 @@ impl Shell {
     /// Outbox rows that wait, of all chains: sender, sequence, target.
     pub fn outbox(&self) -> Vec<(String, u64, String)> {
         let of = |(workflow_id, held): (&String, &Held)| -> Vec<_> {
-            let sends = held.chain.sends.iter();
+            let sends = held.entity.sends.iter();
             sends
                 .map(|(sequence, send)| {
                     let target = send.target.as_ref().map(name_of).unwrap_or_default();
@@ -176,14 +176,14 @@ impl Shell {
                 })
                 .collect()
         };
-        self.chains.iter().flat_map(of).collect()
+        self.entities.iter().flat_map(of).collect()
     }
 
     /// Delivers one outbox row; returns what it did at the target.
     pub fn deliver(&mut self, sender: &str, sequence: u64) -> (String, Outcome) {
-        let send = self.chains[sender].chain.sends.get(&sequence).expect("the row waits").clone();
+        let send = self.entities[sender].entity.sends.get(&sequence).expect("the row waits").clone();
         let target = name_of(&send.target.expect("a message has a target"));
-        let origin = Origin { sender: Some(chain_id(sender)), sequence, ..Origin::default() };
+        let origin = Origin { sender: Some(entity_id(sender)), sequence, ..Origin::default() };
         let mut input = Input { origin: Some(origin), ..send.input.expect("a message has an input") };
         if let Some(input::Kind::Reset(reset)) = &mut input.kind {
             let execution = reset.request.as_ref().and_then(|request| request.workflow_execution.clone());
@@ -191,7 +191,7 @@ impl Shell {
         }
         let mut outcome = self.send(&target, input);
         if let Some(reply::Kind::ChildOutcome(child)) = &mut outcome.reply.kind {
-            let mut events = self.chains[&target].store.batches(&child.run_id).into_iter().flatten();
+            let mut events = self.entities[&target].store.batches(&child.run_id).into_iter().flatten();
             let close_event = events.find(|event| event.event_id == child.close_event_id);
             child.close_event = close_event.unwrap_or_default().encode_to_vec().into();
         }
@@ -200,21 +200,21 @@ impl Shell {
 
     /// Hands the receiver's reply to the sender of an outbox row, and lets the receiver forget it.
     pub fn answer(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
-        let run_id = self.chains[sender].chain.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
+        let run_id = self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
         let answer = Answer { sequence, run_id, reply: Some(reply.into()) };
         let outcome = self.send(sender, of(input::Kind::Answer(answer)));
-        if self.chains[sender].chain.sends.get(&sequence).is_none() {
-            let forget = Forget { sender: Some(chain_id(sender)), sequence };
+        if self.entities[sender].entity.sends.get(&sequence).is_none() {
+            let forget = Forget { sender: Some(entity_id(sender)), sequence };
             self.send(target, of(input::Kind::Forget(forget)));
         }
         outcome
     }
 
     /// The chain with all its runs, loaded or not.
-    pub fn whole(&self, workflow_id: &str) -> Option<Chain> {
-        let held = self.chains.get(workflow_id)?;
-        let mut loader = Loader::onto(held.chain.clone());
-        for run_id in held.store.run_ids().iter().filter(|id| !held.chain.runs.contains_key(*id)) {
+    pub fn whole(&self, workflow_id: &str) -> Option<Entity> {
+        let held = self.entities.get(workflow_id)?;
+        let mut loader = Loader::onto(held.entity.clone());
+        for run_id in held.store.run_ids().iter().filter(|id| !held.entity.runs.contains_key(*id)) {
             held.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
         Some(loader.finish())
@@ -227,30 +227,30 @@ impl Shell {
 
     /// Whether the chain has taken this outbox row of another one.
     pub fn has_receipt(&self, workflow_id: &str, sender: &str, sequence: u64) -> bool {
-        let ChainId { namespace_id, workflow_id: sender, .. } = chain_id(sender);
+        let EntityId { namespace_id, workflow_id: sender, .. } = entity_id(sender);
         let key = ReceiptKey { namespace_id, workflow_id: sender, sequence };
-        self.chain(workflow_id).is_some_and(|chain| chain.receipts.contains(&key))
+        self.chain(workflow_id).is_some_and(|entity| entity.receipts.contains(&key))
     }
 
-    pub fn chain(&self, workflow_id: &str) -> Option<&Chain> {
-        self.chains.get(workflow_id).map(|held| &held.chain)
+    pub fn entity(&self, workflow_id: &str) -> Option<&Entity> {
+        self.entities.get(workflow_id).map(|held| &held.entity)
     }
 
     pub fn store(&self, workflow_id: &str) -> Option<&Store> {
-        self.chains.get(workflow_id).map(|held| &held.store)
+        self.entities.get(workflow_id).map(|held| &held.store)
     }
 
     /// Tasks that workers can take, with rows or without.
     pub fn offered(&self, workflow_id: &str) -> BTreeMap<TaskKey, record::Task> {
-        let Some(held) = self.chains.get(workflow_id) else { return BTreeMap::new() };
+        let Some(held) = self.entities.get(workflow_id) else { return BTreeMap::new() };
         let durable = held.store.tasks.iter().map(|(key, task)| (key.clone(), task.clone()));
         durable.chain(held.offers.clone()).collect()
     }
 
     /// The history of a run (empty: the current one), and of those as which it was continued.
     pub fn histories(&self, workflow_id: &str, run_id: &str) -> Vec<RunHistory> {
-        let Some(held) = self.chains.get(workflow_id) else { return Vec::new() };
-        let current = held.chain.record.as_ref().map_or("", |record| &record.current_run_id);
+        let Some(held) = self.entities.get(workflow_id) else { return Vec::new() };
+        let current = held.entity.record.as_ref().map_or("", |record| &record.current_run_id);
         let mut run_id = if run_id.is_empty() { current.to_string() } else { run_id.to_string() };
         let mut runs = Vec::new();
         while !run_id.is_empty() {
@@ -267,52 +267,52 @@ impl Shell {
     }
 
     pub fn workflow_ids(&self) -> Vec<String> {
-        self.chains.keys().cloned().collect()
+        self.entities.keys().cloned().collect()
     }
 }
 
 impl Held {
     /// Loads the runs that are stored and not in memory.
     fn load(&mut self, run_ids: &[String]) {
-        let missing: Vec<_> = run_ids.iter().filter(|id| !self.chain.runs.contains_key(*id)).collect();
+        let missing: Vec<_> = run_ids.iter().filter(|id| !self.entity.runs.contains_key(*id)).collect();
         if missing.is_empty() {
             return;
         }
-        let mut loader = Loader::onto(self.chain.clone());
+        let mut loader = Loader::onto(self.entity.clone());
         for run_id in missing {
             self.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
-        self.chain = loader.finish();
+        self.entity = loader.finish();
     }
 
     /// What is stored is what is in memory, and history tells the same.
     fn verify(&self, limits: &Limits) {
-        let mut loader = Loader::new(self.chain.id.clone());
-        self.store.chain_rows().into_iter().for_each(|row| loader.row(row));
-        for run_id in self.chain.runs.keys() {
+        let mut loader = Loader::new(self.entity.id.clone());
+        self.store.entity_rows().into_iter().for_each(|row| loader.row(row));
+        for run_id in self.entity.runs.keys() {
             self.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
-        same::assert_stored(&self.chain, &loader.finish());
+        same::assert_stored(&self.entity, &loader.finish());
         // Of a standalone activity history tells no more than its start.
-        for run in self.chain.runs.values().filter(|run| run.head.standalone.is_none()) {
+        for run in self.entity.runs.values().filter(|run| run.head.standalone.is_none()) {
             same::assert_replayed(run, &self.store.batches(&run.id), limits);
         }
-        self.store.assert_derived(&self.chain);
+        self.store.assert_derived(&self.entity);
     }
 }
 
-/// The inverse of [`chain_id`].
-fn name_of(chain: &ChainId) -> String {
-    let prefix = if chain.namespace_id == "other-namespace-id" { OTHER } else { "" };
-    format!("{prefix}{}", chain.workflow_id)
+/// The inverse of [`entity_id`].
+fn name_of(entity: &EntityId) -> String {
+    let prefix = if entity.namespace_id == "other-namespace-id" { OTHER } else { "" };
+    format!("{prefix}{}", entity.workflow_id)
 }
 
-pub fn chain_id(workflow_id: &str) -> ChainId {
+pub fn entity_id(workflow_id: &str) -> EntityId {
     if let Some(workflow_id) = workflow_id.strip_prefix(OTHER) {
         let (namespace_id, namespace) = ("other-namespace-id".into(), "other".into());
-        return ChainId { namespace_id, workflow_id: workflow_id.into(), namespace };
+        return EntityId { namespace_id, workflow_id: workflow_id.into(), namespace };
     }
-    ChainId { namespace_id: "namespace-id".into(), workflow_id: workflow_id.into(), namespace: "default".into() }
+    EntityId { namespace_id: "namespace-id".into(), workflow_id: workflow_id.into(), namespace: "default".into() }
 }
 
 pub fn of(kind: input::Kind) -> Input {

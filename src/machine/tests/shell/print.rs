@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use bristlecone_machine::row::TaskKind;
 use bristlecone_machine::{News, Row, UpdateNews};
-use bristlecone_proto::chain::{Reply, reply};
+use bristlecone_proto::entity::{Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
@@ -142,7 +142,7 @@ fn row_lines(row: &Row) -> Vec<String> {
             Some(event) => vec![format!("{run_id} buffered {arrival}: {}", event_line(event))],
             None => vec![format!("{run_id} buffered {arrival} -")],
         },
-        Row::Chain(record) => vec![format!("{}chain", sign(record.is_some()))],
+        Row::Entity(record) => vec![format!("{}chain", sign(record.is_some()))],
         Row::Head { .. } | Row::Fields { .. } => Vec::new(),
         Row::Schedule(row) => vec![format!("{}schedule", sign(row.is_some()))],
         Row::ScheduleHead(row) => match row {

@@ -3,22 +3,22 @@
 use std::fmt::Debug;
 
 use bristlecone_machine::rows::Rows;
-use bristlecone_machine::{Chain, Limits, Run, rebuild};
+use bristlecone_machine::{Entity, Limits, Run, rebuild};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 /// The chain from its rows equals the one in memory, save what is in memory only.
-pub fn assert_stored(memory: &Chain, stored: &Chain) {
+pub fn assert_stored(memory: &Entity, stored: &Entity) {
     assert_eq!(memory.record, stored.record, "the chain's record");
     assert_rows("sends", &memory.sends, &stored.sends);
     assert_rows("receipts", &memory.receipts, &stored.receipts);
-    let rows = |chain: &Chain| {
-        let rows = |s: &bristlecone_machine::chain::Schedule| (s.definition.clone(), s.head.clone(), s.result.clone());
-        chain.schedule.as_ref().map(rows)
+    let rows = |entity: &Entity| {
+        let rows = |s: &bristlecone_machine::entity::Schedule| (s.definition.clone(), s.head.clone(), s.result.clone());
+        entity.schedule.as_ref().map(rows)
     };
     assert_eq!(rows(memory), rows(stored), "the schedule");
-    let ids = |chain: &Chain| chain.runs.keys().cloned().collect::<Vec<_>>();
+    let ids = |entity: &Entity| entity.runs.keys().cloned().collect::<Vec<_>>();
     assert_eq!(ids(memory), ids(stored), "runs");
     for (run, other) in memory.runs.values().zip(stored.runs.values()) {
         assert_eq!(run.head, other.head, "head of {}", run.id);

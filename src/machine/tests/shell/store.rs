@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::chain::ReceiptKey;
+use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::row::{TaskKey, TaskKind};
-use bristlecone_machine::{Chain, Row};
+use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
-    Chain,
+    Entity,
     Schedule,
     ScheduleHead,
     ScheduleResult,
@@ -76,7 +76,7 @@ impl Store {
         }
     }
 
-    pub fn chain_rows(&self) -> Vec<Row> {
+    pub fn entity_rows(&self) -> Vec<Row> {
         self.run_rows("")
     }
 
@@ -101,11 +101,11 @@ impl Store {
     }
 
     /// Rows that follow from the state are there, and no others: the deadline, the tasks.
-    pub fn assert_derived(&self, chain: &Chain) {
-        let row = chain.record.as_ref().map_or(0, |record| record.deadline_row);
+    pub fn assert_derived(&self, entity: &Entity) {
+        let row = entity.record.as_ref().map_or(0, |record| record.deadline_row);
         let expected: BTreeSet<i64> = [row].into_iter().filter(|due| *due != 0).collect();
         assert_eq!(self.deadlines, expected);
-        for run in chain.runs.values() {
+        for run in entity.runs.values() {
             let offered = |kind: TaskKind| {
                 let of_run = self.tasks.keys().filter(move |key| key.kind == kind && key.run_id == run.id);
                 of_run.map(|key| key.scheduled_event_id)
@@ -128,7 +128,7 @@ impl Store {
 fn place(row: &Row) -> (String, Key, bool) {
     let of = |run_id: &String, key: Key, stays: bool| (run_id.clone(), key, stays);
     match row {
-        Row::Chain(record) => (String::new(), Key::Chain, record.is_some()),
+        Row::Entity(record) => (String::new(), Key::Entity, record.is_some()),
         Row::Schedule(row) => (String::new(), Key::Schedule, row.is_some()),
         Row::ScheduleHead(row) => (String::new(), Key::ScheduleHead, row.is_some()),
         Row::ScheduleResult(row) => (String::new(), Key::ScheduleResult, row.is_some()),

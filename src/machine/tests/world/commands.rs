@@ -2,7 +2,7 @@
 
 use bristlecone_machine::rules::{Compare, Condition, Field, Is, Rule};
 use bristlecone_machine::stamp::duration;
-use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
     CancelTimerCommandAttributes, CancelWorkflowExecutionCommandAttributes, Command,

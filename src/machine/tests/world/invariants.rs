@@ -1,8 +1,8 @@
 //! What holds between any two operations, over all chains: whatever waits has something that will wake it.
 
 use bristlecone_machine::stamp::{duration_nanos, nanos};
-use bristlecone_machine::{Chain, Run, deadline};
-use bristlecone_proto::chain::{Send, input};
+use bristlecone_machine::{Entity, Run, deadline};
+use bristlecone_proto::entity::{Send, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ParentClosePolicy;
 
@@ -12,17 +12,17 @@ use crate::shell::Shell;
 
 pub fn check(shell: &Shell) {
     for workflow_id in shell.workflow_ids() {
-        let Some(chain) = shell.whole(&workflow_id) else { continue };
-        let Some(run) = chain.current().filter(|run| run.is_running()) else { continue };
-        by_time(shell, &workflow_id, &chain, run);
-        children(shell, &chain, run);
+        let Some(entity) = shell.whole(&workflow_id) else { continue };
+        let Some(run) = entity.current().filter(|run| run.is_running()) else { continue };
+        by_time(shell, &workflow_id, &entity, run);
+        children(shell, &entity, run);
         first_task(shell, &workflow_id, run);
     }
 }
 
 /// What waits for time is not behind the chain's deadline, and the deadline has its row.
-fn by_time(shell: &Shell, workflow_id: &str, chain: &Chain, run: &Run) {
-    let deadlines = deadline(chain);
+fn by_time(shell: &Shell, workflow_id: &str, entity: &Entity, run: &Run) {
+    let deadlines = deadline(entity);
     let deadline = deadlines.durable.unwrap_or(i64::MAX);
     let row = shell.store(workflow_id).and_then(|store| store.deadlines.first().copied()).unwrap_or(i64::MAX);
     assert!(row <= deadline, "the deadline {deadline} has no row: {row}");
@@ -67,13 +67,13 @@ fn attention(activity: &record::Activity) -> i64 {
 }
 
 /// A child that was started runs, or its end is on its way to the parent, or the parent asks after it.
-fn children(shell: &Shell, parents: &Chain, parent: &Run) {
+fn children(shell: &Shell, parents: &Entity, parent: &Run) {
     for (id, child) in parent.children.iter().filter(|(_, child)| child.started_event_id != 0) {
-        let Some(chain) = shell.whole(&child.workflow_id) else { panic!("child {id} is nowhere") };
-        let runs = chain
+        let Some(entity) = shell.whole(&child.workflow_id) else { panic!("child {id} is nowhere") };
+        let runs = entity
             .current()
             .is_some_and(|run| run.is_running() && run.started.first_execution_run_id == child.first_run_id);
-        let told = sends(&chain).any(|(_, kind)| {
+        let told = sends(&entity).any(|(_, kind)| {
             // After a reset the children still know the former run.
             let was_reset = parent.head.reset_start_time.is_some();
             let tells = |run_id: &str| was_reset || run_id == parent.id;
@@ -91,8 +91,8 @@ fn first_task(shell: &Shell, workflow_id: &str, run: &Run) {
         return;
     }
     let parent = run.started.parent_workflow_execution.as_ref().expect("only a child waits for its parent");
-    let Some(chain) = shell.chain(&parent.workflow_id) else { panic!("the parent is nowhere") };
-    let told = sends(chain).any(|(send, kind)| {
+    let Some(entity) = shell.chain(&parent.workflow_id) else { panic!("the parent is nowhere") };
+    let told = sends(entity).any(|(send, kind)| {
         let here = send.target.as_ref().is_some_and(|target| target.workflow_id == workflow_id);
         let initiated = run.started.parent_initiated_event_id;
         // By whatever run: the parent may have begun anew since.
@@ -108,18 +108,18 @@ fn first_task(shell: &Shell, workflow_id: &str, run: &Run) {
     assert!(told, "nobody lets {workflow_id} begin");
 }
 
-fn sends(chain: &Chain) -> impl Iterator<Item = (&Send, &input::Kind)> {
-    chain.sends.iter().filter_map(|(_, send)| Some((send, send.input.as_ref()?.kind.as_ref()?)))
+fn sends(entity: &Entity) -> impl Iterator<Item = (&Send, &input::Kind)> {
+    entity.sends.iter().filter_map(|(_, send)| Some((send, send.input.as_ref()?.kind.as_ref()?)))
 }
 
 /// Everything is over: no run is open, and nothing waits for anybody.
 pub fn nothing_is_left(shell: &Shell) {
     for workflow_id in shell.workflow_ids() {
-        let (Some(chain), Some(store)) = (shell.whole(&workflow_id), shell.store(&workflow_id)) else { continue };
-        let open = chain.current().filter(|run| run.is_running());
+        let (Some(entity), Some(store)) = (shell.whole(&workflow_id), shell.store(&workflow_id)) else { continue };
+        let open = entity.current().filter(|run| run.is_running());
         assert!(open.is_none(), "{workflow_id} goes on: {open:?}");
-        assert!(chain.sends.is_empty(), "messages of {workflow_id} are left: {:?}", chain.sends);
-        assert!(chain.receipts.is_empty(), "receipts of {workflow_id} are left: {:?}", chain.receipts);
+        assert!(entity.sends.is_empty(), "messages of {workflow_id} are left: {:?}", entity.sends);
+        assert!(entity.receipts.is_empty(), "receipts of {workflow_id} are left: {:?}", entity.receipts);
         assert!(store.tasks.is_empty(), "tasks of {workflow_id} are left: {:?}", store.tasks);
         assert!(store.deadlines.is_empty(), "deadlines of {workflow_id} are left: {:?}", store.deadlines);
     }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, Answer, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity,
     FailWorkflowTask, Harden, HeartbeatActivity, Poll, Purge, Reply, StartActivity, StartWorkflowTask,
     StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskToken, input, reply,
@@ -215,8 +215,8 @@ impl World {
                 self.closed.remove(&(workflow_id.to_string(), run_id.clone()));
             }
         }
-        let Some((chain, store)) = self.shell.chain(workflow_id).zip(self.shell.store(workflow_id)) else { return };
-        for run in chain.runs.values().filter(|run| !run.is_running()) {
+        let Some((entity, store)) = self.shell.chain(workflow_id).zip(self.shell.store(workflow_id)) else { return };
+        for run in entity.runs.values().filter(|run| !run.is_running()) {
             let closed = Closed {
                 status: run.head.status,
                 next_event_id: run.head.next_event_id,
@@ -226,7 +226,7 @@ impl World {
             let known = self.closed.entry((workflow_id.to_string(), run.id.clone())).or_insert_with(|| closed.clone());
             assert_eq!(*known, closed, "run {} of {workflow_id} changed after it closed", run.id);
         }
-        let open = chain.runs.values().filter(|run| run.is_running()).count();
+        let open = entity.runs.values().filter(|run| run.is_running()).count();
         assert!(open <= 1, "{open} open runs of {workflow_id}");
     }
 

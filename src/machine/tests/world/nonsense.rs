@@ -1,7 +1,7 @@
 //! Inputs that make no sense: empty messages, and messages that name a run and nothing else.
 
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{
     ActivityRef, Answer, AwaitChild, CancelActivity, CancelExternal, ChildClosed, CompleteActivity,
     CompleteWorkflowTask, FailActivity, FailWorkflowTask, Forget, Harden, HeartbeatActivity, HistoryHead, ParentClosed,
     ParentRecorded, Poll, RunRef, SignalExternal, StartActivity, StartChild, StartWorkflowTask, StickyUnavailable,
@@ -21,7 +21,7 @@ pub fn input(kind: u8, run_id: &str) -> Kind {
     let execution = || Some(WorkflowExecution { run_id: run(), ..WorkflowExecution::default() });
     let activity = || Some(ActivityRef { run_id: run(), by_id: run_id.is_empty(), ..ActivityRef::default() });
     let token = || Some(WorkflowTaskToken { run_id: run(), attempt: 1, ..WorkflowTaskToken::default() });
-    let sender = || Some(RunRef { chain: None, run_id: run() });
+    let sender = || Some(RunRef { entity: None, run_id: run() });
     match kind {
         0 => Kind::Start(Default::default()),
         1 => Kind::SignalWithStart(Default::default()),

@@ -1,7 +1,7 @@
 //! Updates, update-with-start and resets, and what workers say of updates.
 
 use bristlecone_machine::Run;
-use bristlecone_proto::chain::{Reset, UpdateWithStart, input};
+use bristlecone_proto::entity::{Reset, UpdateWithStart, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::protocol::v1::Message;

@@ -22,7 +22,7 @@ pub fn group_rows(group: u64) -> KeyRange {
 }
 
 /// The chain's record and its receipts.
-pub fn chain_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
+pub fn entity_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
 }
 
@@ -93,7 +93,7 @@ pub fn quarantined(slot: Slot) -> KeyRange {
 }
 
 /// Records and receipts of all chains of the namespace.
-pub fn chains_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
+pub fn entities_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).range()
 }
 

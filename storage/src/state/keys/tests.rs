@@ -30,14 +30,14 @@ fn double() -> impl Strategy<Value = Double> {
     prop_oneof![any::<f64>(), Just(-0.0), Just(0.0), Just(f64::NAN), Just(f64::NEG_INFINITY)].prop_map(Double)
 }
 
-fn chain_row() -> impl Strategy<Value = ChainRow<'static>> {
-    let receipt = (id(), text(), any::<u64>()).prop_map(|(namespace, workflow, sequence)| ChainRow::Receipt {
+fn entity_row() -> impl Strategy<Value = EntityRow<'static>> {
+    let receipt = (id(), text(), any::<u64>()).prop_map(|(namespace, workflow, sequence)| EntityRow::Receipt {
         namespace,
         workflow,
         sequence,
     });
-    let schedule = [ChainRow::Schedule, ChainRow::ScheduleHead, ChainRow::ScheduleResult];
-    prop_oneof![Just(ChainRow::Record), receipt, prop::sample::select(schedule.to_vec())]
+    let schedule = [EntityRow::Schedule, EntityRow::ScheduleHead, EntityRow::ScheduleResult];
+    prop_oneof![Just(EntityRow::Record), receipt, prop::sample::select(schedule.to_vec())]
 }
 
 fn run_row() -> impl Strategy<Value = RunRow<'static>> {
@@ -103,7 +103,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
     let queues = (id(), 0u8..3, text(), text());
     let counts = (id(), prop::option::of(text()), 0u8..3, text());
     prop_oneof![
-        (id(), text(), chain_row()).prop_map(|(namespace, workflow, row)| Key::Chain { namespace, workflow, row }),
+        (id(), text(), entity_row()).prop_map(|(namespace, workflow, row)| Key::Entity { namespace, workflow, row }),
         (id(), run_row()).prop_map(|(run, row)| Key::Run { run, row }),
         (id(), number()).prop_map(|(run, first_event)| Key::History { run, first_event }),
         task_key(),
@@ -195,7 +195,7 @@ proptest! {
         let run = Key::Run { run: a.0.clone(), row }.encode(3);
         prop_assert_eq!(KeyRange::prefix(owner(&run).expect("a run").to_vec()), run_rows(3, &a.0.to_string()));
         let sent = Key::Outbox { namespace: a.0.clone(), workflow: a.1.clone(), sequence: 5 }.encode(3);
-        let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), chain_rows(3, &b.0.to_string(), &b.1));
+        let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), entity_rows(3, &b.0.to_string(), &b.1));
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
         prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "it is its own");
         let fence = Key::Fence { namespace: a.0.clone() }.encode(3);
@@ -205,11 +205,11 @@ proptest! {
     }
 
     #[test]
-    fn rows_of_a_chain_are_found_by_its_range_alone(
-        a in (id(), text()), b in (id(), text()), row in chain_row(), sequence in any::<u64>(),
+    fn rows_of_an_entity_are_found_by_its_range_alone(
+        a in (id(), text()), b in (id(), text()), row in entity_row(), sequence in any::<u64>(),
     ) {
-        let key = Key::Chain { namespace: a.0.clone(), workflow: a.1.clone(), row }.encode(3);
-        prop_assert_eq!(chain_rows(3, &b.0.to_string(), &b.1).contains(&key), a == b);
+        let key = Key::Entity { namespace: a.0.clone(), workflow: a.1.clone(), row }.encode(3);
+        prop_assert_eq!(entity_rows(3, &b.0.to_string(), &b.1).contains(&key), a == b);
         let key = Key::Outbox { namespace: a.0.clone(), workflow: a.1.clone(), sequence }.encode(3);
         prop_assert_eq!(outbox_of(3, &b.0.to_string(), &b.1).contains(&key), a == b);
         prop_assert!(outbox(3).contains(&key));
@@ -295,7 +295,7 @@ fn layouts_never_move() {
             "010210 01000102030405060708090a0b0c0d0e0f 10 8000000000000005",
         ),
         (0x0102, Key::history(run, 1), "010211 01000102030405060708090a0b0c0d0e0f 8000000000000001"),
-        (3, Key::chain("ns", "w\u{1}", ChainRow::Record), "000301 026e7300 77010200 01"),
+        (3, Key::entity("ns", "w\u{1}", EntityRow::Record), "000301 026e7300 77010200 01"),
         (
             3,
             Key::Deadline { due: -1, namespace: Id::new("n"), workflow: "w".into() },

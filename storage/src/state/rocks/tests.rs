@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::state::conformance::{self, Subject};
-use crate::state::keys::{ChainRow, Key, RunRow};
+use crate::state::keys::{EntityRow, Key, RunRow};
 use crate::vfs::RealVfs;
 use crate::vfs::damage::{Damage, Image};
 
@@ -500,7 +500,7 @@ fn ends_of_ranges_are_never_reached() {
 }
 
 #[test]
-fn filters_of_files_tell_what_chains_and_runs_there_are() {
+fn filters_of_files_tell_what_entities_and_runs_there_are() {
     let subject = DiskSubject::new();
     let store = subject.rocks();
     let id = |number: u32| format!("0192f1a0-0000-7000-8000-{number:012}");
@@ -510,7 +510,7 @@ fn filters_of_files_tell_what_chains_and_runs_there_are() {
         for number in (0..500).filter(|number| number % 5 == file) {
             let workflow = format!("w{number}");
             let rows = batch(|batch| {
-                batch.put(&Key::chain(&namespace, &workflow, ChainRow::Record).encode(7), b"chain");
+                batch.put(&Key::entity(&namespace, &workflow, EntityRow::Record).encode(7), b"chain");
                 batch.put(&Key::run(&id(number), RunRow::Head).encode(7), b"head");
                 batch.put(&Key::run(&id(number), RunRow::Timer { event: 5 }).encode(7), b"timer");
             });
@@ -519,8 +519,8 @@ fn filters_of_files_tell_what_chains_and_runs_there_are() {
         store.flush().expect("it is flushed");
     }
     for number in 0..500 {
-        let chain = keys::chain_rows(7, &namespace, &format!("w{number}"));
-        assert!(!store.probe()(&chain));
+        let entity = keys::entity_rows(7, &namespace, &format!("w{number}"));
+        assert!(!store.probe()(&entity));
         let count = |range: &KeyRange| {
             let mut rows = 0;
             let mut counted = |_: &[u8], _: &[u8]| {
@@ -530,7 +530,7 @@ fn filters_of_files_tell_what_chains_and_runs_there_are() {
             store.scan(range, Direction::Forward, &mut counted).expect("it can be read");
             rows
         };
-        assert_eq!((count(&chain), count(&keys::run_rows(7, &id(number)))), (1, 2));
+        assert_eq!((count(&entity), count(&keys::run_rows(7, &id(number)))), (1, 2));
         assert_eq!(count(&keys::outbox_of(7, &namespace, &format!("w{number}"))), 0);
     }
 }

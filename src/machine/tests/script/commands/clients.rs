@@ -1,6 +1,6 @@
 //! What clients send.
 
-use bristlecone_proto::chain::{HistoryHead, Reset, UpdateWithStart, input::Kind};
+use bristlecone_proto::entity::{HistoryHead, Reset, UpdateWithStart, input::Kind};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{
     Callback, Link, Memo, Priority, RetryPolicy, SearchAttributes, WorkflowExecution, WorkflowType, callback, link,

@@ -2,7 +2,7 @@
 //! commands.
 
 use bristlecone_machine::standalone;
-use bristlecone_proto::chain::input::Kind;
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptions, Priority};
 use bristlecone_proto::temporal::api::enums::v1::{ActivityIdConflictPolicy, ActivityIdReusePolicy};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -15,8 +15,8 @@ use super::clients::{links, retry_policy};
 use super::{Commands, Line, duration, payloads};
 
 /// The chain that a command is about.
-pub fn chain_of(line: &Line) -> String {
-    line.value("standalone").map_or_else(|| line.or("id", "wf"), standalone::chain_workflow_id)
+pub fn entity_of(line: &Line) -> String {
+    line.value("standalone").map_or_else(|| line.or("id", "wf"), standalone::entity_workflow_id)
 }
 
 impl Commands {

@@ -5,8 +5,8 @@
 //! `accept u1`, `reject u1 message=m`, `respond u1 result=1` (`lost`: with the request;
 //! `body=` of another type, or `none`; their ids: `accept-u1`, …).
 
-use bristlecone_proto::chain::input::Kind;
-use bristlecone_proto::chain::{
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{
     ActivityRef, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity, FailWorkflowTask,
     HeartbeatActivity,
 };

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::chain::{ChainId, Send};
+use bristlecone_proto::entity::{EntityId, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
@@ -21,10 +21,10 @@ use crate::stamp::UnixNanos;
 ///
 /// `clone` is cheap: runs and their collections are shared until they change.
 #[derive(Debug, Clone)]
-pub struct Chain {
-    pub id: ChainId,
+pub struct Entity {
+    pub id: EntityId,
     /// `None`: no run of this id is known (none ever started, or all were removed).
-    pub record: Option<record::Chain>,
+    pub record: Option<record::Entity>,
     /// Loaded runs by run id; see [`crate::load::runs_needed`].
     pub runs: BTreeMap<String, Arc<Run>>,
     /// Outbox rows that wait for their answer, by sequence.
@@ -111,9 +111,9 @@ pub enum DueKind {
     Activity,
 }
 
-impl Chain {
+impl Entity {
     /// A chain of which nothing is stored.
-    pub fn new(id: ChainId) -> Self {
+    pub fn new(id: EntityId) -> Self {
         let runs = BTreeMap::new();
         Self { id, record: None, runs, sends: Rows::default(), receipts: Rows::default(), schedule: None }
     }
