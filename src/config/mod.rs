@@ -44,7 +44,7 @@ pub use self::problem::{Problem, Severity};
 pub struct Settings {
     /// What the state machine and the shards go by.
     pub core: Limits,
-    pub edge: EdgeSettings,
+    pub frontend: FrontendSettings,
     pub warn: Thresholds,
 }
 
@@ -74,7 +74,7 @@ impl Default for Thresholds {
 
 /// What only the API's edge goes by.
 #[derive(Debug, Clone, PartialEq)]
-pub struct EdgeSettings {
+pub struct FrontendSettings {
     pub connections: ConnectionSettings,
     /// How long a poll waits for a task, milliseconds (`matching.longPollExpirationInterval`).
     pub poll_ms: i64,
@@ -181,7 +181,7 @@ impl Allowance {
     }
 }
 
-impl Default for EdgeSettings {
+impl Default for FrontendSettings {
     fn default() -> Self {
         Self {
             connections: ConnectionSettings::default(),
@@ -286,7 +286,7 @@ impl Dynamic {
 
     /// How long a poll of a task queue waits.
     pub fn poll_time(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
-        Duration::from_millis(self.of_queue(namespace, queue, task_type).edge.poll_ms.unsigned_abs())
+        Duration::from_millis(self.of_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
     }
 
     fn take(&self, file: &File) {
@@ -384,8 +384,8 @@ mod tests {
 
     #[test]
     fn long_polls_end_well_before_a_minute_by_default() {
-        let edge = EdgeSettings::default();
-        assert_eq!([edge.poll_ms, edge.history_wait_ms, edge.activity_wait_ms], [55_000, 20_000, 20_000]);
+        let frontend = FrontendSettings::default();
+        assert_eq!([frontend.poll_ms, frontend.history_wait_ms, frontend.activity_wait_ms], [55_000, 20_000, 20_000]);
     }
 
     #[test]
@@ -416,7 +416,7 @@ mod tests {
         assert_eq!(levels("b"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 7 })].into());
         assert_eq!(dynamic.of("a").core.priority_levels, 3);
         let overrides =
-            |namespace, queue| dynamic.of_queue(namespace, queue, TaskType::Activity).edge.weight_overrides_max;
+            |namespace, queue| dynamic.of_queue(namespace, queue, TaskType::Activity).frontend.weight_overrides_max;
         assert_eq!([overrides("a", "p"), overrides("a", "q"), overrides("b", "p")], [2, 1_000, 1_000]);
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::history::Histories;
 use super::namespaces::entity_id;
-use super::{Call, Edge, Result, errors};
+use super::{Call, Frontend, Result, errors};
 use crate::query::{self, Filter, NAMESPACE_DIVISION};
 use crate::memory;
 use crate::token::{ActivityChangeToken, BadToken};
@@ -40,7 +40,7 @@ pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> W
     WorkflowExecution { workflow_id, run_id: run_id.to_owned() }
 }
 
-impl Edge {
+impl Frontend {
     /// The chain in which an operator's request finds its activity, and the name of its execution.
     pub(super) fn operated(
         &self,
@@ -121,8 +121,8 @@ impl Edge {
     fn wait_until(&self, entity: &EntityId, call: &Call) -> Instant {
         let settings = self.cluster().settings_of(&entity.namespace);
         let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
-        let longest = call.started + time(settings.edge.activity_wait_ms);
-        let tail = time(settings.edge.activity_wait_tail_ms);
+        let longest = call.started + time(settings.frontend.activity_wait_ms);
+        let tail = time(settings.frontend.activity_wait_tail_ms);
         match call.deadline.and_then(|deadline| deadline.checked_sub(tail)) {
             Some(deadline) => deadline.min(longest),
             None => longest,

@@ -90,7 +90,7 @@ pub fn versioning(
     if uses_versioning && build_id.is_empty() {
         return invalid("WorkerVersionStamp must be present if UseVersioning is true.");
     }
-    if build_id.len() > settings.edge.build_id_bytes_max {
+    if build_id.len() > settings.frontend.build_id_bytes_max {
         return invalid("Build ID exceeds configured limit.workerBuildIdSize, use a shorter build ID.");
     }
     let versioned = deployment.filter(|options| options.worker_versioning_mode() == WorkerVersioningMode::Versioned);

@@ -3,40 +3,40 @@
 use std::future::Future;
 
 use super::freshness::Freshness;
-use super::{Call, Edge, Result, errors};
+use super::{Call, Frontend, Result, errors};
 
 /// Admits a call, runs its handler, and ends it early if it waits in a namespace that is deleted.
 ///
 /// `namespace_of` gives the request's namespace, which may be empty; `None` if the RPC concerns the whole cluster.
 pub(super) async fn dispatch<Q, A: Default, W: Future<Output = Result<A>>>(
     rpc: &'static str,
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: Q,
-    handler: impl FnOnce(Edge, Call, Q) -> W,
+    handler: impl FnOnce(Frontend, Call, Q) -> W,
     namespace_of: fn(&Q) -> Option<&str>,
 ) -> Result<A> {
     let name = namespace_of(&request);
     if name.is_none() {
-        edge.admit_to_node()?;
+        frontend.admit_to_node()?;
     }
-    let freshness = Freshness::before(rpc, &edge, name).await?;
-    let waits_in = name.filter(|_| may_wait(rpc)).and_then(|name| edge.cluster().meta().namespace(name).cloned());
+    let freshness = Freshness::before(rpc, &frontend, name).await?;
+    let waits_in = name.filter(|_| may_wait(rpc)).and_then(|name| frontend.cluster().meta().namespace(name).cloned());
     let deleted = async {
         let Some(namespace) = &waits_in else { return std::future::pending().await };
-        edge.cluster().parts().meta.deletions().wait(&namespace.record.id).await;
+        frontend.cluster().parts().meta.deletions().wait(&namespace.record.id).await;
         metrics::counter!("service_waits_ended_by_deletion").increment(1);
         // After an empty response a worker polls again at once, and finds a new namespace of the same name.
         if is_task_poll(rpc) { Ok(A::default()) } else { Err(errors::namespace_not_found(&namespace.record.name)) }
     };
     let outcome = tokio::select! {
         biased;
-        outcome = handler(edge.clone(), call, request) => outcome,
+        outcome = handler(frontend.clone(), call, request) => outcome,
         outcome = deleted => outcome,
     };
     match outcome {
         Ok(response) => Ok(response),
-        Err(rejection) => Err(freshness.confirm(&edge, rejection).await),
+        Err(rejection) => Err(freshness.confirm(&frontend, rejection).await),
     }
 }
 

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use prost::{Message, Name};
 use tokio::time::Instant;
 
-use super::{Edge, Result};
+use super::{Frontend, Result};
 use crate::memory::{self, Priority};
 
 /// Time between two rounds of [`PacedBarriers`].
@@ -82,7 +82,7 @@ impl Freshness {
     ///
     /// # Errors
     /// UNAVAILABLE: the barrier failed and the RPC changes metadata. RESOURCE_EXHAUSTED: the call is not admitted.
-    pub async fn before(rpc: &'static str, edge: &Edge, namespace: Option<&str>) -> Result<Self> {
+    pub async fn before(rpc: &'static str, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
         let writes = WRITERS.contains(&rpc);
         if planted::has(Bug::StaleMetadataFinal) {
             return Ok(Self::Current);
@@ -90,12 +90,12 @@ impl Freshness {
         if !writes && !READERS.contains(&rpc) {
             return Ok(Self::Unchecked);
         }
-        match namespace.map(|name| edge.find_namespace(name)) {
+        match namespace.map(|name| frontend.find_namespace(name)) {
             None => {}
-            Some(Ok(namespace)) if !namespace.is_deleted() => edge.admit_to(&namespace)?,
-            Some(_) => edge.paced_barriers().next_round().await?,
+            Some(Ok(namespace)) if !namespace.is_deleted() => frontend.admit_to(&namespace)?,
+            Some(_) => frontend.paced_barriers().next_round().await?,
         }
-        match edge.cluster().parts().meta.catch_up().await {
+        match frontend.cluster().parts().meta.catch_up().await {
             Ok(()) => Ok(Self::Current),
             Err(unavailable) if writes => Err(unavailable),
             Err(unavailable) => Ok(Self::Unconfirmed(unavailable)),
@@ -103,12 +103,12 @@ impl Freshness {
     }
 
     /// Returns the handler's rejection, or UNAVAILABLE if stale metadata may have caused it.
-    pub async fn confirm(self, edge: &Edge, rejection: Rejection) -> Rejection {
+    pub async fn confirm(self, frontend: &Frontend, rejection: Rejection) -> Rejection {
         let may_be_stale =
             matches!(rejection.code, code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION);
         match self {
             Self::Unconfirmed(unavailable) if may_be_stale => unavailable,
-            Self::Unchecked if may_be_stale => confirm_namespace(edge, rejection).await,
+            Self::Unchecked if may_be_stale => confirm_namespace(frontend, rejection).await,
             Self::Current | Self::Unconfirmed(_) | Self::Unchecked => rejection,
         }
     }
@@ -135,15 +135,15 @@ impl PacedBarriers {
 }
 
 /// Checks a rejection that is about a namespace against current metadata.
-async fn confirm_namespace(edge: &Edge, rejection: Rejection) -> Rejection {
+async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejection {
     let missing = detail::<NamespaceNotFoundFailure>(&rejection).map(|detail| (detail.namespace, None));
     let wrong_state =
         || detail::<NamespaceInvalidStateFailure>(&rejection).map(|detail| (detail.namespace, Some(detail.state)));
     let Some((name, reported_state)) = missing.or_else(wrong_state) else { return rejection };
-    if let Err(exhausted) = edge.paced_barriers().next_round().await {
+    if let Err(exhausted) = frontend.paced_barriers().next_round().await {
         return exhausted;
     }
-    let cluster = edge.cluster();
+    let cluster = frontend.cluster();
     if let Err(unavailable) = cluster.parts().meta.catch_up().await {
         return unavailable;
     }

@@ -35,7 +35,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{Call, Edge, Result, errors};
+use super::{Call, Frontend, Result, errors};
 use crate::config::Settings;
 use crate::token::{BadToken, Tokens};
 
@@ -114,12 +114,12 @@ impl Reading {
         Ok(Self {
             entity,
             execution,
-            page_events: page_events.unwrap_or(settings.edge.history_page_default).clamp(1, PAGE_EVENTS_MAX),
+            page_events: page_events.unwrap_or(settings.frontend.history_page_default).clamp(1, PAGE_EVENTS_MAX),
             token,
             filter: HistoryEventFilterType::AllEvent,
             wait: false,
-            wait_max: Duration::from_millis(settings.edge.history_wait_ms.unsigned_abs()),
-            raw: settings.edge.raw_history,
+            wait_max: Duration::from_millis(settings.frontend.history_wait_ms.unsigned_abs()),
+            raw: settings.frontend.raw_history,
         })
     }
 
@@ -236,7 +236,7 @@ impl Reading {
     }
 }
 
-impl Histories for Edge {
+impl Histories for Frontend {
     async fn end(
         &self,
         entity: &EntityId,

@@ -17,7 +17,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::count_workflow_execut
 use bytes::Bytes;
 use prost_types::Timestamp;
 
-use super::{Call, Edge, Result, errors, search_attributes};
+use super::{Call, Frontend, Result, errors, search_attributes};
 use crate::query::{self, Attribute, Check, Condition, Filter, Order, Value};
 use crate::memory;
 use crate::token::{BadToken, ListPageToken};
@@ -30,7 +30,7 @@ pub(super) struct Page {
     pub next_page_token: Bytes,
 }
 
-impl Edge {
+impl Frontend {
     /// The executions that match a user's query.
     pub(super) async fn list_by_query(
         &self,
@@ -58,7 +58,7 @@ impl Edge {
     ) -> Result<Page> {
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
         let after = if token.is_empty() { Bytes::new() } else { self.open_place(namespace, query_hash, token)? };
-        let most = self.cluster().settings_of(&namespace.name).edge.listing_page_max.clamp(1, PAGE_ROWS_MAX);
+        let most = self.cluster().settings_of(&namespace.name).frontend.listing_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=most).contains(size)).unwrap_or(most);
         let page = self.cluster().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
         // As the API has it, a full page has a next one, which may be empty.

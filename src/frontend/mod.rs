@@ -22,7 +22,7 @@ mod check;
 mod codec;
 mod connections;
 mod dispatch;
-mod edge;
+mod context;
 mod errors;
 mod freshness;
 mod history;
@@ -57,7 +57,7 @@ pub(crate) mod workflow_service;
 use bristlecone_proto::entity::Rejection;
 
 pub use call::Call;
-pub use edge::Edge;
+pub use context::Frontend;
 pub(crate) use namespaces::entity_id;
 pub use rpcs::{RpcStatus, rpc_table};
 pub use serve::serve;

@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
 use prost_types::Duration;
 
-use super::{Edge, Result, errors, search_attributes};
+use super::{Frontend, Result, errors, search_attributes};
 use crate::config::Settings;
 use crate::metadata::NamespaceEntry;
 
@@ -25,7 +25,7 @@ const OPEN: [NamespaceState; 1] = [NamespaceState::Registered];
 /// States in which anything else may be done.
 const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState::Deprecated];
 
-impl Edge {
+impl Frontend {
     /// The namespace of this name, whose workflows may be worked with.
     pub(crate) fn namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         self.admitted(in_state(self.find_namespace(name)?, &USABLE)?)
@@ -57,7 +57,7 @@ impl Edge {
         self.admitted(self.find_namespace(name)?)
     }
 
-    /// As [`Edge::any_namespace`], without counting the call against the namespace's rate limits.
+    /// As [`Frontend::any_namespace`], without counting the call against the namespace's rate limits.
     pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         check_name(name, &self.cluster().settings().core)?;
         self.cluster().meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
@@ -133,7 +133,7 @@ pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
 pub(super) fn check_retention(retention: Option<Duration>, settings: &Settings) -> Result<Duration> {
     let retention = validate::duration(retention.as_ref()).ok().flatten();
     retention
-        .filter(|retention| duration_nanos(Some(retention)) / 1_000_000 >= settings.edge.retention_ms_min)
+        .filter(|retention| duration_nanos(Some(retention)) / 1_000_000 >= settings.frontend.retention_ms_min)
         .ok_or_else(|| reply::invalid_argument("A valid retention period is not set on request."))
 }
 
@@ -158,7 +158,7 @@ pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState
 }
 
 fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
-    let (limits, edge) = (&settings.core, &settings.edge);
+    let (limits, frontend) = (&settings.core, &settings.frontend);
     let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
     NamespaceInfo {
         name: namespace.name.clone(),
@@ -168,17 +168,17 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
         data: namespace.data.clone(),
         id: namespace.id.clone(),
         capabilities: Some(namespace_info::Capabilities {
-            eager_workflow_start: edge.eager_start,
-            sync_update: edge.updates,
-            async_update: edge.async_updates,
-            worker_heartbeats: edge.worker_heartbeats,
+            eager_workflow_start: frontend.eager_start,
+            sync_update: frontend.updates,
+            async_update: frontend.async_updates,
+            worker_heartbeats: frontend.worker_heartbeats,
             reported_problems_search_attribute: limits.problems_reported_from > 0,
             poller_autoscaling: true,
             workflow_pause: limits.pause_enabled,
-            standalone_activities: edge.standalone_activities,
+            standalone_activities: frontend.standalone_activities,
             standalone_activity_start_delay: true,
             standalone_activity_operator_commands: true,
-            worker_poll_complete_on_shutdown: edge.polls_end_at_shutdown,
+            worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
             ..namespace_info::Capabilities::default()
         }),
         limits: Some(namespace_info::Limits {
@@ -186,7 +186,7 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
             memo_size_limit_error: bytes(limits.memo_bytes_max),
             ..namespace_info::Limits::default()
         }),
-        supports_schedules: edge.schedules,
+        supports_schedules: frontend.schedules,
     }
 }
 

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{Edge, Result, errors};
+use super::{Frontend, Result, errors};
 use crate::shard::rows_in_page;
 use crate::token::NamePageToken;
 
-impl Edge {
+impl Frontend {
     /// The name that the page before ended with; empty for the first page.
     ///
     /// # Errors

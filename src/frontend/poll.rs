@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::waits::Place;
-use super::{Call, Edge, Result, check};
+use super::{Call, Frontend, Result, check};
 use crate::config::TaskType;
 use crate::metadata::NamespaceEntry;
 
@@ -48,7 +48,7 @@ pub(super) fn check_worker_names(bytes: usize, limits: &Limits) -> Result<()> {
     Ok(())
 }
 
-impl Edge {
+impl Frontend {
     pub(super) fn accept_poll(&self, call: &Call, polled: Polled) -> Result<Waiting> {
         let settings = self.cluster().settings();
         let limits = &settings.core;

@@ -23,7 +23,7 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::{Result, errors};
-use crate::config::EdgeSettings;
+use crate::config::FrontendSettings;
 
 /// Levels of urgency, 0 the most urgent.
 const LEVELS: usize = 6;
@@ -146,7 +146,7 @@ impl Rates {
         &self,
         namespace: Option<&str>,
         quota: Quota,
-        settings: &EdgeSettings,
+        settings: &FrontendSettings,
         nodes: impl Fn() -> usize,
     ) -> Result<Tokens> {
         let (rate, burst, node_quota) = match quota {
@@ -234,15 +234,15 @@ mod tests {
     use crate::config::Allowance;
     use crate::frontend::rpcs::RPCS;
 
-    fn settings() -> EdgeSettings {
-        EdgeSettings {
+    fn settings() -> FrontendSettings {
+        FrontendSettings {
             namespace_rps: Allowance { node: 10.0, cluster: 0.0 },
             namespace_burst: 2.0,
-            ..EdgeSettings::default()
+            ..FrontendSettings::default()
         }
     }
 
-    fn count(rates: &Rates, level: usize, settings: &EdgeSettings) -> usize {
+    fn count(rates: &Rates, level: usize, settings: &FrontendSettings) -> usize {
         (0..1_000).filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok()).count()
     }
 
@@ -257,10 +257,10 @@ mod tests {
         assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
         assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
         // Another rate holds at once.
-        let more = EdgeSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 0.0 }, ..settings };
+        let more = FrontendSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 0.0 }, ..settings };
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(count(&rates, 1, &more) >= 990);
-        assert_eq!(count(&rates, 1, &EdgeSettings::default()), 1_000, "no limit by default");
+        assert_eq!(count(&rates, 1, &FrontendSettings::default()), 1_000, "no limit by default");
     }
 
     #[tokio::test(start_paused = true)]
@@ -276,13 +276,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_node_has_its_share_of_what_the_cluster_takes() {
         let rates = Rates::default();
-        let of_cluster = EdgeSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 30.0 }, ..settings() };
+        let of_cluster = FrontendSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 30.0 }, ..settings() };
         assert_eq!(count(&rates, 1, &of_cluster), 20, "of 30 a second a third, two seconds' worth at once");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_has_a_rate_for_all_namespaces() {
-        let settings = EdgeSettings { rps: Allowance { node: 5.0, cluster: 0.0 }, ..EdgeSettings::default() };
+        let settings = FrontendSettings { rps: Allowance { node: 5.0, cluster: 0.0 }, ..FrontendSettings::default() };
         let rates = Rates::default();
         assert_eq!(count(&rates, 1, &settings), 10);
         let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
@@ -298,7 +298,7 @@ mod tests {
             [(node, Quota::Execution(1), 20), (cluster, Quota::Visibility, 1), (node, Quota::Metadata, 10)]
         {
             let rates = Rates::default();
-            let settings = EdgeSettings { rps, visibility_rps: one, metadata_rps: one, ..settings() };
+            let settings = FrontendSettings { rps, visibility_rps: one, metadata_rps: one, ..settings() };
             let flood =
                 |namespace, quota| (0..1_000).flat_map(|_| rates.admit(namespace, quota, &settings, || 3)).count();
             assert_eq!(flood(Some("n"), quota), admitted, "{quota:?}");
@@ -309,14 +309,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_over_the_nodes_limit_cost_their_namespace_nothing() {
         let rates = Rates::default();
-        assert_eq!(count(&rates, 1, &EdgeSettings { rps: Allowance { node: 2.0, cluster: 0.0 }, ..settings() }), 4);
+        assert_eq!(count(&rates, 1, &FrontendSettings { rps: Allowance { node: 2.0, cluster: 0.0 }, ..settings() }), 4);
         assert_eq!(count(&rates, 4, &settings()), 16);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_refund_returns_only_what_was_taken() {
         let rates = Rates::default();
-        let settings = EdgeSettings { rps: Allowance { node: 10.0, cluster: 0.0 }, ..settings() };
+        let settings = FrontendSettings { rps: Allowance { node: 10.0, cluster: 0.0 }, ..settings() };
         assert_eq!(count(&rates, 4, &settings), 20);
         for _ in 0..100 {
             rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect("the last one was refunded").refund();

@@ -10,7 +10,7 @@ use tonic::body::Body;
 
 use super::call::Call;
 use super::dispatch::dispatch;
-use super::{Edge, codec, off, operator_service, workflow_service};
+use super::{Frontend, codec, off, operator_service, workflow_service};
 
 /// Whether this server has an RPC of the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) struct Rpc {
     pub service: &'static str,
     pub name: &'static str,
     pub status: RpcStatus,
-    pub serve: fn(Edge, Call, http::Request<Body>) -> BoxFuture<'static, http::Response<Body>>,
+    pub serve: fn(Frontend, Call, http::Request<Body>) -> BoxFuture<'static, http::Response<Body>>,
 }
 
 /// Full name of the service and name of the method, of every RPC of the API.
@@ -76,10 +76,10 @@ macro_rules! rpcs {
             service: $service,
             name: stringify!($name),
             status: rpcs!(@status $($missing)? $($off)?),
-            serve: |edge, call, request| {
+            serve: |frontend, call, request| {
                 codec::serve(request, move |message| {
                     let handler = $handlers::$handler::handle;
-                    dispatch(stringify!($name), edge, call, message, handler, rpcs!(@namespace $($cluster)?))
+                    dispatch(stringify!($name), frontend, call, message, handler, rpcs!(@namespace $($cluster)?))
                 })
             },
         },)*)*]
@@ -91,7 +91,7 @@ macro_rules! rpcs {
     (@status $missing:literal) => { RpcStatus::Partly($missing) };
 }
 
-/// Every RPC that has a handler: an async function `handle(Edge, Call, Request) -> Result<Response>`.
+/// Every RPC that has a handler: an async function `handle(Frontend, Call, Request) -> Result<Response>`.
 /// `for cluster` marks those that belong to no existing namespace.
 pub(super) static RPCS: &[Rpc] = rpcs! {
     WORKFLOW_SERVICE in workflow_service {

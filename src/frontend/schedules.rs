@@ -10,14 +10,14 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use prost::Message;
 
 use super::namespaces::entity_id;
-use super::{Edge, Result, check, errors};
+use super::{Frontend, Result, check, errors};
 use crate::query::{self, Expr, Query};
 use crate::memory;
 
 /// The server's own search attributes of a schedule.
 const OWN_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
 
-impl Edge {
+impl Frontend {
     /// The chain of a schedule, and its namespace.
     pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;

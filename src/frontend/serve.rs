@@ -47,12 +47,12 @@ const LAST_ACCEPTS_MAX: usize = 128;
 /// Serves the API until `shutdown` completes. Then closes the port, sends GOAWAY, and returns when all connections are
 /// closed: after ten seconds at most, or `frontend.shutdownDrainDuration`. The caller ends long polls beforehand.
 pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Future<Output = ()>) {
-    let edge = service.edge().clone();
-    let parts = edge.cluster().parts();
+    let frontend = service.frontend().clone();
+    let parts = frontend.cluster().parts();
     let limit = FileBudget::current().api.min(parts.memory.plan.connections_max());
     tokio::select! {
         () = serve_with(listener, service, limit, Arc::clone(&parts.dynamic), &parts.tasks, shutdown) => {}
-        () = edge.follow_readiness(parts.health.watch_ready()) => {}
+        () = frontend.follow_readiness(parts.health.watch_ready()) => {}
     }
 }
 
@@ -196,7 +196,7 @@ impl<S: GrpcService> Connection<S> {
     }
 
     fn settings(&self) -> ConnectionSettings {
-        let settings = self.dynamic.all().edge.connections;
+        let settings = self.dynamic.all().frontend.connections;
         if self.is_reserved { ConnectionSettings { age_ms: RESERVED_AGE_MS, ..settings } } else { settings }
     }
 }

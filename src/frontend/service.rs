@@ -24,7 +24,7 @@ use super::observe::{CALL_TIME_MAX, Meter};
 use super::rates::Quota;
 use super::rpcs::{RPCS, Rpc, methods};
 use super::upload::Uploads;
-use super::{Edge, errors, off, status, version};
+use super::{Frontend, errors, off, status, version};
 use crate::memory::{self, CallMemory, Priority, Tenant};
 
 /// Bytes of a request to the admin, health or reflection service.
@@ -33,7 +33,7 @@ pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 /// The API, health and reflection, and whatever else the node offers on its API port.
 #[derive(Clone)]
 pub struct ApiService {
-    edge: Edge,
+    frontend: Frontend,
     /// By path.
     methods: Arc<HashMap<String, Method>>,
     others: Routes,
@@ -50,7 +50,7 @@ struct Method {
 
 impl ApiService {
     /// `own`: further services. To be called once the program's metrics recorder is installed.
-    pub fn new(edge: Edge, own: Routes) -> Self {
+    pub fn new(frontend: Frontend, own: Routes) -> Self {
         let methods = methods().into_iter().map(|(service, name)| {
             let path = format!("/{service}/{name}");
             let rpc = RPCS.iter().find(|rpc| rpc.service == service && rpc.name == name);
@@ -61,18 +61,18 @@ impl ApiService {
         });
         let methods = Arc::new(methods.collect());
         // SDKs compress whatever they send.
-        let health = HealthServer::new(HealthService::from_health_reporter(edge.health()))
+        let health = HealthServer::new(HealthService::from_health_reporter(frontend.health()))
             .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
         let others = add_reflection(others);
-        let uploads = Arc::new(Uploads::new(edge.cluster().parts().memory.uploads.clone()));
-        Self { edge, methods, others, uploads }
+        let uploads = Arc::new(Uploads::new(frontend.cluster().parts().memory.uploads.clone()));
+        Self { frontend, methods, others, uploads }
     }
 
-    pub fn edge(&self) -> &Edge {
-        &self.edge
+    pub fn frontend(&self) -> &Frontend {
+        &self.frontend
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
@@ -83,14 +83,14 @@ impl ApiService {
         let call = Call { polls_end, ..Call::of(request.headers(), Instant::now()) };
         let admitted = self.admit(method, &call, &request);
         match admitted {
-            Ok((rpc, edge)) => {
+            Ok((rpc, frontend)) => {
                 let work = async {
                     let (request, running) = match self.receive(request).await {
                         Ok(received) => received,
                         Err(status) => return status.into_http(),
                     };
-                    let memory = CallMemory::new(&edge.cluster().parts().memory, method.priority);
-                    let response = memory::within(Some(memory.clone()), (rpc.serve)(edge, call.clone(), request)).await;
+                    let memory = CallMemory::new(&frontend.cluster().parts().memory, method.priority);
+                    let response = memory::within(Some(memory.clone()), (rpc.serve)(frontend, call.clone(), request)).await;
                     until_sent(response, memory.take_response(), running)
                 };
                 method.meter.observe(&call, work).await
@@ -130,7 +130,7 @@ impl ApiService {
     /// Admin calls and health checks are small and have the highest priority. Reflection and health watches are
     /// streams that stay open, so they count as waiting calls.
     async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let budget = &self.edge.cluster().parts().memory;
+        let budget = &self.frontend.cluster().parts().memory;
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
         let path = request.uri().path();
         let is_stream = path.starts_with("/grpc.reflection.") || path.ends_with("/Watch");
@@ -164,8 +164,8 @@ impl ApiService {
         if http_body::Body::is_end_stream(&body) {
             return body;
         }
-        let edge = self.edge.clone();
-        let frames = BodyStream::new(body).take_until(async move { edge.drained().await });
+        let frontend = self.frontend.clone();
+        let frames = BodyStream::new(body).take_until(async move { frontend.drained().await });
         // Reached only if the stream was cut short: nothing is read after its own trailers.
         let stopping = futures::stream::once(async {
             let mut trailers = http::HeaderMap::new();
@@ -180,7 +180,7 @@ impl ApiService {
         method: &Method,
         call: &Call,
         request: &http::Request<Body>,
-    ) -> super::Result<(&'static Rpc, Edge)> {
+    ) -> super::Result<(&'static Rpc, Frontend)> {
         let Some(rpc) = method.rpc else {
             let name = request.uri().path().rsplit('/').next().unwrap_or_default();
             return Err(off::refusal(name).unwrap_or_else(|| errors::unimplemented(name)));
@@ -190,7 +190,7 @@ impl ApiService {
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());
         }
-        Ok((rpc, self.edge.for_call(rpc.name, method.quota)))
+        Ok((rpc, self.frontend.for_call(rpc.name, method.quota)))
     }
 }
 

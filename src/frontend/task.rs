@@ -4,10 +4,10 @@ use bristlecone_machine::{reply, standalone};
 use bristlecone_proto::entity::{ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken};
 
 use super::namespaces::entity_id;
-use super::{Edge, Result, activities, check, errors};
+use super::{Frontend, Result, activities, check, errors};
 use crate::token::{BadToken, Token};
 
-impl Edge {
+impl Frontend {
     /// Opens a task token. `namespace` is the request's and may be empty; an unknown one is reported first.
     pub(super) fn open_task<T: Token>(&self, token: &[u8], namespace: &str) -> Result<T> {
         if !namespace.is_empty() {

@@ -5,23 +5,23 @@ use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycl
 use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
 
-use super::{Edge, Result, check};
+use super::{Frontend, Result, check};
 
 /// The request with its defaults filled in, and its workflow id.
 pub fn prepared(
-    edge: &Edge,
+    frontend: &Frontend,
     mut request: UpdateWorkflowExecutionRequest,
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
-    edge.check_updates(&request.namespace)?;
+    frontend.check_updates(&request.namespace)?;
     let workflow_id =
-        check::execution(request.workflow_execution.as_ref(), &edge.cluster().settings().core)?.workflow_id.clone();
+        check::execution(request.workflow_execution.as_ref(), &frontend.cluster().settings().core)?.workflow_id.clone();
     let Some(meta) = request.request.as_mut().and_then(|request| request.meta.as_mut()) else {
         return Err(reply::invalid_argument("Update meta is not set on request."));
     };
     if meta.update_id.is_empty() {
-        meta.update_id = edge.cluster().new_id();
+        meta.update_id = frontend.cluster().new_id();
     }
-    let limits = &edge.cluster().settings_of(&request.namespace).core;
+    let limits = &frontend.cluster().settings_of(&request.namespace).core;
     validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
     let policy = request.wait_policy.get_or_insert_default();
     match policy.lifecycle_stage() {
@@ -31,13 +31,13 @@ pub fn prepared(
                 "UpdateWorkflowExecution issued asynchronously and waiting on update admitted is not supported.";
             return Err(reply::permission_denied(message));
         }
-        Stage::Accepted => edge.check_async_updates(&request.namespace)?,
+        Stage::Accepted => frontend.check_async_updates(&request.namespace)?,
         Stage::Completed => {}
     }
     Ok((request, workflow_id))
 }
 
-impl Edge {
+impl Frontend {
     /// Waits for an update with `ask`. On a stopping node the wait ends as a long poll that expires: the request, which
     /// is idempotent, is made again after `stop_waiting`, and returns the stage reached so far. SDKs then call again.
     pub(super) async fn wait_for_update<Q: Clone, A, F: Future<Output = Result<A>>>(

@@ -11,7 +11,7 @@ use bristlecone_machine::{reply, stamp};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
 
-use super::{Edge, Result};
+use super::{Frontend, Result};
 use crate::query::{self, Expr, Literal, Operator, Query, Test, parse_datetime};
 use crate::memory;
 
@@ -21,10 +21,10 @@ enum Attribute {
     Time(Option<i64>),
 }
 
-impl Edge {
+impl Frontend {
     /// Remembers what workers tell of themselves, unless that is switched off.
     pub(super) fn note_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
-        if !heartbeats.is_empty() && self.cluster().settings_of(&namespace.name).edge.worker_heartbeats {
+        if !heartbeats.is_empty() && self.cluster().settings_of(&namespace.name).frontend.worker_heartbeats {
             self.cluster().record_worker_heartbeats(&namespace.id, heartbeats)?;
         }
         Ok(())

@@ -51,7 +51,7 @@ pub use env::{Env, SystemEntropy, Tuning};
 use crate::routing::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
 use crate::config::Dynamic;
 use crate::frontend::admin_service::Admin;
-use crate::frontend::{ApiService, Edge};
+use crate::frontend::{ApiService, Frontend};
 use crate::health::Health;
 use crate::in_flight::InFlight;
 use crate::memory::{Budget, CacheShare};
@@ -263,10 +263,10 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     env.tasks.spawn(dynamic.follow(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
     namespaces::ensure(&config, &cluster).await;
-    let api_service = ApiService::new(Edge::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
+    let api_service = ApiService::new(Frontend::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
     let batch_workers = InFlight::default();
-    let batch_work = crate::jobs::batch::work(api_service.edge().clone(), env.tasks.clone(), own_work, batch_workers.clone());
+    let batch_work = crate::jobs::batch::work(api_service.frontend().clone(), env.tasks.clone(), own_work, batch_workers.clone());
     env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Env, Node, failure, keeper};
 use crate::routing::Cluster;
-use crate::frontend::Edge;
+use crate::frontend::Frontend;
 use crate::in_flight::{InFlight, wait_until};
 
 // Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.
@@ -49,7 +49,7 @@ pub(super) struct Running {
 impl Node {
     /// How long the node is configured to stay unready and serving before it drains.
     pub fn shutdown_delay(&self) -> Duration {
-        let by_key = || Duration::from_millis(self.cluster.settings().edge.shutdown_delay_ms.unsigned_abs());
+        let by_key = || Duration::from_millis(self.cluster.settings().frontend.shutdown_delay_ms.unsigned_abs());
         self.config.shutdown_delay.unwrap_or_else(by_key)
     }
 
@@ -63,7 +63,7 @@ impl Node {
         let flushed_by = tokio::select! {
             biased;
             reason = failure(&mut fatal, &env) => return Err(reason),
-            by = drain(&cluster, &env, service.edge(), running, delay) => by,
+            by = drain(&cluster, &env, service.frontend(), running, delay) => by,
         };
         close_storage(&cluster, flushed_by).await;
         env.tasks.stop();
@@ -72,14 +72,14 @@ impl Node {
 }
 
 /// Returns the deadline for closing storage.
-async fn drain(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, delay: Duration) -> Instant {
+async fn drain(cluster: &Cluster, env: &Env, frontend: &Frontend, running: Running, delay: Duration) -> Instant {
     announce(cluster, StopPhase::Unready);
-    edge.set_serving(false).await;
+    frontend.set_serving(false).await;
     sleep(delay).await;
     cluster.parts().peers.tick_now();
 
     let began = Instant::now();
-    let calls_time = Duration::from_millis(cluster.settings().edge.connections.drain_ms.unsigned_abs());
+    let calls_time = Duration::from_millis(cluster.settings().frontend.connections.drain_ms.unsigned_abs());
     let extended = began + calls_time.saturating_sub(CALLS_TIME_DEFAULT);
     announce(cluster, StopPhase::TransferringLeadership);
     let finish = async {
@@ -90,7 +90,7 @@ async fn drain(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, dela
         }
         announce(cluster, StopPhase::Withdrawing);
         step("withdrawing polls", began + WITHDRAWN_BY, cluster.parts().queues.withdraw()).await;
-        finish_calls(cluster, env, edge, running, extended).await;
+        finish_calls(cluster, env, frontend, running, extended).await;
         announce(cluster, StopPhase::Drained);
         // When several nodes stop at once, the others need this one's vote to finish their calls.
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(cluster))).await);
@@ -102,13 +102,13 @@ async fn drain(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, dela
     }
 }
 
-async fn finish_calls(cluster: &Cluster, env: &Env, edge: &Edge, running: Running, began: Instant) {
+async fn finish_calls(cluster: &Cluster, env: &Env, frontend: &Frontend, running: Running, began: Instant) {
     let queues = &cluster.parts().queues;
     env.stop_serving();
     announce(cluster, StopPhase::Closing);
     sleep(GOAWAY_LEAD).await;
     queues.end_all_polls();
-    edge.drain();
+    frontend.drain();
     let calls = async {
         drop(running.listener.await);
         running.batch_workers.barrier().await;

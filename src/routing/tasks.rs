@@ -206,7 +206,7 @@ impl Cluster {
     fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let events_max = self.settings_of(&entity.namespace).edge.workflow_task_page_max;
+        let events_max = self.settings_of(&entity.namespace).frontend.workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let (history, next_page_token) = self
@@ -249,7 +249,7 @@ impl Cluster {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page = (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).edge.query_task_page_max);
+        let page = (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).frontend.query_task_page_max);
         let (history, next_page_token) =
             self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {

@@ -10,18 +10,18 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesR
 use crate::query;
 use crate::frontend::call::Call;
 use crate::frontend::search_attributes::{check_name, most_of};
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: AddSearchAttributesRequest,
 ) -> Result<AddSearchAttributesResponse> {
-    let namespace = edge.named_namespace(&request.namespace)?;
+    let namespace = frontend.named_namespace(&request.namespace)?;
     check(&request.search_attributes)?;
     let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
     if add(&mut namespace.search_attributes, request.search_attributes)? {
-        edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     }
     Ok(AddSearchAttributesResponse {})
 }

@@ -10,23 +10,23 @@ use prost::Message;
 
 use crate::config::Settings;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: CreateNexusEndpointRequest,
 ) -> Result<CreateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
-    check(&spec, &edge.cluster().settings())?;
-    let endpoint = Endpoint { id: edge.cluster().new_id(), spec: Some(spec), ..Endpoint::default() };
-    let reply = edge.cluster().meta_call(meta_call::Kind::CreateEndpoint(endpoint), call.answer_by()).await?;
+    check(&spec, &frontend.cluster().settings())?;
+    let endpoint = Endpoint { id: frontend.cluster().new_id(), spec: Some(spec), ..Endpoint::default() };
+    let reply = frontend.cluster().meta_call(meta_call::Kind::CreateEndpoint(endpoint), call.answer_by()).await?;
     Ok(CreateNexusEndpointResponse { endpoint: reply.endpoint })
 }
 
 /// All that is wrong with a spec is told at once. Whether its namespace exists is decided with the change.
 pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
-    let limits = &settings.edge;
+    let limits = &settings.frontend;
     let mut issues = name_issues(&spec.name, limits.endpoint_name_bytes_max);
     match spec.target.as_ref().and_then(|target| target.variant.as_ref()) {
         None => issues.push("empty target variant".to_owned()),

@@ -10,27 +10,27 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceReque
 use bristlecone_storage::planted::{self, Bug};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 use crate::metadata::{DELETED_INFIX, SYSTEM_NAMESPACE};
 
-pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> Result<DeleteNamespaceResponse> {
+pub async fn handle(frontend: Frontend, call: Call, request: DeleteNamespaceRequest) -> Result<DeleteNamespaceResponse> {
     let mut namespace = match (request.namespace.as_str(), request.namespace_id.as_str()) {
         ("", "") => return Err(errors::namespace_not_set()),
-        (name, "") => edge.any_namespace(name)?.record.clone(),
-        ("", id) => edge.namespace_by_id(id)?.record.clone(),
+        (name, "") => frontend.any_namespace(name)?.record.clone(),
+        ("", id) => frontend.namespace_by_id(id)?.record.clone(),
         _ => return Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
     };
     if namespace.name == SYSTEM_NAMESPACE {
         return Err(reply::failed_precondition("unable to delete system namespace"));
     }
-    let cluster = edge.cluster();
+    let cluster = frontend.cluster();
     let settings = cluster.settings();
-    if settings.edge.protected_namespaces.contains(&namespace.name) {
+    if settings.frontend.protected_namespaces.contains(&namespace.name) {
         let message = format!("namespace {} is protected from deletion", namespace.name);
         return Err(reply::failed_precondition(message));
     }
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
-        let delay_default = || duration(settings.edge.delete_delay_ms.saturating_mul(1_000_000));
+        let delay_default = || duration(settings.frontend.delete_delay_ms.saturating_mul(1_000_000));
         let delay = request.namespace_delete_delay.unwrap_or_else(delay_default);
         let now = record::FormerNamespace { name: namespace.name.clone(), state: namespace.state };
         let former = namespace.former.take().unwrap_or(now);
@@ -38,7 +38,7 @@ pub async fn handle(edge: Edge, call: Call, request: DeleteNamespaceRequest) -> 
         namespace.set_state(NamespaceState::Deleted);
         namespace.deleted = Some(timestamp(cluster.wall()));
         namespace.delete_delay = Some(delay);
-        let allow_targets = settings.edge.delete_endpoint_targets;
+        let allow_targets = settings.frontend.delete_endpoint_targets;
         let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
         cluster.meta_call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;
     }

@@ -6,15 +6,15 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNexusEndpointR
 
 use super::get_nexus_endpoint::id_issue;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: DeleteNexusEndpointRequest,
 ) -> Result<DeleteNexusEndpointResponse> {
     check(&request)?;
-    edge.cluster().meta_call(meta_call::Kind::DeleteEndpoint(request.id), call.answer_by()).await?;
+    frontend.cluster().meta_call(meta_call::Kind::DeleteEndpoint(request.id), call.answer_by()).await?;
     Ok(DeleteNexusEndpointResponse {})
 }
 

@@ -5,19 +5,19 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{GetNexusEndpointRequ
 use uuid::Uuid;
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 use crate::metadata::endpoints;
 
-pub async fn handle(edge: Edge, _: Call, request: GetNexusEndpointRequest) -> Result<GetNexusEndpointResponse> {
+pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointRequest) -> Result<GetNexusEndpointResponse> {
     let id = &request.id;
     if let Some(issue) = id_issue(id) {
         return Err(reply::invalid_argument(issue));
     }
-    let meta = edge.cluster().meta();
+    let meta = frontend.cluster().meta();
     let endpoint = meta
         .endpoints()
         .get(id)
-        .ok_or_else(|| edge.unknown(reply::not_found(format!("Nexus endpoint with ID `{id}` not found"))))?;
+        .ok_or_else(|| frontend.unknown(reply::not_found(format!("Nexus endpoint with ID `{id}` not found"))))?;
     Ok(GetNexusEndpointResponse { endpoint: Some(endpoints::shown(&meta, endpoint)) })
 }
 

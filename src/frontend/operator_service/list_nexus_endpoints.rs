@@ -7,26 +7,26 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{ListNexusEndpointsRe
 use bytes::Bytes;
 use prost::Message;
 
-use crate::config::EdgeSettings;
+use crate::config::FrontendSettings;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 use crate::metadata::endpoints;
 
-pub async fn handle(edge: Edge, _: Call, request: ListNexusEndpointsRequest) -> Result<ListNexusEndpointsResponse> {
-    let meta = edge.cluster().meta();
+pub async fn handle(frontend: Frontend, _: Call, request: ListNexusEndpointsRequest) -> Result<ListNexusEndpointsResponse> {
+    let meta = frontend.cluster().meta();
     if !request.name.is_empty() {
         let named = endpoints::find(&meta, &request.name).map(|endpoint| endpoints::shown(&meta, endpoint));
         return Ok(ListNexusEndpointsResponse { next_page_token: Bytes::new(), endpoints: Vec::from_iter(named) });
     }
-    let size = page_size(request.page_size, &edge.cluster().settings().edge)?;
-    let after = edge.page_after(&request.next_page_token)?;
+    let size = page_size(request.page_size, &frontend.cluster().settings().frontend)?;
+    let after = frontend.page_after(&request.next_page_token)?;
     let rest = meta.endpoints().range::<str, _>((Excluded(after.as_str()), Unbounded)).map(|(_, endpoint)| endpoint);
-    let (page, next_page_token) = edge.page(rest, size, |endpoint| &endpoint.id, |endpoint| endpoint.encoded_len());
+    let (page, next_page_token) = frontend.page(rest, size, |endpoint| &endpoint.id, |endpoint| endpoint.encoded_len());
     let endpoints = page.into_iter().map(|endpoint| endpoints::shown(&meta, endpoint)).collect();
     Ok(ListNexusEndpointsResponse { next_page_token, endpoints })
 }
 
-fn page_size(asked: i32, settings: &EdgeSettings) -> Result<usize> {
+fn page_size(asked: i32, settings: &FrontendSettings) -> Result<usize> {
     let most = settings.endpoint_page_max;
     match usize::try_from(asked) {
         Err(_) => Err(reply::invalid_argument("page_size is negative")),
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn pages_have_a_limit() {
-        let of = |asked| page_size(asked, &EdgeSettings::default()).map_err(|error| error.message);
+        let of = |asked| page_size(asked, &FrontendSettings::default()).map_err(|error| error.message);
         assert_eq!((of(0), of(1), of(1_000)), (Ok(100), Ok(1), Ok(1_000)));
         assert_eq!(of(-1), Err("page_size is negative".into()));
         assert_eq!(of(1_001), Err("page_size exceeds limit of 1000".into()));

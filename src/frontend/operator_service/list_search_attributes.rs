@@ -6,10 +6,10 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
 
 use crate::query::{PREDEFINED, SYSTEM};
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
-pub async fn handle(edge: Edge, _: Call, request: ListSearchAttributesRequest) -> Result<ListSearchAttributesResponse> {
-    let namespace = edge.named_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
+pub async fn handle(frontend: Frontend, _: Call, request: ListSearchAttributesRequest) -> Result<ListSearchAttributesResponse> {
+    let namespace = frontend.named_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
     Ok(ListSearchAttributesResponse {
         custom_attributes: namespace.record.search_attributes.clone(),

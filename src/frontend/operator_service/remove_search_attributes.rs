@@ -8,14 +8,14 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
 
 use crate::query;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RemoveSearchAttributesRequest,
 ) -> Result<RemoveSearchAttributesResponse> {
-    let namespace = edge.named_namespace(&request.namespace)?;
+    let namespace = frontend.named_namespace(&request.namespace)?;
     if request.search_attributes.is_empty() {
         return Err(reply::invalid_argument("SearchAttributes are not set on request."));
     }
@@ -28,7 +28,7 @@ pub async fn handle(
         }
     }
     if namespace.search_attributes.len() < before {
-        edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     }
     Ok(RemoveSearchAttributesResponse {})
 }

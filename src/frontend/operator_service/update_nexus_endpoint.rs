@@ -6,16 +6,16 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{UpdateNexusEndpointR
 
 use super::create_nexus_endpoint::check;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UpdateNexusEndpointRequest,
 ) -> Result<UpdateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
-    check(&spec, &edge.cluster().settings())?;
+    check(&spec, &frontend.cluster().settings())?;
     let endpoint = Endpoint { id: request.id, version: request.version, spec: Some(spec), ..Endpoint::default() };
-    let reply = edge.cluster().meta_call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
+    let reply = frontend.cluster().meta_call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
     Ok(UpdateNexusEndpointResponse { endpoint: reply.endpoint })
 }

@@ -5,17 +5,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: CountActivityExecutionsRequest,
 ) -> Result<CountActivityExecutionsResponse> {
-    edge.check_standalone_activities(&request.namespace)?;
-    let namespace = edge.namespace(&request.namespace)?;
-    let filter = edge.activity_filter(&request.query, &namespace.record)?;
-    let counted = edge.count_by_filter(&call, &namespace.record, &filter).await?;
+    frontend.check_standalone_activities(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let filter = frontend.activity_filter(&request.query, &namespace.record)?;
+    let counted = frontend.count_by_filter(&call, &namespace.record, &filter).await?;
     let groups = counted.groups.into_iter().map(|group| count_activity_executions_response::AggregationGroup {
         group_values: group.group_values,
         count: group.count,

@@ -3,11 +3,11 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountWorkersRequest, CountWorkersResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, workers};
+use crate::frontend::{Frontend, Result, workers};
 
-pub async fn handle(edge: Edge, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
+pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    let all = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
     let matching = workers::matching(&request.query, all)?;
     Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
 }

@@ -5,12 +5,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: CountWorkflowExecutionsRequest,
 ) -> Result<CountWorkflowExecutionsResponse> {
-    edge.count_by_query(&call, &request.namespace, &request.query).await
+    frontend.count_by_query(&call, &request.namespace, &request.query).await
 }

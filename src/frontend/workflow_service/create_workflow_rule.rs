@@ -7,12 +7,12 @@ use bristlecone_proto::temporal::api::rules::v1::WorkflowRule;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateWorkflowRuleRequest, CreateWorkflowRuleResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
-pub async fn handle(edge: Edge, call: Call, request: CreateWorkflowRuleRequest) -> Result<CreateWorkflowRuleResponse> {
-    edge.check_workflow_rules(&request.namespace, "CreateWorkflowRule")?;
-    let namespace = edge.namespace(&request.namespace)?;
-    let settings = edge.cluster().settings_of(&request.namespace);
+pub async fn handle(frontend: Frontend, call: Call, request: CreateWorkflowRuleRequest) -> Result<CreateWorkflowRuleResponse> {
+    frontend.check_workflow_rules(&request.namespace, "CreateWorkflowRule")?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let settings = frontend.cluster().settings_of(&request.namespace);
     let spec = request.spec.ok_or_else(|| reply::invalid_argument("Rule Specification is not set."))?;
     let id = spec.id.clone();
     if id.is_empty() {
@@ -30,9 +30,9 @@ pub async fn handle(edge: Edge, call: Call, request: CreateWorkflowRuleRequest) 
     let create = CreateRule {
         namespace_id: namespace.record.id.clone(),
         rule: Some(record::WorkflowRule { rule: Some(rule), request_id: request.request_id }),
-        rules_max: settings.edge.workflow_rules_max,
+        rules_max: settings.frontend.workflow_rules_max,
     };
-    let reply = edge.cluster().meta_call(meta_call::Kind::CreateRule(create), call.answer_by()).await?;
+    let reply = frontend.cluster().meta_call(meta_call::Kind::CreateRule(create), call.answer_by()).await?;
     let created = reply.namespace.and_then(|mut namespace| namespace.workflow_rules.remove(&id)?.rule);
     let rule = Some(created.ok_or_else(errors::unexpected_reply)?);
     Ok(CreateWorkflowRuleResponse { rule, job_id: String::new() })

@@ -6,17 +6,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, activities, errors};
+use crate::frontend::{Frontend, Result, activities, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: DeleteActivityExecutionRequest,
 ) -> Result<DeleteActivityExecutionResponse> {
-    edge.check_standalone_activities(&request.namespace)?;
-    let namespace = edge.namespace(&request.namespace)?;
+    frontend.check_standalone_activities(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    match edge.cluster().call(&entity, input::Kind::DeleteStandalone(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::DeleteStandalone(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(DeleteActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

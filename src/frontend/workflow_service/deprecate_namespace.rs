@@ -5,13 +5,13 @@ use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeprecateNamespaceRequest, DeprecateNamespaceResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
-pub async fn handle(edge: Edge, call: Call, request: DeprecateNamespaceRequest) -> Result<DeprecateNamespaceResponse> {
-    let mut namespace = edge.namespace(&request.namespace)?.record.clone();
+pub async fn handle(frontend: Frontend, call: Call, request: DeprecateNamespaceRequest) -> Result<DeprecateNamespaceResponse> {
+    let mut namespace = frontend.namespace(&request.namespace)?.record.clone();
     if namespace.state() != NamespaceState::Deprecated {
         namespace.set_state(NamespaceState::Deprecated);
-        edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     }
     Ok(DeprecateNamespaceResponse {})
 }

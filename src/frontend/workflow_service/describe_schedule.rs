@@ -12,17 +12,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::Instant;
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors, schedules};
+use crate::frontend::{Frontend, Result, errors, schedules};
 
 /// How long a description waits for actions to have an outcome: whoever triggered one wants to see it.
 const SETTLES_WITHIN: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub async fn handle(edge: Edge, call: Call, request: DescribeScheduleRequest) -> Result<DescribeScheduleResponse> {
-    let (namespace, entity) = edge.schedule(&request.namespace, &request.schedule_id)?;
+pub async fn handle(frontend: Frontend, call: Call, request: DescribeScheduleRequest) -> Result<DescribeScheduleResponse> {
+    let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     let give_up = call.answer_by().min(Instant::now() + SETTLES_WITHIN);
     let mut response = loop {
-        let ScheduleDescription { response, unsettled } = describe(&edge, &call, &entity, &request).await?;
+        let ScheduleDescription { response, unsettled } = describe(&frontend, &call, &entity, &request).await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
             break response.unwrap_or_default();
         }
@@ -32,7 +32,7 @@ pub async fn handle(edge: Edge, call: Call, request: DescribeScheduleRequest) ->
     if let Some(info) = &mut response.info {
         let mut open = Vec::with_capacity(info.running_workflows.len());
         for execution in std::mem::take(&mut info.running_workflows) {
-            if is_open(&edge, &call, &entity, &execution).await {
+            if is_open(&frontend, &call, &entity, &execution).await {
                 open.push(execution);
             }
         }
@@ -42,25 +42,25 @@ pub async fn handle(edge: Edge, call: Call, request: DescribeScheduleRequest) ->
 }
 
 async fn describe(
-    edge: &Edge,
+    frontend: &Frontend,
     call: &Call,
     entity: &EntityId,
     request: &DescribeScheduleRequest,
 ) -> Result<ScheduleDescription> {
-    match edge.cluster().call(entity, input::Kind::DescribeSchedule(request.clone()), call.answer_by()).await? {
+    match frontend.cluster().call(entity, input::Kind::DescribeSchedule(request.clone()), call.answer_by()).await? {
         reply::Kind::Schedule(description) => Ok(*description),
         _ => Err(errors::unexpected_reply()),
     }
 }
 
 /// Whether the chain of runs that began with this run is open. One whose state is unknown is taken to be.
-async fn is_open(edge: &Edge, call: &Call, schedule: &EntityId, first: &WorkflowExecution) -> bool {
+async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &WorkflowExecution) -> bool {
     let entity = EntityId { workflow_id: first.workflow_id.clone(), ..schedule.clone() };
     let request = DescribeWorkflowExecutionRequest {
         namespace: entity.namespace.clone(),
         execution: Some(WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() }),
     };
-    match edge.cluster().call(&entity, input::Kind::Describe(request), call.answer_by()).await {
+    match frontend.cluster().call(&entity, input::Kind::Describe(request), call.answer_by()).await {
         Ok(reply::Kind::Describe(described)) => described.workflow_execution_info.is_none_or(|info| {
             matches!(info.status(), Status::Running | Status::Paused) && info.first_run_id == first.run_id
         }),

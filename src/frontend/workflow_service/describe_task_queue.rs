@@ -17,15 +17,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeTaskQueueReq
 use prost_types::{Duration, Timestamp};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 /// Builds of which one request may ask whether they are in use.
 const BUILDS_MAX: usize = 5;
 
-pub async fn handle(edge: Edge, call: Call, request: DescribeTaskQueueRequest) -> Result<DescribeTaskQueueResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+pub async fn handle(frontend: Frontend, call: Call, request: DescribeTaskQueueRequest) -> Result<DescribeTaskQueueResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
     let is_enhanced = request.api_mode() == DescribeTaskQueueMode::Enhanced;
-    let settings = edge.cluster().settings();
+    let settings = frontend.cluster().settings();
     let (queue, is_part) = if is_enhanced {
         (check::task_queue(request.task_queue.as_ref(), &settings.core)?, false)
     } else {
@@ -39,20 +39,20 @@ pub async fn handle(edge: Edge, call: Call, request: DescribeTaskQueueRequest) -
                 "Enhanced DescribeTaskQueue is not valid for a sticky queue, use api_mode=UNSPECIFIED or a normal queue.",
             ));
         }
-        return by_version(&edge, &call, &namespace.record, &queue.name, &request).await;
+        return by_version(&frontend, &call, &namespace.record, &queue.name, &request).await;
     }
     if request.report_stats && (is_sticky || is_part) {
         let text = "DescribeTaskQueue stats are only supported for the root partition";
         return Err(reply::invalid_argument(text));
     }
-    let mut described = describe(&edge, &call, &namespace.record, &queue.name, request.task_queue_type()).await?;
+    let mut described = describe(&frontend, &call, &namespace.record, &queue.name, request.task_queue_type()).await?;
     if is_part {
         // A queue is one piece here: nobody is at the others.
         described = QueueDescription { pollers: Vec::new(), stats: None, ..described };
     }
     let kind = kind_of(request.task_queue_type());
     let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
-    let config = edge.cluster().meta().queue_config(&key).map(|config| (**config).clone());
+    let config = frontend.cluster().meta().queue_config(&key).map(|config| (**config).clone());
     let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
         requests_per_second,
         rate_limit_source: described.rate_source,
@@ -119,7 +119,7 @@ fn unversioned() -> TaskQueueVersioningInfo {
 
 /// Every task counts as unversioned; a worker belongs to the build that it says.
 async fn by_version(
-    edge: &Edge,
+    frontend: &Frontend,
     call: &Call,
     namespace: &record::Namespace,
     queue: &str,
@@ -130,7 +130,7 @@ async fn by_version(
     let mut infos: BTreeMap<String, TaskQueueVersionInfo> =
         builds(request).into_iter().map(|build| (build, TaskQueueVersionInfo::default())).collect();
     for queue_type in types {
-        let described = describe(edge, call, namespace, queue, queue_type).await?;
+        let described = describe(frontend, call, namespace, queue, queue_type).await?;
         for (build, info) in &mut infos {
             let stats = if build.is_empty() { described.stats } else { Some(nothing()) };
             let of_build = described.pollers.iter().filter(|poller| build_of(poller) == build);
@@ -169,13 +169,13 @@ fn nothing() -> TaskQueueStats {
 }
 
 async fn describe(
-    edge: &Edge,
+    frontend: &Frontend,
     call: &Call,
     namespace: &record::Namespace,
     queue: &str,
     queue_type: TaskQueueType,
 ) -> Result<QueueDescription> {
-    edge.cluster().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
+    frontend.cluster().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
 }
 
 pub(super) fn kind_of(queue_type: TaskQueueType) -> TaskKind {

@@ -5,11 +5,11 @@ use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeWorkerRequest, DescribeWorkerResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
-pub async fn handle(edge: Edge, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let workers = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
+pub async fn handle(frontend: Frontend, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    let workers = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
     let key = request.worker_instance_key;
     match workers.into_iter().find(|worker| worker.worker_instance_key == key) {
         Some(worker) => Ok(DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(worker) }) }),

@@ -7,17 +7,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: DescribeWorkflowExecutionRequest,
 ) -> Result<DescribeWorkflowExecutionResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let execution = check::execution(request.execution.as_ref(), &edge.cluster().settings().core)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let execution = check::execution(request.execution.as_ref(), &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&entity, input::Kind::Describe(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::Describe(request), call.answer_by()).await? {
         reply::Kind::Describe(response) => Ok(*response),
         _ => Err(errors::unexpected_reply()),
     }

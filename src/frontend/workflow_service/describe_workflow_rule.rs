@@ -6,16 +6,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 use crate::metadata::rules;
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     _call: Call,
     request: DescribeWorkflowRuleRequest,
 ) -> Result<DescribeWorkflowRuleResponse> {
-    edge.check_workflow_rules(&request.namespace, "DescribeWorkflowRule")?;
-    let namespace = edge.namespace(&request.namespace)?;
+    frontend.check_workflow_rules(&request.namespace, "DescribeWorkflowRule")?;
+    let namespace = frontend.namespace(&request.namespace)?;
     if request.rule_id.is_empty() {
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }

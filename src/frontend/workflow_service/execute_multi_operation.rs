@@ -14,20 +14,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{no_wait, prepared};
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ExecuteMultiOperationRequest,
 ) -> Result<ExecuteMultiOperationResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    edge.check_load()?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    frontend.check_load()?;
     let Some((mut start, update)) = start_and_update(request.operations) else {
         return Err(reply::invalid_argument("Operations have to be exactly [Start, Update]."));
     };
-    let checked_start = check_start(&edge, &start, &request.namespace);
-    let checked_update = check_update(&edge, update, &request.namespace);
+    let checked_start = check_start(&frontend, &start, &request.namespace);
+    let checked_update = check_update(&frontend, update, &request.namespace);
     let update = match (checked_start, checked_update) {
         (Ok(()), Ok((update, workflow_id))) if workflow_id == start.workflow_id => update,
         (Ok(()), Ok(_)) => {
@@ -38,14 +38,14 @@ pub async fn handle(
     };
     start.namespace.clone_from(&request.namespace);
     if start.request_id.is_empty() {
-        start.request_id = edge.cluster().new_id();
+        start.request_id = frontend.cluster().new_id();
     }
     check::note_types(start.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
-    let _place = edge.wait_in(&request.namespace)?;
-    let execute = |both| edge.cluster().update_with_start(&entity, both, call.answer_by());
-    edge.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
+    let _place = frontend.wait_in(&request.namespace)?;
+    let execute = |both| frontend.cluster().update_with_start(&entity, both, call.answer_by());
+    frontend.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
 
 fn start_and_update(
@@ -59,9 +59,9 @@ fn start_and_update(
     }
 }
 
-fn check_start(edge: &Edge, start: &StartWorkflowExecutionRequest, namespace: &str) -> Result<()> {
+fn check_start(frontend: &Frontend, start: &StartWorkflowExecutionRequest, namespace: &str) -> Result<()> {
     check_namespace(&start.namespace, namespace)?;
-    check::workflow_id(&start.workflow_id, &edge.cluster().settings().core)?;
+    check::workflow_id(&start.workflow_id, &frontend.cluster().settings().core)?;
     check::start_queue(start.task_queue.as_ref())?;
     let refused = if !start.cron_schedule.is_empty() {
         "CronSchedule is not allowed."
@@ -76,12 +76,12 @@ fn check_start(edge: &Edge, start: &StartWorkflowExecutionRequest, namespace: &s
 }
 
 fn check_update(
-    edge: &Edge,
+    frontend: &Frontend,
     update: UpdateWorkflowExecutionRequest,
     namespace: &str,
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
     check_namespace(&update.namespace, namespace)?;
-    let (update, workflow_id) = prepared(edge, update)?;
+    let (update, workflow_id) = prepared(frontend, update)?;
     if !update.first_execution_run_id.is_empty() {
         return Err(reply::invalid_argument("FirstExecutionRunId is not allowed."));
     }

@@ -6,11 +6,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{GetClusterInfoReques
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::CLUSTER_NAME;
 use crate::frontend::version::{self, CLIENTS};
-use crate::frontend::{Edge, Result, SERVER_VERSION};
+use crate::frontend::{Frontend, Result, SERVER_VERSION};
 
-pub async fn handle(edge: Edge, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
-    let meta = edge.cluster().meta();
-    let store = format!("bristlecone {}", edge.cluster().node().version);
+pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
+    let meta = frontend.cluster().meta();
+    let store = format!("bristlecone {}", frontend.cluster().node().version);
     let release = ReleaseInfo { version: SERVER_VERSION.to_owned(), ..ReleaseInfo::default() };
     Ok(GetClusterInfoResponse {
         supported_clients: CLIENTS

@@ -5,9 +5,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{GetSearchAttributesR
 
 use crate::query::{PREDEFINED, SYSTEM};
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, search_attributes};
+use crate::frontend::{Frontend, Result, search_attributes};
 
-pub async fn handle(_: Edge, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
+pub async fn handle(_: Frontend, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
     Ok(GetSearchAttributesResponse { keys: own.chain(search_attributes::fields()).collect() })
 }

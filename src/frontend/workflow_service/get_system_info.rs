@@ -4,9 +4,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::get_system_info_respo
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSystemInfoRequest, GetSystemInfoResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, SERVER_VERSION};
+use crate::frontend::{Frontend, Result, SERVER_VERSION};
 
-pub async fn handle(_: Edge, _: Call, _: GetSystemInfoRequest) -> Result<GetSystemInfoResponse> {
+pub async fn handle(_: Frontend, _: Call, _: GetSystemInfoRequest) -> Result<GetSystemInfoResponse> {
     Ok(GetSystemInfoResponse {
         server_version: SERVER_VERSION.to_owned(),
         capabilities: Some(Capabilities {

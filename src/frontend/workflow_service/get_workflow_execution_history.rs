@@ -5,20 +5,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionH
 use crate::frontend::call::Call;
 use crate::frontend::history::{HistoryResponse, Reading};
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
-pub async fn handle(edge: Edge, call: Call, request: GetWorkflowExecutionHistoryRequest) -> Result<HistoryResponse> {
-    let edge = if request.wait_new_event { edge.of_reader() } else { edge };
-    let namespace = edge.namespace(&request.namespace)?;
+pub async fn handle(frontend: Frontend, call: Call, request: GetWorkflowExecutionHistoryRequest) -> Result<HistoryResponse> {
+    let frontend = if request.wait_new_event { frontend.of_reader() } else { frontend };
+    let namespace = frontend.namespace(&request.namespace)?;
     let filter = request.history_event_filter_type();
-    let cluster = edge.cluster();
+    let cluster = frontend.cluster();
     let settings = cluster.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (cluster.tokens(), &*settings);
-    let _place = request.wait_new_event.then(|| edge.wait_in(&request.namespace)).transpose()?;
+    let _place = request.wait_new_event.then(|| frontend.wait_in(&request.namespace)).transpose()?;
     let mut reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
-    reading.forward(&edge, &call, cluster.tokens()).await
+    reading.forward(&frontend, &call, cluster.tokens()).await
 }

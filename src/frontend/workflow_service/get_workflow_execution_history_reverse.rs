@@ -5,19 +5,19 @@ use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionH
 use crate::frontend::call::Call;
 use crate::frontend::history::{HistoryResponse, Reading};
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: GetWorkflowExecutionHistoryReverseRequest,
 ) -> Result<HistoryResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let cluster = edge.cluster();
+    let namespace = frontend.namespace(&request.namespace)?;
+    let cluster = frontend.cluster();
     let settings = cluster.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (cluster.tokens(), &*settings);
     let reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
-    reading.backward(&edge, &call, cluster.tokens()).await
+    reading.backward(&frontend, &call, cluster.tokens()).await
 }

@@ -6,17 +6,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 /// Rows of one page.
 const PAGE_ROWS_MAX: i32 = 10_000;
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     _: Call,
     request: ListArchivedWorkflowExecutionsRequest,
 ) -> Result<ListArchivedWorkflowExecutionsResponse> {
-    edge.namespace(&request.namespace)?;
+    frontend.namespace(&request.namespace)?;
     if request.page_size > PAGE_ROWS_MAX {
         return Err(reply::invalid_argument(format!("PageSize is larger than allowed {PAGE_ROWS_MAX}.")));
     }

@@ -5,15 +5,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{ListBatchOperationsR
 
 use crate::jobs::batch;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ListBatchOperationsRequest,
 ) -> Result<ListBatchOperationsResponse> {
-    edge.check_batches(&request.namespace)?;
-    let page = edge
+    frontend.check_batches(&request.namespace)?;
+    let page = frontend
         .list_by_query(&call, &request.namespace, batch::ALL_JOBS, request.page_size, &request.next_page_token)
         .await?;
     let told = page.executions.into_iter().map(|job| BatchOperationInfo {

@@ -9,16 +9,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::query::{Check, Condition, Filter, Value};
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, listing};
+use crate::frontend::{Frontend, Result, listing};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ListClosedWorkflowExecutionsRequest,
 ) -> Result<ListClosedWorkflowExecutionsResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     if request.filters.is_some() {
-        edge.check_filtered_lists(&request.namespace)?;
+        frontend.check_filtered_lists(&request.namespace)?;
     }
     let status = |status: Status| listing::test("ExecutionStatus", Check::Equal(Value::Status(status)));
     let mut conditions = vec![Condition::Not(Box::new(status(Status::Running)))];
@@ -40,6 +40,6 @@ pub async fn handle(
         },
     }
     let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
-    let page = edge.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;
+    let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;
     Ok(ListClosedWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
 }

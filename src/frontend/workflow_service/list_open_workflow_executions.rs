@@ -8,16 +8,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::query::{Check, Filter, Value};
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, listing};
+use crate::frontend::{Frontend, Result, listing};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ListOpenWorkflowExecutionsRequest,
 ) -> Result<ListOpenWorkflowExecutionsResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     if request.filters.is_some() {
-        edge.check_filtered_lists(&request.namespace)?;
+        frontend.check_filtered_lists(&request.namespace)?;
     }
     let running = Check::Equal(Value::Status(WorkflowExecutionStatus::Running));
     let mut conditions = vec![listing::test("ExecutionStatus", running)];
@@ -27,6 +27,6 @@ pub async fn handle(
         Filters::TypeFilter(workflow_type) => listing::equals("WorkflowType", &workflow_type.name),
     }));
     let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
-    let page = edge.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;
+    let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;
     Ok(ListOpenWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
 }

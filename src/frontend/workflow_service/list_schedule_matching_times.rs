@@ -6,15 +6,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ListScheduleMatchingTimesRequest,
 ) -> Result<ListScheduleMatchingTimesResponse> {
-    let (_, entity) = edge.schedule(&request.namespace, &request.schedule_id)?;
-    match edge.cluster().call(&entity, input::Kind::ScheduleMatchingTimes(request), call.answer_by()).await? {
+    let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
+    match frontend.cluster().call(&entity, input::Kind::ScheduleMatchingTimes(request), call.answer_by()).await? {
         reply::Kind::ScheduleMatchingTimes(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

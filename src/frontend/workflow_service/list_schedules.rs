@@ -3,14 +3,14 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListSchedulesRequest, ListSchedulesResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, schedules};
+use crate::frontend::{Frontend, Result, schedules};
 
-pub async fn handle(edge: Edge, call: Call, request: ListSchedulesRequest) -> Result<ListSchedulesResponse> {
-    edge.check_schedules(&request.namespace)?;
-    edge.check_filtered_lists(&request.namespace)?;
+pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesRequest) -> Result<ListSchedulesResponse> {
+    frontend.check_schedules(&request.namespace)?;
+    frontend.check_filtered_lists(&request.namespace)?;
     let query = schedules::query(&request.query)?;
     let (namespace, size) = (&request.namespace, request.maximum_page_size);
-    let page = edge.list_by_query(&call, namespace, &query, size, &request.next_page_token).await?;
+    let page = frontend.list_by_query(&call, namespace, &query, size, &request.next_page_token).await?;
     let schedules = page.executions.into_iter().map(schedules::list_entry).collect();
     Ok(ListSchedulesResponse { schedules, next_page_token: page.next_page_token })
 }

@@ -6,17 +6,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     _: Call,
     request: ListTaskQueuePartitionsRequest,
 ) -> Result<ListTaskQueuePartitionsResponse> {
-    edge.namespace(&request.namespace)?;
-    let queue = check::task_queue(request.task_queue.as_ref(), &edge.cluster().settings().core)?;
+    frontend.namespace(&request.namespace)?;
+    let queue = check::task_queue(request.task_queue.as_ref(), &frontend.cluster().settings().core)?;
     let whole =
-        vec![TaskQueuePartitionMetadata { key: queue.name, owner_host_name: edge.cluster().node().name.clone() }];
+        vec![TaskQueuePartitionMetadata { key: queue.name, owner_host_name: frontend.cluster().node().name.clone() }];
     Ok(ListTaskQueuePartitionsResponse {
         activity_task_queue_partitions: whole.clone(),
         workflow_task_queue_partitions: whole,

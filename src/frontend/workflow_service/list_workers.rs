@@ -6,13 +6,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkersRequest, 
 use prost::Message;
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, workers};
+use crate::frontend::{Frontend, Result, workers};
 use crate::shard::rows_in_page;
 use crate::token::NamePageToken;
 
-pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let tokens = edge.cluster().tokens();
+pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    let tokens = frontend.cluster().tokens();
     let after = if request.next_page_token.is_empty() {
         None
     } else {
@@ -20,7 +20,7 @@ pub async fn handle(edge: Edge, _: Call, request: ListWorkersRequest) -> Result<
         let token = opened.filter(|token| token.namespace_id == namespace.record.id);
         Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
     };
-    let all = edge.cluster().worker_heartbeats(&namespace.record.id).await?;
+    let all = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
     let mut matching = workers::matching(&request.query, all)?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {

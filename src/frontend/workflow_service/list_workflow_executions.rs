@@ -5,14 +5,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ListWorkflowExecutionsRequest,
 ) -> Result<ListWorkflowExecutionsResponse> {
     let (namespace, query) = (&request.namespace, &request.query);
-    let page = edge.list_by_query(&call, namespace, query, request.page_size, &request.next_page_token).await?;
+    let page = frontend.list_by_query(&call, namespace, query, request.page_size, &request.next_page_token).await?;
     Ok(ListWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
 }

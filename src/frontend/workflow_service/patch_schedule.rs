@@ -4,12 +4,12 @@ use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{PatchScheduleRequest, PatchScheduleResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
-pub async fn handle(edge: Edge, call: Call, request: PatchScheduleRequest) -> Result<PatchScheduleResponse> {
-    let (_, entity) = edge.schedule(&request.namespace, &request.schedule_id)?;
-    edge.check_request_id(&request.request_id)?;
-    match edge.cluster().call(&entity, input::Kind::PatchSchedule(request), call.answer_by()).await? {
+pub async fn handle(frontend: Frontend, call: Call, request: PatchScheduleRequest) -> Result<PatchScheduleResponse> {
+    let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
+    frontend.check_request_id(&request.request_id)?;
+    match frontend.cluster().call(&entity, input::Kind::PatchSchedule(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(PatchScheduleResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,15 +6,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: PauseActivityExecutionRequest,
 ) -> Result<PauseActivityExecutionResponse> {
     let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
+    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
     let wanted = PauseActivityRequest {
         execution: Some(execution),
         activity: Some(pause_activity_request::Activity::Id(request.activity_id)),
@@ -22,7 +22,7 @@ pub async fn handle(
         reason: request.reason,
         ..PauseActivityRequest::default()
     };
-    match edge.cluster().call(&entity, input::Kind::PauseActivity(wanted), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::PauseActivity(wanted), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(PauseActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

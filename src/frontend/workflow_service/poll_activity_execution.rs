@@ -9,15 +9,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, activities};
+use crate::frontend::{Frontend, Result, activities};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: PollActivityExecutionRequest,
 ) -> Result<PollActivityExecutionResponse> {
-    edge.check_standalone_activities(&request.namespace)?;
-    let namespace = edge.namespace(&request.namespace)?;
+    frontend.check_standalone_activities(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     let entity = activities::entity(&namespace.record, &request.activity_id);
     let mut describe = DescribeActivityExecutionRequest {
         activity_id: request.activity_id,
@@ -26,12 +26,12 @@ pub async fn handle(
         ..DescribeActivityExecutionRequest::default()
     };
     // Says what is wrong with the request, and which run is meant from now on.
-    let now = edge.describe_standalone(&entity, describe.clone(), call.answer_by()).await?;
+    let now = frontend.describe_standalone(&entity, describe.clone(), call.answer_by()).await?;
     if now.outcome.is_some() {
         return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome });
     }
-    let _place = edge.wait_in(&request.namespace)?;
-    let end = match edge.await_change(&entity, &now.run_id, i64::MAX, &call).await {
+    let _place = frontend.wait_in(&request.namespace)?;
+    let end = match frontend.await_change(&entity, &now.run_id, i64::MAX, &call).await {
         Err(gone) if gone.code == code::NOT_FOUND => return Ok(deleted(now.run_id)),
         end => end?,
     };
@@ -39,7 +39,7 @@ pub async fn handle(
         return Ok(PollActivityExecutionResponse::default());
     }
     describe.run_id = now.run_id;
-    let closed = edge.describe_standalone(&entity, describe, call.answer_by()).await?;
+    let closed = frontend.describe_standalone(&entity, describe, call.answer_by()).await?;
     Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome })
 }
 

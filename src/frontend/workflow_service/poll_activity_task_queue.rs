@@ -7,14 +7,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::config::TaskType;
 use crate::frontend::call::Call;
 use crate::frontend::poll::Polled;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: PollActivityTaskQueueRequest,
 ) -> Result<PollActivityTaskQueueResponse> {
-    let waiting = edge.accept_poll(
+    let waiting = frontend.accept_poll(
         &call,
         Polled {
             task_type: TaskType::Activity,
@@ -27,6 +27,6 @@ pub async fn handle(
             tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
         },
     )?;
-    let task = edge.cluster().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
+    let task = frontend.cluster().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -6,10 +6,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRe
 use crate::config::TaskType;
 use crate::frontend::call::Call;
 use crate::frontend::poll::Polled;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
-pub async fn handle(edge: Edge, call: Call, request: PollNexusTaskQueueRequest) -> Result<PollNexusTaskQueueResponse> {
-    let waiting = edge.accept_poll(
+pub async fn handle(frontend: Frontend, call: Call, request: PollNexusTaskQueueRequest) -> Result<PollNexusTaskQueueResponse> {
+    let waiting = frontend.accept_poll(
         &call,
         Polled {
             task_type: TaskType::Nexus,
@@ -24,7 +24,7 @@ pub async fn handle(edge: Edge, call: Call, request: PollNexusTaskQueueRequest) 
     )?;
     let namespace = &waiting.namespace.record;
     // The poll does not depend on it.
-    drop(edge.note_workers(namespace, request.worker_heartbeat));
-    edge.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
+    drop(frontend.note_workers(namespace, request.worker_heartbeat));
+    frontend.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
     Ok(PollNexusTaskQueueResponse::default())
 }

@@ -8,21 +8,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::no_wait;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: PollWorkflowExecutionUpdateRequest,
 ) -> Result<PollWorkflowExecutionUpdateResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    edge.check_updates(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    frontend.check_updates(&request.namespace)?;
     let Some(reference) = &request.update_ref else {
         return Err(reply::invalid_argument("UpdateRef is not set on request."));
     };
-    let execution = check::execution(reference.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
+    let execution = check::execution(reference.workflow_execution.as_ref(), &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let _place = edge.wait_in(&request.namespace)?;
-    let poll = |request| edge.cluster().poll_update(&entity, request, call.answer_by());
-    edge.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
+    let _place = frontend.wait_in(&request.namespace)?;
+    let poll = |request| frontend.cluster().poll_update(&entity, request, call.answer_by());
+    frontend.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

@@ -8,14 +8,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::config::TaskType;
 use crate::frontend::call::Call;
 use crate::frontend::poll::Polled;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: PollWorkflowTaskQueueRequest,
 ) -> Result<PollWorkflowTaskQueueResponse> {
-    let waiting = edge.accept_poll(
+    let waiting = frontend.accept_poll(
         &call,
         Polled {
             task_type: TaskType::Workflow,
@@ -33,6 +33,6 @@ pub async fn handle(
         let message = format!("Binary {} already marked as bad deployment.", request.binary_checksum);
         return Err(reply::invalid_argument(message));
     }
-    let task = edge.cluster().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
+    let task = frontend.cluster().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

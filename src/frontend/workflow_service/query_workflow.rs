@@ -6,12 +6,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
-pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    edge.check_queries(&request.namespace)?;
-    let settings = edge.cluster().settings_of(&request.namespace);
+pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    frontend.check_queries(&request.namespace)?;
+    let settings = frontend.cluster().settings_of(&request.namespace);
     let limits = &settings.core;
     let execution = check::execution(request.execution.as_ref(), limits)?;
     let query = request.query.as_ref().ok_or_else(|| invalid_argument("WorkflowQuery is not set on request."))?;
@@ -22,9 +22,9 @@ pub async fn handle(edge: Edge, call: Call, request: QueryWorkflowRequest) -> Re
         return Err(invalid_argument(validate::BLOB_TOO_LARGE));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let _place = edge.wait_in(&request.namespace)?;
-    let query = edge.cluster().query(&entity, request, call.answer_by());
-    let answer = edge.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
+    let _place = frontend.wait_in(&request.namespace)?;
+    let query = frontend.cluster().query(&entity, request, call.answer_by());
+    let answer = frontend.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
     answer.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),
         _ => rejection,

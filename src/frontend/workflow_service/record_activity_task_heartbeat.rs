@@ -6,20 +6,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RecordActivityTaskHeartbeatRequest,
 ) -> Result<RecordActivityTaskHeartbeatResponse> {
-    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
+    let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
     let input = input::Kind::HeartbeatActivity(HeartbeatActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Heartbeat(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

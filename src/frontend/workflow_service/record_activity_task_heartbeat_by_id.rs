@@ -6,21 +6,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RecordActivityTaskHeartbeatByIdRequest,
 ) -> Result<RecordActivityTaskHeartbeatByIdResponse> {
     let (entity, activity) =
-        edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     let input = input::Kind::HeartbeatActivity(HeartbeatActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Heartbeat(response) => Ok(RecordActivityTaskHeartbeatByIdResponse {
             cancel_requested: response.cancel_requested,
             activity_paused: response.activity_paused,

@@ -5,14 +5,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     _: Call,
     request: RecordWorkerHeartbeatRequest,
 ) -> Result<RecordWorkerHeartbeatResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    edge.note_workers(&namespace.record, request.worker_heartbeat)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    frontend.note_workers(&namespace.record, request.worker_heartbeat)?;
     Ok(RecordWorkerHeartbeatResponse {})
 }

@@ -8,32 +8,32 @@ use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState}
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, RegisterNamespaceResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors, namespaces};
+use crate::frontend::{Frontend, Result, errors, namespaces};
 
-pub async fn handle(edge: Edge, call: Call, request: RegisterNamespaceRequest) -> Result<RegisterNamespaceResponse> {
-    namespaces::check_name(&request.namespace, &edge.cluster().settings().core)?;
+pub async fn handle(frontend: Frontend, call: Call, request: RegisterNamespaceRequest) -> Result<RegisterNamespaceResponse> {
+    namespaces::check_name(&request.namespace, &frontend.cluster().settings().core)?;
     if request.is_global_namespace {
         return Err(reply::invalid_argument("Cannot register global namespace when not enabled"));
     }
     let retention =
-        namespaces::check_retention(request.workflow_execution_retention_period, &edge.cluster().settings())?;
-    if edge.cluster().meta().namespace(&request.namespace).is_some() {
+        namespaces::check_retention(request.workflow_execution_retention_period, &frontend.cluster().settings())?;
+    if frontend.cluster().meta().namespace(&request.namespace).is_some() {
         return Err(errors::namespace_already_exists(&request.namespace));
     }
     namespaces::check_clusters(&request.active_cluster_name, &request.clusters)?;
     let namespace = record::Namespace {
-        id: edge.cluster().new_id(),
+        id: frontend.cluster().new_id(),
         name: request.namespace,
         state: NamespaceState::Registered.into(),
         description: request.description,
         owner_email: request.owner_email,
         data: request.data,
         retention: Some(retention),
-        created: Some(timestamp(edge.cluster().wall())),
+        created: Some(timestamp(frontend.cluster().wall())),
         history_archival_state: ArchivalState::Disabled.into(),
         visibility_archival_state: ArchivalState::Disabled.into(),
         ..record::Namespace::default()
     };
-    edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+    frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     Ok(RegisterNamespaceResponse {})
 }

@@ -6,20 +6,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, activities, errors};
+use crate::frontend::{Frontend, Result, activities, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     mut request: RequestCancelActivityExecutionRequest,
 ) -> Result<RequestCancelActivityExecutionResponse> {
-    edge.check_standalone_activities(&request.namespace)?;
-    let namespace = edge.namespace(&request.namespace)?;
+    frontend.check_standalone_activities(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     if request.request_id.is_empty() {
-        request.request_id = edge.cluster().new_id();
+        request.request_id = frontend.cluster().new_id();
     }
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    match edge.cluster().call(&entity, input::Kind::CancelStandalone(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::CancelStandalone(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RequestCancelActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -5,13 +5,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{ResetActivityRequest
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
-pub async fn handle(edge: Edge, call: Call, mut request: ResetActivityRequest) -> Result<ResetActivityResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &edge.cluster().settings().core)?;
+pub async fn handle(frontend: Frontend, call: Call, mut request: ResetActivityRequest) -> Result<ResetActivityResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
+    let execution = check::operated(&mut request.execution, &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&entity, input::Kind::ResetActivity(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::ResetActivity(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(ResetActivityResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,15 +6,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ResetActivityExecutionRequest,
 ) -> Result<ResetActivityExecutionResponse> {
     let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
+    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
     let wanted = ResetActivityRequest {
         execution: Some(execution),
         activity: Some(reset_activity_request::Activity::Id(request.activity_id)),
@@ -25,7 +25,7 @@ pub async fn handle(
         reset_heartbeat: request.reset_heartbeat,
         ..ResetActivityRequest::default()
     };
-    match edge.cluster().call(&entity, input::Kind::ResetActivity(wanted), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::ResetActivity(wanted), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(ResetActivityExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -9,15 +9,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: ResetWorkflowExecutionRequest,
 ) -> Result<ResetWorkflowExecutionResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let settings = edge.cluster().settings();
+    let namespace = frontend.namespace(&request.namespace)?;
+    let settings = frontend.cluster().settings();
     let limits = &settings.core;
     if request.request_id.is_empty() {
         return Err(reply::invalid_argument("RequestId is not set on request."));
@@ -30,5 +30,5 @@ pub async fn handle(
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    edge.cluster().reset_workflow(&entity, request, call.answer_by()).await
+    frontend.cluster().reset_workflow(&entity, request, call.answer_by()).await
 }

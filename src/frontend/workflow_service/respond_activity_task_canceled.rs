@@ -6,21 +6,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RespondActivityTaskCanceledRequest,
 ) -> Result<RespondActivityTaskCanceledResponse> {
-    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
-    check::identity(&request.identity, &edge.cluster().settings().core)?;
+    let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
+    check::identity(&request.identity, &frontend.cluster().settings().core)?;
     let input = input::Kind::CancelActivity(CancelActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RespondActivityTaskCanceledResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,22 +6,22 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RespondActivityTaskCanceledByIdRequest,
 ) -> Result<RespondActivityTaskCanceledByIdResponse> {
     let (entity, activity) =
-        edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
-    check::identity(&request.identity, &edge.cluster().settings().core)?;
+        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+    check::identity(&request.identity, &frontend.cluster().settings().core)?;
     let input = input::Kind::CancelActivity(CancelActivity {
         activity: Some(activity),
         details: request.details,
         identity: request.identity,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(RespondActivityTaskCanceledByIdResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -7,22 +7,22 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_storage::planted::{self, Bug};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RespondActivityTaskCompletedRequest,
 ) -> Result<RespondActivityTaskCompletedResponse> {
-    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
-    check::identity(&request.identity, &edge.cluster().settings().core)?;
+    let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
+    check::identity(&request.identity, &frontend.cluster().settings().core)?;
     let input = input::Kind::CompleteActivity(CompleteActivity {
         activity: Some(activity),
         result: request.result,
         identity: request.identity,
         worker_version: request.worker_version,
     });
-    let answer = edge.cluster().call(&entity, input, call.answer_by()).await;
+    let answer = frontend.cluster().call(&entity, input, call.answer_by()).await;
     if planted::has(Bug::DoubleCompletion) && answer.is_err() {
         return Ok(RespondActivityTaskCompletedResponse {});
     }

@@ -6,15 +6,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RespondActivityTaskFailedRequest,
 ) -> Result<RespondActivityTaskFailedResponse> {
-    let (entity, activity) = edge.activity_by_token(&request.task_token, &request.namespace)?;
-    check::identity(&request.identity, &edge.cluster().settings().core)?;
+    let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
+    check::identity(&request.identity, &frontend.cluster().settings().core)?;
     let input = input::Kind::FailActivity(FailActivity {
         activity: Some(activity),
         failure: request.failure,
@@ -22,7 +22,7 @@ pub async fn handle(
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: request.worker_version,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::ActivityFailed(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

@@ -6,16 +6,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: RespondActivityTaskFailedByIdRequest,
 ) -> Result<RespondActivityTaskFailedByIdResponse> {
     let (entity, activity) =
-        edge.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
-    check::identity(&request.identity, &edge.cluster().settings().core)?;
+        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+    check::identity(&request.identity, &frontend.cluster().settings().core)?;
     let input = input::Kind::FailActivity(FailActivity {
         activity: Some(activity),
         failure: request.failure,
@@ -23,7 +23,7 @@ pub async fn handle(
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: None,
     });
-    match edge.cluster().call(&entity, input, call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
         reply::Kind::ActivityFailed(response) => {
             Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
         }

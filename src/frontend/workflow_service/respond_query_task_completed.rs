@@ -8,16 +8,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     mut request: RespondQueryTaskCompletedRequest,
 ) -> Result<RespondQueryTaskCompletedResponse> {
-    let token: QueryTaskToken = edge.open_task(&request.task_token, &request.namespace)?;
-    let namespace = edge.token_namespace(&token.namespace_id, &request.namespace)?;
-    let settings = edge.cluster().settings_of(&namespace.record.name);
+    let token: QueryTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
+    let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
+    let settings = frontend.cluster().settings_of(&namespace.record.name);
     if !validate::payloads_fit(request.query_result.as_ref(), &settings.core) {
         request = RespondQueryTaskCompletedRequest {
             completed_type: QueryResultType::Failed.into(),
@@ -25,6 +25,6 @@ pub async fn handle(
             ..RespondQueryTaskCompletedRequest::default()
         };
     }
-    edge.cluster().respond_query(token, request, call.answer_by()).await?;
+    frontend.cluster().respond_query(token, request, call.answer_by()).await?;
     Ok(RespondQueryTaskCompletedResponse {})
 }

@@ -4,19 +4,19 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{ShutdownWorkerReques
 
 use crate::frontend::call::Call;
 use crate::frontend::poll::check_worker_names;
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
-pub async fn handle(edge: Edge, _: Call, mut request: ShutdownWorkerRequest) -> Result<ShutdownWorkerResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+pub async fn handle(frontend: Frontend, _: Call, mut request: ShutdownWorkerRequest) -> Result<ShutdownWorkerResponse> {
+    let namespace = frontend.namespace(&request.namespace)?;
     // The shutdown does not depend on it.
-    drop(edge.note_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect()));
+    drop(frontend.note_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect()));
     let names = [&request.worker_instance_key, &request.task_queue, &request.sticky_task_queue, &request.identity];
-    check_worker_names(names.iter().map(|name| name.len()).sum(), &edge.cluster().settings().core)?;
+    check_worker_names(names.iter().map(|name| name.len()).sum(), &frontend.cluster().settings().core)?;
     // Workers that are not told that their polls end do it themselves. Some go on with their sticky queue for a while
     // first, so that the workflows that they have come to an end.
-    if !edge.cluster().settings_of(&request.namespace).edge.polls_end_at_shutdown {
+    if !frontend.cluster().settings_of(&request.namespace).frontend.polls_end_at_shutdown {
         request.worker_instance_key.clear();
     }
-    edge.cluster().shutdown_worker(&namespace.record.id, request).await;
+    frontend.cluster().shutdown_worker(&namespace.record.id, request).await;
     Ok(ShutdownWorkerResponse {})
 }

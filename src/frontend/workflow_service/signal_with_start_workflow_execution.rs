@@ -8,24 +8,24 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     mut request: SignalWithStartWorkflowExecutionRequest,
 ) -> Result<SignalWithStartWorkflowExecutionResponse> {
-    let namespace = edge.open_namespace(&request.namespace)?;
-    let start = edge.admit_start(&request.namespace, &call).await?;
-    check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
+    let namespace = frontend.open_namespace(&request.namespace)?;
+    let start = frontend.admit_start(&request.namespace, &call).await?;
+    check::workflow_id(&request.workflow_id, &frontend.cluster().settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
     if request.request_id.is_empty() {
-        request.request_id = edge.cluster().new_id();
+        request.request_id = frontend.cluster().new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
     let input = input::Kind::SignalWithStart(request.into());
-    match Start::finish(start, edge.cluster().call(&entity, input, call.answer_by()).await)? {
+    match Start::finish(start, frontend.cluster().call(&entity, input, call.answer_by()).await)? {
         reply::Kind::SignalWithStart(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

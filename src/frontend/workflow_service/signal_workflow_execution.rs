@@ -7,21 +7,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     mut request: SignalWorkflowExecutionRequest,
 ) -> Result<SignalWorkflowExecutionResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let execution = check::execution(request.workflow_execution.as_ref(), &edge.cluster().settings().core)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     // Without one, a signal whose answer was lost could not be sent again.
     if request.request_id.is_empty() {
-        request.request_id = edge.cluster().new_id();
+        request.request_id = frontend.cluster().new_id();
     }
-    match edge.cluster().call(&entity, input::Kind::Signal(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::Signal(request), call.answer_by()).await? {
         reply::Kind::Signal(response) => Ok(response),
         reply::Kind::Done(_) => Ok(SignalWorkflowExecutionResponse::default()),
         _ => Err(errors::unexpected_reply()),

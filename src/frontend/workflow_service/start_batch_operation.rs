@@ -7,27 +7,27 @@ use crate::jobs::batch;
 use crate::query::{self, FilterError, Query};
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 use crate::memory;
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: StartBatchOperationRequest,
 ) -> Result<StartBatchOperationResponse> {
-    let cluster = edge.cluster();
+    let cluster = frontend.cluster();
     let settings = cluster.settings_of(&request.namespace);
     let limits = &settings.core;
-    let namespace = edge.namespace(&request.namespace)?;
-    edge.check_batches(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    frontend.check_batches(&request.namespace)?;
     batch::check(&request)?;
-    let most = settings.edge.batch_executions_max;
+    let most = settings.frontend.batch_executions_max;
     if request.executions.len() > most {
         return Err(invalid_argument(format!("a batch names at most {most} executions: use a query")));
     }
     check_query(&request.visibility_query)?;
     check::workflow_id(&request.job_id, limits)?;
-    let open = edge.count_by_query(&call, &request.namespace, batch::OPEN_JOBS).await?.count;
+    let open = frontend.count_by_query(&call, &request.namespace, batch::OPEN_JOBS).await?.count;
     if open >= limits.batch_jobs_max {
         return Err(errors::too_many_batches());
     }

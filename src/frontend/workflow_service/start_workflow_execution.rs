@@ -7,24 +7,24 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     mut request: StartWorkflowExecutionRequest,
 ) -> Result<StartWorkflowExecutionResponse> {
-    let namespace = edge.open_namespace(&request.namespace)?;
-    let start = edge.admit_start(&request.namespace, &call).await?;
-    check::workflow_id(&request.workflow_id, &edge.cluster().settings().core)?;
+    let namespace = frontend.open_namespace(&request.namespace)?;
+    let start = frontend.admit_start(&request.namespace, &call).await?;
+    check::workflow_id(&request.workflow_id, &frontend.cluster().settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
-    if !edge.cluster().settings_of(&request.namespace).edge.eager_start {
+    if !frontend.cluster().settings_of(&request.namespace).frontend.eager_start {
         request.request_eager_execution = false;
     }
     if request.request_id.is_empty() {
-        request.request_id = edge.cluster().new_id();
+        request.request_id = frontend.cluster().new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    Start::finish(start, edge.cluster().start_workflow(&entity, request, call.answer_by()).await)
+    Start::finish(start, frontend.cluster().start_workflow(&entity, request, call.answer_by()).await)
 }

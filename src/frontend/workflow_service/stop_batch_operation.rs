@@ -8,14 +8,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::terminate_workflow_execution;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, batches};
+use crate::frontend::{Frontend, Result, batches};
 
-pub async fn handle(edge: Edge, call: Call, request: StopBatchOperationRequest) -> Result<StopBatchOperationResponse> {
+pub async fn handle(frontend: Frontend, call: Call, request: StopBatchOperationRequest) -> Result<StopBatchOperationResponse> {
     batches::check_request(&request.job_id, &request.namespace)?;
     if request.reason.is_empty() {
         return Err(invalid_argument("Reason is not set on request."));
     }
-    edge.check_batches(&request.namespace)?;
+    frontend.check_batches(&request.namespace)?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: request.namespace,
         workflow_execution: Some(WorkflowExecution { workflow_id: request.job_id, run_id: String::new() }),
@@ -23,6 +23,6 @@ pub async fn handle(edge: Edge, call: Call, request: StopBatchOperationRequest) 
         identity: request.identity,
         ..TerminateWorkflowExecutionRequest::default()
     };
-    terminate_workflow_execution::handle(edge, call, terminate).await?;
+    terminate_workflow_execution::handle(frontend, call, terminate).await?;
     Ok(StopBatchOperationResponse {})
 }

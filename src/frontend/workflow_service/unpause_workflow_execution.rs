@@ -7,17 +7,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UnpauseWorkflowExecutionRequest,
 ) -> Result<UnpauseWorkflowExecutionResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    check::changed_run(&request.workflow_id, &request.run_id, &edge.cluster().settings().core)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    check::changed_run(&request.workflow_id, &request.run_id, &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    match edge.cluster().call(&entity, input::Kind::UnpauseWorkflow(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::UnpauseWorkflow(request), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(UnpauseWorkflowExecutionResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -7,15 +7,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors};
+use crate::frontend::{Frontend, Result, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UpdateActivityExecutionOptionsRequest,
 ) -> Result<UpdateActivityExecutionOptionsResponse> {
     let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = edge.operated(named.0, named.1, named.2, named.3)?;
+    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
     let wanted = UpdateActivityOptionsRequest {
         execution: Some(execution),
         activity: Some(update_activity_options_request::Activity::Id(request.activity_id)),
@@ -25,7 +25,7 @@ pub async fn handle(
         restore_original: request.restore_original,
         ..UpdateActivityOptionsRequest::default()
     };
-    match edge.cluster().call(&entity, input::Kind::UpdateActivityOptions(wanted), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::UpdateActivityOptions(wanted), call.answer_by()).await? {
         reply::Kind::ActivityOptions(response) => {
             Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
         }

@@ -9,16 +9,16 @@ use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNam
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateNamespaceResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, errors, namespaces, search_attributes};
+use crate::frontend::{Frontend, Result, errors, namespaces, search_attributes};
 
-pub async fn handle(edge: Edge, call: Call, request: UpdateNamespaceRequest) -> Result<UpdateNamespaceResponse> {
-    let before = &edge.namespace(&request.namespace)?.record;
+pub async fn handle(frontend: Frontend, call: Call, request: UpdateNamespaceRequest) -> Result<UpdateNamespaceResponse> {
+    let before = &frontend.namespace(&request.namespace)?.record;
     let mut namespace = before.clone();
     if let Some(info) = request.update_info.clone() {
         update_info(&mut namespace, info)?;
     }
     if let Some(config) = request.config.clone() {
-        update_config(&mut namespace, config, &edge)?;
+        update_config(&mut namespace, config, &frontend)?;
     }
     let bad_binary = &request.delete_bad_binary;
     if !bad_binary.is_empty() && namespace.bad_binaries.remove(bad_binary).is_none() {
@@ -26,10 +26,10 @@ pub async fn handle(edge: Edge, call: Call, request: UpdateNamespaceRequest) -> 
     }
     check_replication(before, &request)?;
     if namespace != *before {
-        let call = edge.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
+        let call = frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
         namespace = call.await?.namespace.ok_or_else(errors::unexpected_reply)?;
     }
-    let described = edge.describe_namespace(&namespace);
+    let described = frontend.describe_namespace(&namespace);
     Ok(UpdateNamespaceResponse {
         namespace_info: described.namespace_info,
         config: described.config,
@@ -80,17 +80,17 @@ fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo) -> 
     }
 }
 
-fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, edge: &Edge) -> Result<()> {
-    let settings = edge.cluster().settings_of(&namespace.name);
+fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, frontend: &Frontend) -> Result<()> {
+    let settings = frontend.cluster().settings_of(&namespace.name);
     if config.workflow_execution_retention_ttl.is_some() {
         namespace.retention = Some(namespaces::check_retention(config.workflow_execution_retention_ttl, &settings)?);
     }
     if let Some(bad) = config.bad_binaries {
-        let created = Some(timestamp(edge.cluster().wall()));
+        let created = Some(timestamp(frontend.cluster().wall()));
         namespace.bad_binaries.extend(bad.binaries.into_iter().map(|(checksum, binary)| {
             (checksum, record::BadBinary { reason: binary.reason, operator: binary.operator, created })
         }));
-        let most = settings.edge.bad_binaries_max;
+        let most = settings.frontend.bad_binaries_max;
         if namespace.bad_binaries.len() > most {
             let message = format!("Total resetBinaries cannot exceed the max limit: {most}");
             return Err(reply::invalid_argument(message));

@@ -4,14 +4,14 @@ use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check, errors, schedules};
+use crate::frontend::{Frontend, Result, check, errors, schedules};
 
-pub async fn handle(edge: Edge, call: Call, mut request: UpdateScheduleRequest) -> Result<UpdateScheduleResponse> {
-    let (namespace, entity) = edge.schedule(&request.namespace, &request.schedule_id)?;
-    edge.check_request_id(&request.request_id)?;
+pub async fn handle(frontend: Frontend, call: Call, mut request: UpdateScheduleRequest) -> Result<UpdateScheduleResponse> {
+    let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
+    frontend.check_request_id(&request.request_id)?;
     check::note_types(request.search_attributes.as_mut(), &namespace);
     schedules::note_types(request.schedule.as_mut(), &namespace);
-    match edge.cluster().call(&entity, input::Kind::UpdateSchedule(request.into()), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::UpdateSchedule(request.into()), call.answer_by()).await? {
         reply::Kind::Done(_) => Ok(UpdateScheduleResponse {}),
         _ => Err(errors::unexpected_reply()),
     }

@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use super::describe_task_queue::kind_of;
 use crate::config::TaskType;
 use crate::frontend::call::Call;
-use crate::frontend::{Edge, Result, check};
+use crate::frontend::{Frontend, Result, check};
 
 /// Bytes of the reason for a limit.
 const REASON_MAX: usize = 1_000;
@@ -20,19 +20,19 @@ const REASON_MAX: usize = 1_000;
 const KEY_MAX: usize = 64;
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UpdateTaskQueueConfigRequest,
 ) -> Result<UpdateTaskQueueConfigResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     let task_type = match request.task_queue_type() {
         TaskQueueType::Workflow | TaskQueueType::Unspecified => TaskType::Workflow,
         TaskQueueType::Activity => TaskType::Activity,
         TaskQueueType::Nexus => TaskType::Nexus,
     };
-    let settings = edge.cluster().parts().dynamic.of_queue(&request.namespace, &request.task_queue, task_type);
+    let settings = frontend.cluster().parts().dynamic.of_queue(&request.namespace, &request.task_queue, task_type);
     let limits = &settings.core;
-    let overrides_max = settings.edge.weight_overrides_max;
+    let overrides_max = settings.frontend.weight_overrides_max;
     checked(&request, limits.id_bytes_max, overrides_max)?;
     let name = TaskQueue { name: request.task_queue.clone(), ..TaskQueue::default() };
     let queue = QueueKey {
@@ -42,7 +42,7 @@ pub async fn handle(
     };
     let update =
         UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: Some(overrides_max as u64) };
-    let reply = edge.cluster().meta_call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
+    let reply = frontend.cluster().meta_call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
     Ok(UpdateTaskQueueConfigResponse { config: reply.queue_config })
 }
 

@@ -7,17 +7,17 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{no_wait, prepared};
-use crate::frontend::{Edge, Result};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UpdateWorkflowExecutionRequest,
 ) -> Result<UpdateWorkflowExecutionResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
-    let (request, workflow_id) = prepared(&edge, request)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let (request, workflow_id) = prepared(&frontend, request)?;
     let entity = entity_id(&namespace.record, &workflow_id);
-    let _place = edge.wait_in(&request.namespace)?;
-    let update = |request| edge.cluster().update_workflow(&entity, request, call.answer_by());
-    edge.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
+    let _place = frontend.wait_in(&request.namespace)?;
+    let update = |request| frontend.cluster().update_workflow(&entity, request, call.answer_by());
+    frontend.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

@@ -8,21 +8,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Edge, Result, check, errors};
+use crate::frontend::{Frontend, Result, check, errors};
 
 pub async fn handle(
-    edge: Edge,
+    frontend: Frontend,
     call: Call,
     request: UpdateWorkflowExecutionOptionsRequest,
 ) -> Result<UpdateWorkflowExecutionOptionsResponse> {
-    let namespace = edge.namespace(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
     let execution = request.workflow_execution.clone().unwrap_or_default();
     if execution.workflow_id.is_empty() {
         return Err(invalid_argument("WorkflowId is not set on request."));
     }
-    check::changed_run(&execution.workflow_id, &execution.run_id, &edge.cluster().settings().core)?;
+    check::changed_run(&execution.workflow_id, &execution.run_id, &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match edge.cluster().call(&entity, input::Kind::UpdateWorkflowOptions(request), call.answer_by()).await? {
+    match frontend.cluster().call(&entity, input::Kind::UpdateWorkflowOptions(request), call.answer_by()).await? {
         reply::Kind::WorkflowOptions(response) => Ok(response),
         _ => Err(errors::unexpected_reply()),
     }

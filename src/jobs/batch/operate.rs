@@ -21,7 +21,7 @@ use super::progress::Target;
 use super::reset;
 use super::targets::Targets;
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge};
+use crate::frontend::{Call, Frontend};
 
 /// Why an operation failed.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl From<Rejection> for Failed {
 /// One job's operation, on whichever execution.
 pub struct Operator<'a> {
     /// Makes its calls on behalf of the job: see [`crate::routing::Cluster::for_batch_job`].
-    pub edge: &'a Edge,
+    pub frontend: &'a Frontend,
     /// Name of the job's own namespace, whatever the request says.
     pub namespace: &'a str,
     /// Run id of the job: with the execution's it makes request ids.
@@ -100,7 +100,7 @@ impl Operator<'_> {
         let Some(operation) = &self.request.operation else {
             return Err(Failed::Finally("the job has no operation".into()));
         };
-        let (edge, call, namespace) = (self.edge.clone(), Call::own(), self.namespace.to_owned());
+        let (frontend, call, namespace) = (self.frontend.clone(), Call::own(), self.namespace.to_owned());
         let workflow_execution = Some(execution.clone());
         match operation {
             Operation::TerminationOperation(operation) => {
@@ -112,7 +112,7 @@ impl Operator<'_> {
                     identity: operation.identity.clone(),
                     ..TerminateWorkflowExecutionRequest::default()
                 };
-                api::terminate_workflow_execution::handle(edge, call, terminate).await?;
+                api::terminate_workflow_execution::handle(frontend, call, terminate).await?;
             }
             Operation::CancellationOperation(operation) => {
                 let cancel = RequestCancelWorkflowExecutionRequest {
@@ -123,7 +123,7 @@ impl Operator<'_> {
                     reason: self.request.reason.clone(),
                     ..RequestCancelWorkflowExecutionRequest::default()
                 };
-                api::request_cancel_workflow_execution::handle(edge, call, cancel).await?;
+                api::request_cancel_workflow_execution::handle(frontend, call, cancel).await?;
             }
             Operation::SignalOperation(operation) => {
                 let signal = SignalWorkflowExecutionRequest {
@@ -136,11 +136,11 @@ impl Operator<'_> {
                     request_id: self.request_id(execution),
                     ..SignalWorkflowExecutionRequest::default()
                 };
-                api::signal_workflow_execution::handle(edge, call, signal).await?;
+                api::signal_workflow_execution::handle(frontend, call, signal).await?;
             }
             Operation::DeletionOperation(_) => {
                 let delete = DeleteWorkflowExecutionRequest { namespace, workflow_execution };
-                api::delete_workflow_execution::handle(edge, call, delete).await?;
+                api::delete_workflow_execution::handle(frontend, call, delete).await?;
             }
             Operation::ResetOperation(operation) => self.reset(operation, execution).await?,
             Operation::UpdateWorkflowOptionsOperation(operation) => {
@@ -151,18 +151,18 @@ impl Operator<'_> {
                     update_mask: operation.update_mask.clone(),
                     identity: operation.identity.clone(),
                 };
-                api::update_workflow_execution_options::handle(edge, call, update).await?;
+                api::update_workflow_execution_options::handle(frontend, call, update).await?;
             }
             Operation::UnpauseActivitiesOperation(operation) => {
-                api::unpause_activity::handle(edge, call, unpause(operation, namespace, workflow_execution)).await?;
+                api::unpause_activity::handle(frontend, call, unpause(operation, namespace, workflow_execution)).await?;
             }
             Operation::ResetActivitiesOperation(operation) => {
-                api::reset_activity::handle(edge, call, reset_activities(operation, namespace, workflow_execution))
+                api::reset_activity::handle(frontend, call, reset_activities(operation, namespace, workflow_execution))
                     .await?;
             }
             Operation::UpdateActivityOptionsOperation(operation) => {
                 let update = update_activities(operation, namespace, workflow_execution);
-                api::update_activity_options::handle(edge, call, update).await?;
+                api::update_activity_options::handle(frontend, call, update).await?;
             }
             _ => return Err(Failed::Finally("the operation is not supported".into())),
         }
@@ -170,7 +170,7 @@ impl Operator<'_> {
     }
 
     async fn reset(&self, operation: &BatchOperationReset, execution: &WorkflowExecution) -> Result<(), Failed> {
-        let point = reset::point(self.edge, self.namespace, operation, execution).await?;
+        let point = reset::point(self.frontend, self.namespace, operation, execution).await?;
         let (reapply_type, exclude) = match &operation.options {
             Some(options) => (options.reset_reapply_type, options.reset_reapply_exclude_types.clone()),
             None => (operation.reset_reapply_type, Vec::new()),
@@ -186,7 +186,7 @@ impl Operator<'_> {
             post_reset_operations: operation.post_reset_operations.clone(),
             identity: operation.identity.clone(),
         };
-        api::reset_workflow_execution::handle(self.edge.clone(), Call::own(), reset).await?;
+        api::reset_workflow_execution::handle(self.frontend.clone(), Call::own(), reset).await?;
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::operate::Failed;
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge, entity_id};
+use crate::frontend::{Call, Frontend, entity_id};
 
 /// A run, and the event to which it is reset.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ enum Which {
 /// # Errors
 /// There is none, or it could not be found out.
 pub async fn point(
-    edge: &Edge,
+    frontend: &Frontend,
     namespace: &str,
     operation: &BatchOperationReset,
     execution: &WorkflowExecution,
@@ -39,24 +39,24 @@ pub async fn point(
     // The point belongs to one run, which must not be replaced by the next before it is reset.
     let mut execution = execution.clone();
     if execution.run_id.is_empty() {
-        let entity = entity_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
+        let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
         let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-        execution.run_id = edge.cluster().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
+        execution.run_id = frontend.cluster().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
     }
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
     let event_id = match target {
-        Some(Some(Target::FirstWorkflowTask(()))) => task(edge, namespace, execution, Which::First).await?,
-        Some(Some(Target::LastWorkflowTask(()))) => task(edge, namespace, execution, Which::Last).await?,
+        Some(Some(Target::FirstWorkflowTask(()))) => task(frontend, namespace, execution, Which::First).await?,
+        Some(Some(Target::LastWorkflowTask(()))) => task(frontend, namespace, execution, Which::Last).await?,
         Some(Some(Target::WorkflowTaskId(event_id))) => event_id,
         Some(Some(Target::BuildId(build_id))) => {
             let current_run_only = operation.options.as_ref().is_some_and(|options| options.current_run_only);
-            return build(edge, namespace, execution, &build_id, current_run_only).await;
+            return build(frontend, namespace, execution, &build_id, current_run_only).await;
         }
         Some(None) => return Err(Failed::Finally("the reset has no target".into())),
         None => match operation.reset_type() {
-            ResetType::FirstWorkflowTask => task(edge, namespace, execution, Which::First).await?,
-            ResetType::LastWorkflowTask => task(edge, namespace, execution, Which::Last).await?,
+            ResetType::FirstWorkflowTask => task(frontend, namespace, execution, Which::First).await?,
+            ResetType::LastWorkflowTask => task(frontend, namespace, execution, Which::Last).await?,
             ResetType::Unspecified => return Err(Failed::Finally("the reset has no type".into())),
         },
     };
@@ -64,11 +64,11 @@ pub async fn point(
 }
 
 /// The first or last workflow task that completed; if none did, the one after the first scheduled event.
-async fn task(edge: &Edge, namespace: &str, execution: &WorkflowExecution, which: Which) -> Result<i64, Failed> {
+async fn task(frontend: &Frontend, namespace: &str, execution: &WorkflowExecution, which: Which) -> Result<i64, Failed> {
     const PAGE_EVENTS: u32 = 1_000;
-    let cluster = edge.cluster();
+    let cluster = frontend.cluster();
     let deadline = Call::own().answer_by();
-    let entity = entity_id(&edge.namespace(namespace)?.record, &execution.workflow_id);
+    let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
     let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
     let history = cluster.history_end(&entity, head, None, deadline).await?;
     let reverse = matches!(which, Which::Last);
@@ -103,7 +103,7 @@ async fn task(edge: &Edge, namespace: &str, execution: &WorkflowExecution, which
 
 /// The first workflow task that a build completed, in this run or one before it.
 async fn build(
-    edge: &Edge,
+    frontend: &Frontend,
     namespace: &str,
     execution: &WorkflowExecution,
     build_id: &str,
@@ -111,11 +111,11 @@ async fn build(
 ) -> Result<Point, Failed> {
     let describe =
         DescribeWorkflowExecutionRequest { namespace: namespace.to_owned(), execution: Some(execution.clone()) };
-    let described = api::describe_workflow_execution::handle(edge.clone(), Call::own(), describe).await?;
+    let described = api::describe_workflow_execution::handle(frontend.clone(), Call::own(), describe).await?;
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;
-    let expired = point.expire_time.as_ref().is_some_and(|time| stamp::nanos(time) < edge.cluster().wall());
+    let expired = point.expire_time.as_ref().is_some_and(|time| stamp::nanos(time) < frontend.cluster().wall());
     let refused = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {

@@ -19,7 +19,7 @@ use super::targets::Targets;
 use super::{job, request};
 use crate::query::Filter;
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge};
+use crate::frontend::{Call, Frontend};
 use crate::memory::{Tenant, weigh};
 
 /// How often progress is noted.
@@ -42,13 +42,13 @@ pub enum End {
 }
 
 /// Carries a job out, from where its last heartbeat says that it is.
-pub async fn run(edge: &Edge, namespace: &str, task: &PollActivityTaskQueueResponse) -> End {
+pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> End {
     let Some(request) = job::decoded(task.input.as_ref()) else { return End::Refused("the job has no input".into()) };
-    let settings = edge.cluster().settings_of(namespace);
+    let settings = frontend.cluster().settings_of(namespace);
     let limits = &settings.core;
     let asked = f64::from(request.max_operations_per_second);
     let most = f64::from(limits.batch_rps);
-    let entry = match edge.namespace(namespace) {
+    let entry = match frontend.namespace(namespace) {
         Ok(entry) => entry,
         Err(rejection) => return End::Failed(rejection),
     };
@@ -58,16 +58,16 @@ pub async fn run(edge: &Edge, namespace: &str, task: &PollActivityTaskQueueRespo
     };
     // The job was accepted, so this cannot be refused. The task holds the request too, encoded.
     let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
-    let _held = edge.cluster().parts().memory.pinned.charge(Tenant::of(&entry.record.id), held_bytes);
-    let targets = Targets { cluster: edge.cluster(), namespace_id: &entry.record.id, request: &request, filter };
+    let _held = frontend.cluster().parts().memory.pinned.charge(Tenant::of(&entry.record.id), held_bytes);
+    let targets = Targets { cluster: frontend.cluster(), namespace_id: &entry.record.id, request: &request, filter };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-    let of_job = Edge::new(edge.cluster().for_batch_job(job_run_id));
+    let of_job = Frontend::new(frontend.cluster().for_batch_job(job_run_id));
     let run = Run {
-        edge,
+        frontend,
         namespace,
         task,
         targets: &targets,
-        operator: Operator { edge: &of_job, namespace, job_run_id, request: &request, targets: &targets },
+        operator: Operator { frontend: &of_job, namespace, job_run_id, request: &request, targets: &targets },
         pace: Pace::new(if asked > 0.0 { asked.min(most) } else { most }),
         at_once: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
     };
@@ -78,7 +78,7 @@ pub async fn run(edge: &Edge, namespace: &str, task: &PollActivityTaskQueueRespo
 }
 
 struct Run<'a> {
-    edge: &'a Edge,
+    frontend: &'a Frontend,
     namespace: &'a str,
     task: &'a PollActivityTaskQueueResponse,
     targets: &'a Targets<'a>,
@@ -195,7 +195,7 @@ impl Run<'_> {
                 identity: super::worker::IDENTITY.into(),
                 ..RecordActivityTaskHeartbeatRequest::default()
             };
-            match api::record_activity_task_heartbeat::handle(self.edge.clone(), Call::own(), heartbeat).await {
+            match api::record_activity_task_heartbeat::handle(self.frontend.clone(), Call::own(), heartbeat).await {
                 Ok(answer) if answer.cancel_requested => return Err(End::Canceled),
                 Ok(_) => return Ok(()),
                 Err(rejection) if !is_transient(&rejection) || begun.elapsed() > PATIENCE => {

@@ -26,7 +26,7 @@ use super::progress::{json, payloads};
 use super::run::{End, run};
 use super::{TASK_QUEUE, job};
 use crate::frontend::workflow_service as api;
-use crate::frontend::{Call, Edge, entity_id};
+use crate::frontend::{Call, Frontend, entity_id};
 use crate::in_flight::InFlight;
 
 pub const IDENTITY: &str = "temporal-system";
@@ -41,19 +41,19 @@ const JOBS_MAX: usize = 16;
 
 /// Serves the namespaces, by id, that are named because tasks were offered there; never ends. The worker of each
 /// namespace counts in `workers`, and ends soon after the node drains.
-pub async fn work(edge: Edge, tasks: Tasks, mut offered: mpsc::Receiver<String>, workers: InFlight) {
+pub async fn work(frontend: Frontend, tasks: Tasks, mut offered: mpsc::Receiver<String>, workers: InFlight) {
     let served: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     while let Some(namespace_id) = offered.recv().await {
         if !served.lock().insert(namespace_id.clone()) {
             continue;
         }
-        let (edge, served) = (edge.clone(), Arc::clone(&served));
+        let (frontend, served) = (frontend.clone(), Arc::clone(&served));
         let working = workers.begin();
         tasks.spawn(async move {
             let _working = working;
-            let name = edge.cluster().meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
+            let name = frontend.cluster().meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
             if let Some(name) = name {
-                let worker = Worker { edge: &edge, namespace: &name };
+                let worker = Worker { frontend: &frontend, namespace: &name };
                 // A job that panics is retried on another node, so it must not end this one. The panic hook logs it.
                 drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
             }
@@ -65,7 +65,7 @@ pub async fn work(edge: Edge, tasks: Tasks, mut offered: mpsc::Receiver<String>,
 
 /// The worker of one namespace.
 struct Worker<'a> {
-    edge: &'a Edge,
+    frontend: &'a Frontend,
     namespace: &'a str,
 }
 
@@ -113,7 +113,7 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollWorkflowTaskQueueRequest::default()
         };
-        let task = api::poll_workflow_task_queue::handle(self.edge.clone(), Call::own_within(POLL), poll).await;
+        let task = api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::own_within(POLL), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
@@ -133,7 +133,7 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
-        api::respond_workflow_task_completed::handle(self.edge.clone(), Call::own(), complete).await.map(|_| ())
+        api::respond_workflow_task_completed::handle(self.frontend.clone(), Call::own(), complete).await.map(|_| ())
     }
 
     /// The whole history up to the task.
@@ -143,9 +143,9 @@ impl Worker<'_> {
         if task.next_page_token.is_empty() {
             return Ok(events);
         }
-        let cluster = self.edge.cluster();
+        let cluster = self.frontend.cluster();
         let execution = task.workflow_execution.clone().unwrap_or_default();
-        let entity = entity_id(&self.edge.namespace(self.namespace)?.record, &execution.workflow_id);
+        let entity = entity_id(&self.frontend.namespace(self.namespace)?.record, &execution.workflow_id);
         // The started event may stand in no row yet, and decides nothing.
         let end = task.started_event_id;
         let mut next = events.last().map_or(1, |event| event.event_id + 1);
@@ -169,16 +169,16 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollActivityTaskQueueRequest::default()
         };
-        let task = api::poll_activity_task_queue::handle(self.edge.clone(), Call::own_within(POLL), poll).await;
+        let task = api::poll_activity_task_queue::handle(self.frontend.clone(), Call::own_within(POLL), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
     /// One activity, from its task to its answer. An answer that does not arrive is missed by the job, which
     /// has the activity done again.
     async fn job(&self, task: PollActivityTaskQueueResponse) {
-        let (edge, namespace) = (self.edge.clone(), self.namespace.to_owned());
+        let (frontend, namespace) = (self.frontend.clone(), self.namespace.to_owned());
         let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
-        let Some(end) = self.edge.unless_draining(run(self.edge, self.namespace, &task)).await else {
+        let Some(end) = self.frontend.unless_draining(run(self.frontend, self.namespace, &task)).await else {
             // Another node resumes from the last heartbeat, without waiting for it to time out.
             return drop(self.fail(failure("the node that ran the job has stopped".into(), false), task_token).await);
         };
@@ -192,12 +192,12 @@ impl Worker<'_> {
                     identity,
                     ..Default::default()
                 };
-                api::respond_activity_task_completed::handle(edge, Call::own(), request).await.map(|_| ())
+                api::respond_activity_task_completed::handle(frontend, Call::own(), request).await.map(|_| ())
             }
             End::Canceled => {
                 let request =
                     RespondActivityTaskCanceledRequest { namespace, task_token, identity, ..Default::default() };
-                api::respond_activity_task_canceled::handle(edge, Call::own(), request).await.map(|_| ())
+                api::respond_activity_task_canceled::handle(frontend, Call::own(), request).await.map(|_| ())
             }
             End::Refused(message) => self.fail(failure(message, true), task_token).await,
             End::Failed(rejection) => self.fail(failure(rejection.message, false), task_token).await,
@@ -216,7 +216,7 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..RespondActivityTaskFailedRequest::default()
         };
-        api::respond_activity_task_failed::handle(self.edge.clone(), Call::own(), request).await.map(|_| ())
+        api::respond_activity_task_failed::handle(self.frontend.clone(), Call::own(), request).await.map(|_| ())
     }
 }
 

@@ -34,7 +34,7 @@ const WORKER_GRACE: Duration = Duration::from_secs(3);
 
 /// The edge of one node. Cheap to clone.
 #[derive(Clone)]
-pub struct Edge {
+pub struct Frontend {
     inner: Arc<Inner>,
     /// `None` for what the server does of itself.
     call: Option<Admission>,
@@ -59,8 +59,8 @@ struct Inner {
     barriers: PacedBarriers,
 }
 
-impl Edge {
-    /// What health checks answer is set by [`Edge::set_serving`] or [`Edge::follow_readiness`].
+impl Frontend {
+    /// What health checks answer is set by [`Frontend::set_serving`] or [`Frontend::follow_readiness`].
     pub fn new(cluster: Cluster) -> Self {
         let draining = watch::Sender::new(false);
         let health = HealthReporter::new();
@@ -102,7 +102,7 @@ impl Edge {
         if tokens.is_none() {
             // The node's limit cannot be set per namespace, so each namespace's settings have the same.
             let settings = namespace.map_or_else(|| self.cluster().settings(), |name| self.cluster().settings_of(name));
-            *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.edge, || self.nodes())?);
+            *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.frontend, || self.nodes())?);
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Edge {
     /// A place for a client's call that is about to wait, to be kept as long as it does.
     pub(super) fn wait_in(&self, namespace: &str) -> Result<Option<Place>> {
         let Some(call) = &self.call else { return Ok(None) };
-        let limit = self.cluster().settings_of(namespace).edge.waits.of_node(|| self.nodes());
+        let limit = self.cluster().settings_of(namespace).frontend.waits.of_node(|| self.nodes());
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
@@ -194,7 +194,7 @@ impl Edge {
         }
     }
 
-    /// As [`Edge::unless_draining`], for a call that a worker usually answers soon: it gets a few seconds more.
+    /// As [`Frontend::unless_draining`], for a call that a worker usually answers soon: it gets a few seconds more.
     pub(super) async fn unless_draining_late<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         let too_late = async {
             self.drained().await;
@@ -207,7 +207,7 @@ impl Edge {
         }
     }
 
-    /// Completes once [`Edge::drain`] was called.
+    /// Completes once [`Frontend::drain`] was called.
     pub(super) async fn drained(&self) {
         // Cannot fail: the sender lives in `self`.
         let _ = self.inner.draining.subscribe().wait_for(|draining| *draining).await;
@@ -218,7 +218,7 @@ impl Edge {
     }
 }
 
-impl std::fmt::Debug for Edge {
+impl std::fmt::Debug for Frontend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Edge")
     }
