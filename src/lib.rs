@@ -6,24 +6,24 @@
 
 #![forbid(unsafe_code)]
 
-pub mod jobs;
 pub mod bench;
 pub mod cli;
-pub mod routing;
-pub mod config_file;
 pub mod config;
-pub mod query;
+pub mod config_file;
 pub mod frontend;
 pub mod health;
 pub mod in_flight;
+pub mod jobs;
 pub mod listen;
+pub mod matching;
 pub mod memory;
 pub mod metadata;
 pub mod metrics;
 pub mod node;
-pub mod transport;
 pub mod process;
-pub mod matching;
+pub mod query;
+pub mod routing;
 pub mod shard;
 pub mod stdio;
 pub mod token;
+pub mod transport;

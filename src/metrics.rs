@@ -16,8 +16,8 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use self::server::Renderer;
-use crate::routing::Cluster;
 use crate::listen::FileBudget;
+use crate::routing::Cluster;
 
 /// How often gauges that nobody pushes are read, and histograms are tidied up.
 const READ_EVERY: Duration = Duration::from_secs(5);

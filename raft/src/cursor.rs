@@ -136,6 +136,9 @@ mod tests {
         assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""), Err(Refusal::Time));
         let next = advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"x").expect("the next one");
         assert_eq!((next.number, next.time), (10, 50));
-        assert_ne!(next.hash_chain, advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y").expect("ok").hash_chain);
+        assert_ne!(
+            next.hash_chain,
+            advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y").expect("ok").hash_chain
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow};
-use bristlecone_machine::stamp::{CallbackAddress, RetryDefaults};
+use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use serde_json::Value;
 
 use super::problem::{self, Problem, Severity};
@@ -199,7 +199,12 @@ const KEYS: &[Key] = &[
     key!("frontend.globalNamespaceRPS.visibility", Namespace, rate, frontend.visibility_rps.cluster),
     key!("frontend.namespaceBurstRatio.visibility", Namespace, rate, frontend.visibility_burst),
     key!("frontend.namespaceRPS.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_rps.node),
-    key!("frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_rps.cluster),
+    key!(
+        "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs",
+        Namespace,
+        rate,
+        frontend.metadata_rps.cluster
+    ),
     key!("frontend.namespaceBurstRatio.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_burst),
     key!("frontend.namespaceCount", Namespace, rate, frontend.waits.node),
     key!("frontend.globalNamespaceCount", Namespace, rate, frontend.waits.cluster),

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::Limits;
-use bristlecone_machine::stamp::QueueLevels;
+use bristlecone_machine::context::QueueLevels;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::stamp::{duration, nanos};
+use bristlecone_machine::context::{duration, nanos};
 use bristlecone_machine::{reply, standalone};
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, input, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use super::history::Histories;
 use super::namespaces::entity_id;
 use super::{Call, Frontend, Result, errors};
-use crate::query::{self, Filter, NAMESPACE_DIVISION};
 use crate::memory;
+use crate::query::{self, Filter, NAMESPACE_DIVISION};
 use crate::token::{ActivityChangeToken, BadToken};
 
 /// The chain of a standalone activity.

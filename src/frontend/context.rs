@@ -19,9 +19,9 @@ use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
 use super::waits::{Place, Waits};
 use super::{Call, Result, errors};
-use crate::routing::Cluster;
 use crate::memory::{self, Priority};
 use crate::metadata::NamespaceEntry;
+use crate::routing::Cluster;
 
 /// The names under which health is asked for: the node as a whole, and its two services.
 const HEALTH_NAMES: [&str; 3] =

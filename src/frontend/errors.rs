@@ -9,9 +9,9 @@ use bristlecone_proto::temporal::api::errordetails::v1::{
     NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure, ResourceExhaustedFailure,
 };
 
+use crate::query::FilterError;
 use crate::routing;
 pub(super) use crate::routing::deadline_exceeded;
-use crate::query::FilterError;
 
 pub fn namespace_not_set() -> Rejection {
     invalid_argument("Namespace not set on request.")

@@ -4,8 +4,8 @@
 //! A page token is the sort key of the last row that was shown, the namespace, and a hash of the query: it
 //! is good for that query only. There is a token exactly when there are more rows.
 
+use bristlecone_machine::context;
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowExecution, WorkflowType};
@@ -18,8 +18,8 @@ use bytes::Bytes;
 use prost_types::Timestamp;
 
 use super::{Call, Frontend, Result, errors, search_attributes};
-use crate::query::{self, Attribute, Check, Condition, Filter, Order, Value};
 use crate::memory;
+use crate::query::{self, Attribute, Check, Condition, Filter, Order, Value};
 use crate::token::{BadToken, ListPageToken};
 
 /// Rows of one page.
@@ -127,7 +127,8 @@ pub(super) fn equals(name: &str, text: &str) -> Condition {
 /// The time range of the old list calls, on the start or close time.
 pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Option<Condition>> {
     let Some(range) = range else { return Ok(None) };
-    let nanos = |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(stamp::nanos(time)));
+    let nanos =
+        |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(context::nanos(time)));
     let check = match (nanos(range.earliest_time.as_ref()), nanos(range.latest_time.as_ref())) {
         (None, None) => return Ok(None),
         (Some(earliest), Some(latest)) if earliest > latest => {
@@ -174,7 +175,9 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
     };
     let has_parent = !row.parent_workflow_id.is_empty();
     let duration = match (row.close_time.as_ref(), execution_time.as_ref()) {
-        (Some(close), Some(from)) => Some(stamp::duration(stamp::nanos(close).saturating_sub(stamp::nanos(from)))),
+        (Some(close), Some(from)) => {
+            Some(context::duration(context::nanos(close).saturating_sub(context::nanos(from))))
+        }
         _ => None,
     };
     let at_close = |value: i64| if closed { value } else { 0 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::stamp::duration_nanos;
+use bristlecone_machine::context::duration_nanos;
 use bristlecone_machine::{Limits, reply, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;

@@ -11,8 +11,8 @@ use prost::Message;
 
 use super::namespaces::entity_id;
 use super::{Frontend, Result, check, errors};
-use crate::query::{self, Expr, Query};
 use crate::memory;
+use crate::query::{self, Expr, Query};
 
 /// The server's own search attributes of a schedule.
 const OWN_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];

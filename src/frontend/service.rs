@@ -90,7 +90,8 @@ impl ApiService {
                         Err(status) => return status.into_http(),
                     };
                     let memory = CallMemory::new(&frontend.cluster().parts().memory, method.priority);
-                    let response = memory::within(Some(memory.clone()), (rpc.serve)(frontend, call.clone(), request)).await;
+                    let response =
+                        memory::within(Some(memory.clone()), (rpc.serve)(frontend, call.clone(), request)).await;
                     until_sent(response, memory.take_response(), running)
                 };
                 method.meter.observe(&call, work).await

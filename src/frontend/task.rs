@@ -1,7 +1,9 @@
 //! From what a worker sends back (a token, or the ids of an activity) to the chain that waits for it.
 
 use bristlecone_machine::{reply, standalone};
-use bristlecone_proto::entity::{ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken};
+use bristlecone_proto::entity::{
+    ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken,
+};
 
 use super::namespaces::entity_id;
 use super::{Frontend, Result, activities, check, errors};

@@ -7,13 +7,13 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::{reply, stamp};
+use bristlecone_machine::{context, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
 
 use super::{Frontend, Result};
-use crate::query::{self, Expr, Literal, Operator, Query, Test, parse_datetime};
 use crate::memory;
+use crate::query::{self, Expr, Literal, Operator, Query, Test, parse_datetime};
 
 /// What a worker has of an attribute; an empty text or an unset time is none.
 enum Attribute {
@@ -98,8 +98,8 @@ fn attribute(name: &str, worker: &WorkerHeartbeat) -> Option<Attribute> {
         "SdkName" => worker.sdk_name.clone(),
         "SdkVersion" => worker.sdk_version.clone(),
         "WorkerStatus" | "Status" | "status" => format!("{:?}", worker.status()),
-        "StartTime" => return Some(Attribute::Time(worker.start_time.as_ref().map(stamp::nanos))),
-        "HeartbeatTime" => return Some(Attribute::Time(worker.heartbeat_time.as_ref().map(stamp::nanos))),
+        "StartTime" => return Some(Attribute::Time(worker.start_time.as_ref().map(context::nanos))),
+        "HeartbeatTime" => return Some(Attribute::Time(worker.heartbeat_time.as_ref().map(context::nanos))),
         _ => return None,
     };
     Some(Attribute::Text(text))

@@ -9,9 +9,9 @@ use alloc::string::String;
 
 use bristlecone_proto::record;
 
-use crate::entity::{Entity, Due, DueKind, Run};
+use crate::context::nanos;
 use crate::draft::weight;
-use crate::stamp::nanos;
+use crate::entity::{Due, DueKind, Entity, Run};
 use crate::{activity, outbox, schedule};
 
 /// What is wrong with a chain.

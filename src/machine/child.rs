@@ -27,7 +27,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use bristlecone_proto::entity::{
-    EntityId, ChildClosed, ChildStarted, Input, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
+    ChildClosed, ChildStarted, EntityId, Input, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
@@ -45,8 +45,8 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
 use crate::cancel::{self, Cancel};
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::start::policy::{self, Decision};
 use crate::{Step, event, new_run, outbox, reply, start, terminate};
 

@@ -8,7 +8,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::{EntityId, ChildClosed, Input, ParentClosed, RunRef, input};
+use bristlecone_proto::entity::{ChildClosed, EntityId, Input, ParentClosed, RunRef, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::ParentClosePolicy;

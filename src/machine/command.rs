@@ -36,8 +36,8 @@ use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
 use prost::Message;
 
 use crate::budget::{COMMANDS_MAX, MESSAGES_MAX};
+use crate::context::Limits;
 use crate::draft::Draft;
-use crate::stamp::Limits;
 use crate::{close, event, fold, reply, update, validate};
 
 /// What the commands of one completion share.

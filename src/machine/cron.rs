@@ -12,7 +12,7 @@ use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::stamp::UnixNanos;
+use crate::context::UnixNanos;
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -6,8 +6,8 @@
 
 use alloc::vec::Vec;
 
-use crate::entity::{Entity, DueKind, Run};
-use crate::stamp::{UnixNanos, duration_nanos, nanos};
+use crate::context::{UnixNanos, duration_nanos, nanos};
+use crate::entity::{DueKind, Entity, Run};
 use crate::successor;
 
 /// The one timer that the shell keeps per chain, in two parts.

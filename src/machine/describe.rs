@@ -22,10 +22,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::{Duration, Timestamp};
 
-use crate::entity::Run;
+use crate::context::{StepContext, duration, duration_nanos, nanos, timestamp};
 use crate::draft::{Draft, normal_queue};
+use crate::entity::Run;
 use crate::rules::Rule;
-use crate::stamp::{Stamp, duration, duration_nanos, nanos, timestamp};
 use crate::{Step, activity, deadline, options, reply, retry, successor};
 
 /// The expiration of a run without a timeout: the time that Go's clients take for none.
@@ -47,7 +47,7 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
     if hardens { draft.finish(reply) } else { draft.unchanged(reply) }
 }
 
-fn response(entity: &EntityId, run: &Run, at: &Stamp<'_>) -> DescribeWorkflowExecutionResponse {
+fn response(entity: &EntityId, run: &Run, at: &StepContext<'_>) -> DescribeWorkflowExecutionResponse {
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
         workflow_execution_info: Some(info(entity, run)),
@@ -162,7 +162,7 @@ fn pending_child(child: &record::Child) -> PendingChildExecutionInfo {
     }
 }
 
-fn pending_activity(pending: &record::Activity, at: &Stamp<'_>) -> PendingActivityInfo {
+fn pending_activity(pending: &record::Activity, at: &StepContext<'_>) -> PendingActivityInfo {
     let policy = pending.retry_policy.clone().unwrap_or_default();
     let started = activity::is_started(pending);
     let waits = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > at.now) && !started;

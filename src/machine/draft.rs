@@ -45,17 +45,17 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 
+use crate::context::{StepContext, UnixNanos};
 use crate::entity::{Entity, ReceiptKey, Run, Schedule};
 use crate::new_run::NewRun;
 use crate::schedule::Missed;
-use crate::stamp::{Stamp, UnixNanos};
 use crate::update::UpdateNews;
 use crate::{Step, budget, event, external_payloads, fold, ids, reply, standalone, tasks, terminate};
 
 pub(crate) struct Draft<'a> {
     before: &'a Entity,
     entity: Entity,
-    at: &'a Stamp<'a>,
+    at: &'a StepContext<'a>,
     /// What this step writes, by run.
     writing: BTreeMap<String, Writing>,
     purged: Vec<String>,
@@ -85,7 +85,7 @@ struct Writing {
 }
 
 impl<'a> Draft<'a> {
-    pub fn new(before: &'a Entity, at: &'a Stamp<'a>) -> Self {
+    pub fn new(before: &'a Entity, at: &'a StepContext<'a>) -> Self {
         Self {
             before,
             entity: before.clone(),
@@ -104,7 +104,7 @@ impl<'a> Draft<'a> {
 
     // ------------------------------------------------------------ looking
 
-    pub fn at(&self) -> &'a Stamp<'a> {
+    pub fn at(&self) -> &'a StepContext<'a> {
         self.at
     }
 
@@ -341,7 +341,11 @@ impl<'a> Draft<'a> {
         let is_new = move |before: Option<&Send>, now: Option<&Send>| {
             before.is_none() && now.is_some_and(|send| send.run_id == run_id)
         };
-        self.entity.sends.changes().filter(move |(_, before, now)| is_new(*before, *now)).map(|(sequence, ..)| *sequence)
+        self.entity
+            .sends
+            .changes()
+            .filter(move |(_, before, now)| is_new(*before, *now))
+            .map(|(sequence, ..)| *sequence)
     }
 
     /// Takes a row out of the outbox.

@@ -13,9 +13,9 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
 
+use crate::context::UnixNanos;
 use crate::rows::{Rows, Shared};
 use crate::schedule::Spec;
-use crate::stamp::UnixNanos;
 
 /// A workflow id and whatever of it is loaded.
 ///

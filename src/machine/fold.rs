@@ -26,8 +26,8 @@ pub(crate) mod workflow_task;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
+use crate::context::Limits;
 use crate::entity::Run;
-use crate::stamp::Limits;
 
 pub(crate) use deferred::Deferred;
 pub(crate) use fields::{is_nil, merge};

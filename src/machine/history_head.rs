@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{HistoryEnd, HistoryHead, reply::Kind};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::workflow_task::answer;
 use crate::{Step, reply};
 

@@ -33,16 +33,17 @@ mod activity;
 mod batch;
 pub mod budget;
 mod cancel;
-pub mod entity;
 mod check;
 mod child;
 mod close;
 mod command;
+pub mod context;
 mod cron;
 mod deadline;
 mod delete;
 mod describe;
 mod draft;
+pub mod entity;
 mod event;
 mod external;
 mod external_payloads;
@@ -66,7 +67,6 @@ pub mod rules;
 pub mod schedule;
 mod signal;
 mod signal_with_start;
-pub mod stamp;
 pub mod standalone;
 mod start;
 mod successor;
@@ -86,14 +86,14 @@ use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record;
 
 pub use bristlecone_proto::entity::{Input, Reply};
-pub use entity::{Entity, Run, SoftStart};
 pub use check::{Violation, check};
+pub use context::{Limits, Namespace, StepContext};
 pub use deadline::{Deadlines, deadline};
+pub use entity::{Entity, Run, SoftStart};
 pub use outbox::is_for_later;
 pub use rebuild::rebuild;
 pub use row::Row;
 pub use schedule::listed as listing_of_schedule;
-pub use stamp::{Limits, Namespace, Stamp};
 pub use tasks::waiting as waiting_tasks;
 pub use update::{News, UpdateNews};
 pub use visibility::of as listing_of_run;
@@ -126,7 +126,7 @@ impl Step {
 }
 
 /// Decides what an input does to the chain. The runs named by [`load::runs_needed`] must be loaded.
-pub fn step(entity: &Entity, input: &Input, at: &Stamp<'_>) -> Step {
+pub fn step(entity: &Entity, input: &Input, at: &StepContext<'_>) -> Step {
     let Some(kind) = &input.kind else {
         return Step::unchanged(reply::rejected(reply::invalid_argument("Request is nil.")));
     };

@@ -18,12 +18,12 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Stat
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::activity;
-use crate::entity::{Entity, Due, DueKind, Run, Schedule};
+use crate::context::nanos;
+use crate::entity::{Due, DueKind, Entity, Run, Schedule};
 use crate::fold;
 use crate::row::Row;
 use crate::rows::Rows;
 use crate::schedule::Spec;
-use crate::stamp::nanos;
 
 /// Ids of the runs that have to be loaded before [`crate::step`] takes the input: the one that the input
 /// names, and the current one whenever it is open. A run that is not stored is left out.

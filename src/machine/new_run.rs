@@ -8,9 +8,9 @@ use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEvent
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use prost_types::{Duration, Timestamp};
 
+use crate::context::{Limits, UnixNanos, duration, duration_nanos, timestamp};
 use crate::draft::Draft;
 use crate::fold;
-use crate::stamp::{Limits, UnixNanos, duration, duration_nanos, timestamp};
 
 /// What [`Draft::create_run`] needs.
 #[derive(Debug, Clone)]

@@ -23,8 +23,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::{Step, event, reply, validate};
 
 pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Step {

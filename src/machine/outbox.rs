@@ -29,8 +29,8 @@ use bristlecone_proto::entity::{
 use bristlecone_proto::record;
 use prost::Message;
 
-use crate::entity::{Entity, ReceiptKey, Run};
 use crate::draft::Draft;
+use crate::entity::{Entity, ReceiptKey, Run};
 use crate::row::Row;
 use crate::{Step, child, external, reply, schedule};
 

@@ -24,8 +24,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, UnpauseWorkflowExecutionRequest,
 };
 
+use crate::context::Limits;
 use crate::draft::Draft;
-use crate::stamp::Limits;
 use crate::{Step, event, reply};
 
 pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionRequest) -> Step {

@@ -5,9 +5,9 @@ use bristlecone_proto::temporal::api::enums::v1::{QueryRejectCondition, Workflow
 use bristlecone_proto::temporal::api::query::v1::QueryRejected;
 use bristlecone_proto::temporal::api::workflowservice::v1::QueryWorkflowRequest;
 
-use crate::entity::Run;
+use crate::context::{StepContext, nanos};
 use crate::draft::{Draft, normal_queue};
-use crate::stamp::{Stamp, nanos};
+use crate::entity::Run;
 use crate::{Step, reply};
 
 pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
@@ -31,7 +31,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     }
 }
 
-fn route(run: &Run, condition: QueryRejectCondition, at: &Stamp<'_>) -> Result<Route, Rejection> {
+fn route(run: &Run, condition: QueryRejectCondition, at: &StepContext<'_>) -> Result<Route, Rejection> {
     const FAILING_ATTEMPT: i32 = 3;
     let status = run.head.status();
     let rejected = match condition {
@@ -62,7 +62,7 @@ fn route(run: &Run, condition: QueryRejectCondition, at: &Stamp<'_>) -> Result<R
 }
 
 /// The first workflow task is still to come; a caller who will be gone by then hears it now.
-fn not_ready_yet(run: &Run, at: &Stamp<'_>) -> Result<Route, Rejection> {
+fn not_ready_yet(run: &Run, at: &StepContext<'_>) -> Result<Route, Rejection> {
     const NANOS_PER_MS: u64 = 1_000_000;
     let until = run.head.first_task_backoff_until.as_ref().map_or(at.now, nanos);
     let patience = i64::try_from(at.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);

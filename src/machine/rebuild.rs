@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use prost::Message;
 
+use crate::context::Limits;
 use crate::entity::Run;
-use crate::stamp::Limits;
 use crate::{external_payloads, fold};
 
 /// The run after these batches of events, and the events that wait behind them without an id. `None`

@@ -38,9 +38,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::Message;
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
-use crate::entity::Run;
+use crate::context::timestamp;
 use crate::draft::Draft;
-use crate::stamp::timestamp;
+use crate::entity::Run;
 use crate::terminate::{self, Terminate};
 use crate::workflow_task::start::start_now;
 use crate::{Step, activity, child, event, fold, options, rebuild, reply};

@@ -17,10 +17,10 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use crate::activity::is_started;
-use crate::entity::Run;
+use crate::context::{UnixNanos, nanos};
 use crate::draft::Draft;
-use crate::stamp::{UnixNanos, nanos};
-use crate::{stamp, standalone};
+use crate::entity::Run;
+use crate::{context, standalone};
 
 /// A rule that an operator made.
 #[derive(Debug, Clone, PartialEq)]
@@ -111,7 +111,7 @@ pub(crate) fn pauses(draft: &Draft<'_>, run_id: &str, activity: &record::Activit
 
 /// Pauses an activity because a rule says so. The transition must have begun.
 pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, rule_id: String) {
-    let now = stamp::timestamp(draft.now());
+    let now = context::timestamp(draft.now());
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
     if !is_started(activity) {

@@ -49,9 +49,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use prost::Message;
 
-use crate::entity::{Entity, Schedule};
+use crate::context::{Limits, duration, duration_nanos, nanos, timestamp};
 use crate::draft::Draft;
-use crate::stamp::{Limits, duration, duration_nanos, nanos, timestamp};
+use crate::entity::{Entity, Schedule};
 use crate::{Step, budget, new_run, reply, validate};
 
 pub(crate) use action::{closed, start, started, tell, watch, watched};

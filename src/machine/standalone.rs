@@ -41,10 +41,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
-use crate::entity::Run;
+use crate::context::{Limits, duration_nanos, timestamp};
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::new_run::{self, NewRun};
-use crate::stamp::{Limits, duration_nanos, timestamp};
 use crate::validate;
 use crate::{Step, fold, reply};
 

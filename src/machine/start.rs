@@ -27,9 +27,9 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 use prost::Message;
 
+use crate::context::{duration, duration_nanos};
 use crate::draft::Draft;
 use crate::new_run::{self, NewRun};
-use crate::stamp::{duration, duration_nanos};
 use crate::workflow_task::start as task_start;
 use crate::{Step, cron, event, payload, reply, terminate};
 pub(crate) use answer::{existing, newly_started};

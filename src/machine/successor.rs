@@ -16,10 +16,10 @@ use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Overrid
 use bristlecone_proto::temporal::api::workflow::v1::{ResetPoints, VersioningOverride};
 use prost_types::Duration;
 
-use crate::entity::Run;
+use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::new_run::{self, NewRun};
-use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::{cron, deadline, retry};
 
 /// What follows a run that ends without having said so itself.

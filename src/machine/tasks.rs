@@ -7,9 +7,9 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
+use crate::context::{Limits, nanos};
 use crate::entity::{Entity, Run};
 use crate::row::{Row, TaskKey, TaskKind};
-use crate::stamp::{Limits, nanos};
 use crate::workflow_task;
 
 /// Levels of priority unless others are configured.

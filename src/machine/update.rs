@@ -37,8 +37,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecution
 use prost::{Message, Name};
 use prost_types::Any;
 
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::{Step, reply};
 
 pub(crate) use admit::update;

@@ -24,7 +24,7 @@ use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
 use prost::Message;
 use prost_types::Duration;
 
-use crate::stamp::Limits;
+use crate::context::Limits;
 
 pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit.";
 pub(crate) const MEMO_TOO_LARGE: &str = "Memo size exceeds limit.";

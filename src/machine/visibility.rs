@@ -6,8 +6,8 @@ use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 
+use crate::context::{duration_nanos, timestamp};
 use crate::entity::Run;
-use crate::stamp::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::{payload, standalone, successor};
 

@@ -46,8 +46,8 @@ pub use polls::{Delivered, Parked};
 use crate::in_flight::{InFlight, Operation};
 use crate::memory::CacheShare;
 use crate::metadata::MetaView;
-use crate::transport::{Change, Peers};
 use crate::shard::Shards;
+use crate::transport::{Change, Peers};
 
 /// A delivery that is older has arrived, or its connection would have been found dead before.
 const DOUBT: Duration = Duration::from_secs(4);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bristlecone_machine as machine;
-use bristlecone_machine::stamp::duration_nanos;
+use bristlecone_machine::context::duration_nanos;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -232,7 +232,7 @@ impl NamespaceEntry {
     }
 }
 
-impl machine::stamp::NamespaceLookup for MetaView {
+impl machine::context::NamespaceLookup for MetaView {
     fn id_of(&self, name: &str) -> Option<String> {
         let entry = self.namespace(name)?;
         (entry.record.state() != NamespaceState::Deleted).then(|| entry.record.id.clone())

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bristlecone_machine::stamp::{duration_nanos, nanos};
+use bristlecone_machine::context::{duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, Raze, input};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;

@@ -21,10 +21,10 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
 use super::{clocks, deletion, pulse, readiness};
-use crate::routing::{Cluster, Parts};
 use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
-use crate::transport::Found;
+use crate::routing::{Cluster, Parts};
 use crate::shard::freshness::is_behind_fence;
+use crate::transport::Found;
 
 /// Pause between two passes.
 const PASS: Duration = Duration::from_millis(500);
@@ -180,7 +180,7 @@ async fn keep_replicas(cluster: Cluster) {
         }
         for group in parts.groups.0.list().into_iter().filter(|group| group.id() != META_GROUP) {
             if parts.shards.get(group.id()).is_none() {
-                parts.shards.open(group.clone(), &parts.surroundings);
+                parts.shards.open(group.clone(), &parts.shard_context);
             }
             let wanted = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&parts.me));
             if wanted || is_member_still(parts, &view, &group).await {
@@ -513,7 +513,7 @@ async fn verify_rows(cluster: Cluster) {
         let store = Arc::clone(&parts.store);
         match parts.tasks.blocking(move || store.verify()).await {
             Ok(()) => {}
-            Err(error) => parts.surroundings.unreadable(&error),
+            Err(error) => parts.shard_context.unreadable(&error),
         }
         tokio::time::sleep(VERIFY_EVERY).await;
     }

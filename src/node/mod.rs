@@ -48,18 +48,18 @@ pub use config::{NodeConfig, Role};
 pub use disk::Disk;
 pub use env::{Env, SystemEntropy, Tuning};
 
-use crate::routing::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
 use crate::config::Dynamic;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{ApiService, Frontend};
 use crate::health::Health;
 use crate::in_flight::InFlight;
+use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaObserver};
-use crate::transport::{Identity, Peers, Policy};
-use crate::matching::Queues;
-use crate::shard::{Shards, Surroundings};
+use crate::routing::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
+use crate::shard::{ShardContext, Shards};
 use crate::token::Tokens;
+use crate::transport::{Identity, Peers, Policy};
 
 /// Chains that one shard keeps in memory.
 const ENTITIES_MAX: usize = 8_000;
@@ -266,7 +266,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let api_service = ApiService::new(Frontend::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
     let own_work = cluster.parts().queues.own_work();
     let batch_workers = InFlight::default();
-    let batch_work = crate::jobs::batch::work(api_service.frontend().clone(), env.tasks.clone(), own_work, batch_workers.clone());
+    let batch_work =
+        crate::jobs::batch::work(api_service.frontend().clone(), env.tasks.clone(), own_work, batch_workers.clone());
     env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();
@@ -338,7 +339,7 @@ fn assemble(
     let brokers = CacheShare::new(&memory.brokers, me);
     let queues = Queues::new(me, peers.clone(), shards.clone(), env.tasks.clone(), Arc::clone(&env.clock), brokers);
     let clocks = Arc::new(Clocks::new(Arc::clone(&env.clock)));
-    let surroundings = Arc::new(Surroundings {
+    let shard_context = Arc::new(ShardContext {
         me,
         store: Arc::clone(&env.state),
         clocks: Arc::clone(&clocks),
@@ -366,7 +367,7 @@ fn assemble(
         meta,
         groups: GroupsHandle(groups),
         shards,
-        surroundings: Arc::clone(&surroundings),
+        shard_context: Arc::clone(&shard_context),
         queues,
         peers,
         store: Arc::clone(&env.state),
@@ -383,7 +384,7 @@ fn assemble(
         searches: Arc::new(Semaphore::new(cores)),
         long_searches: Arc::new(Semaphore::new(cores.div_ceil(2))),
     });
-    drop(surroundings.cluster.set(cluster.clone()));
+    drop(shard_context.cluster.set(cluster.clone()));
     (cluster, meta_actor)
 }
 

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use bristlecone_machine::context::{duration, timestamp};
 use bristlecone_machine::reply::code;
-use bristlecone_machine::stamp::{duration, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
@@ -17,8 +17,8 @@ use bristlecone_storage::runtime::{Entropy, UnixNanos};
 use tokio::time::Instant;
 
 use super::config::{NodeConfig, Role};
-use crate::routing::Cluster;
 use crate::metadata::SYSTEM_NAMESPACE;
+use crate::routing::Cluster;
 
 /// Retention of the namespaces created here: one day, in nanoseconds.
 const RETENTION: i64 = 86_400_000_000_000;

@@ -12,8 +12,8 @@ use bristlecone_raft::Group;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::routing::{Cluster, Parts};
 use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView};
+use crate::routing::{Cluster, Parts};
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.

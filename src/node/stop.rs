@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Env, Node, failure, keeper};
-use crate::routing::Cluster;
 use crate::frontend::Frontend;
 use crate::in_flight::{InFlight, wait_until};
+use crate::routing::Cluster;
 
 // Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);

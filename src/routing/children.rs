@@ -1,7 +1,7 @@
 //! Reads a closed child's outcome for a parent that was reset (see `src/machine/child/after_reset.rs`).
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{EntityId, ChildOutcome};
+use bristlecone_proto::entity::{ChildOutcome, EntityId};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use prost::Message;
 use tokio::time::Instant;

@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use super::remains::remains;
 use super::route::unavailable;
 use super::{Cluster, Result};
-use crate::query::Filter;
 use crate::memory::{self, Charge, Priority, Tenant};
+use crate::query::Filter;
 use crate::shard::{SearchError, page_bytes, rows_in_page, search};
 
 /// How long a shard may be without a leader before a listing fails.

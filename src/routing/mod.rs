@@ -55,14 +55,14 @@ pub use workers::Workers;
 
 use crate::config::{Dynamic, Settings};
 use crate::health::Health;
+use crate::matching::Queues;
 use crate::memory::{self, Budget};
 use crate::metadata::{Meta, MetaView};
 use crate::node::{Clocks, Disk};
-use crate::transport::{PeerError, Peers};
-use crate::matching::Queues;
 use crate::shard::history::{ReadError, Wanted, find_event};
-use crate::shard::{CallError, EventReader, Shards, Surroundings};
+use crate::shard::{CallError, EventReader, ShardContext, Shards};
 use crate::token::Tokens;
+use crate::transport::{PeerError, Peers};
 use route::{Ask, peer_failure, unavailable};
 pub(crate) use route::{deadline_exceeded, overloaded};
 
@@ -84,7 +84,7 @@ pub struct Parts {
     pub meta: Meta,
     pub groups: GroupsHandle,
     pub shards: Shards,
-    pub surroundings: Arc<Surroundings>,
+    pub shard_context: Arc<ShardContext>,
     pub queues: Queues,
     pub peers: Peers,
     pub store: Arc<dyn StateStore>,
@@ -291,7 +291,7 @@ impl Cluster {
     /// Reports a failed read of this node's store, which ends the node if a file is corrupt. Returns the rejection
     /// for the caller, who can retry on the next leader.
     fn unreadable(&self, error: &bristlecone_storage::state::Error) -> Rejection {
-        self.inner.surroundings.unreadable(error);
+        self.inner.shard_context.unreadable(error);
         unavailable(&error.to_string())
     }
 

@@ -37,7 +37,9 @@ impl Cluster {
         let workflow_id = some_workflow_of(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
         let entity = EntityId { namespace_id: namespace_id.to_string(), workflow_id, namespace: String::new() };
         loop {
-            let Err(rejection) = self.call(&entity, input::Kind::Fence(Fence {}), deadline).await else { return Ok(()) };
+            let Err(rejection) = self.call(&entity, input::Kind::Fence(Fence {}), deadline).await else {
+                return Ok(());
+            };
             if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
                 let (group, reason) = (shard.group_id, rejection.message);
                 return Err(unavailable(&format!("shard {group} has not confirmed the deletion ({reason}); retry")));
@@ -98,8 +100,10 @@ pub(super) fn remains(
             page.count += 1;
             entities.insert(some_workflow_of(slot, &list.namespace_id));
         }
-        let stored =
-            [keys::entities_of_namespace(slot, &list.namespace_id), keys::outbox_of_namespace(slot, &list.namespace_id)];
+        let stored = [
+            keys::entities_of_namespace(slot, &list.namespace_id),
+            keys::outbox_of_namespace(slot, &list.namespace_id),
+        ];
         for range in stored {
             store.scan(&range, Direction::Forward, &mut |key, _| {
                 page.count += 1;

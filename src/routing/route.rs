@@ -18,8 +18,8 @@ use bristlecone_storage::state::keys::slot_of;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Cluster, Result};
-use crate::transport::PeerError;
 use crate::shard::{CallError, Shard};
+use crate::transport::PeerError;
 
 /// How long a call waits for a shard that has no leader: longer than an election takes. Not every client repeats what
 /// failed, and none does after ten seconds.
@@ -231,7 +231,14 @@ impl Cluster {
         }
     }
 
-    async fn attempt(&self, node: u64, shard: &record::Shard, entity: &EntityId, ask: Ask, deadline: Instant) -> Attempt {
+    async fn attempt(
+        &self,
+        node: u64,
+        shard: &record::Shard,
+        entity: &EntityId,
+        ask: Ask,
+        deadline: Instant,
+    ) -> Attempt {
         if node == self.inner.me {
             return match self.inner.shards.get(shard.group_id) {
                 Some(local) => match ask_shard(&local, entity, ask, deadline).await {

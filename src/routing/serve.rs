@@ -20,8 +20,8 @@ use super::Cluster;
 use super::route::{Ask, unavailable};
 use crate::memory::{self, Priority};
 use crate::metadata::META_GROUP;
-use crate::transport::{Handler, Lane, PeerIdentity};
 use crate::shard::Shard;
+use crate::transport::{Handler, Lane, PeerIdentity};
 use bristlecone_raft::Lane as RaftLane;
 
 /// How long a request without a time limit may take.
@@ -141,8 +141,13 @@ impl Cluster {
         match kind {
             request::Kind::Entity(call) => {
                 let entity = call.entity.unwrap_or_default();
-                self.serve_entity(call.group_id, &entity, Ask::Input(Box::new(call.input.unwrap_or_default())), deadline)
-                    .await
+                self.serve_entity(
+                    call.group_id,
+                    &entity,
+                    Ask::Input(Box::new(call.input.unwrap_or_default())),
+                    deadline,
+                )
+                .await
             }
             request::Kind::AwaitHistory(head) => {
                 let entity = head.entity.clone().unwrap_or_default();
@@ -245,7 +250,7 @@ impl Cluster {
             node_id: self.inner.me,
             name: info.name.clone(),
             version: info.version.clone(),
-            uptime: Some(bristlecone_machine::stamp::duration(
+            uptime: Some(bristlecone_machine::context::duration(
                 i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX),
             )),
             data_bytes,

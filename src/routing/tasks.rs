@@ -24,8 +24,8 @@ use tokio::time::Instant;
 
 use super::route::overloaded;
 use super::{Cluster, Result, nonsense};
-use crate::memory;
 use crate::matching::Delivered;
+use crate::memory;
 
 /// Events of the first page of a workflow task.
 const PAGE_EVENTS: u32 = 256;
@@ -249,7 +249,8 @@ impl Cluster {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page = (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).frontend.query_task_page_max);
+        let page =
+            (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).frontend.query_task_page_max);
         let (history, next_page_token) =
             self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {

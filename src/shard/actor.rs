@@ -38,7 +38,7 @@ use super::sizes::SizeWarnings;
 use super::start_rate::{self, StartRate};
 use super::status::Monitor;
 use super::updates::UpdateWaits;
-use super::{CallError, EntityKey, Surroundings};
+use super::{CallError, EntityKey, ShardContext};
 use crate::memory::Charge;
 
 /// Inputs taken from each lane for one batch.
@@ -113,7 +113,7 @@ pub struct Loaded {
 
 /// The owner of a shard during one epoch.
 pub struct Actor {
-    pub around: Arc<Surroundings>,
+    pub ctx: Arc<ShardContext>,
     pub group: Group,
     pub mailbox: Mailbox,
     pub reoffer: Arc<Reoffers>,
@@ -186,7 +186,7 @@ impl Actor {
     /// Decides until the epoch is over.
     pub async fn run(&mut self) -> Over {
         // What the outbox held when the epoch began is sent at once.
-        let asked_at = self.around.clocks.wall();
+        let asked_at = self.ctx.clocks.wall();
         if self.group.confirm(&self.epoch).await.is_err() {
             return Over::Unknown;
         }
@@ -268,7 +268,7 @@ impl Actor {
     /// Takes the outbox rows that may be sent now.
     pub fn take_sends(&mut self) -> Vec<start_rate::Row> {
         let (rows, now) = (self.outbox.take_ready(), self.now());
-        let rate_of = |namespace: &str| self.around.dynamic.of(namespace).core.schedule_starts_per_second;
+        let rate_of = |namespace: &str| self.ctx.dynamic.of(namespace).core.schedule_starts_per_second;
         let exists = |(sender, sequence, _): &start_rate::Row| self.outbox.contains(sender, *sequence);
         self.start_rate.admit(rows, (&self.slots, now), rate_of, exists)
     }
@@ -316,7 +316,7 @@ impl Actor {
     }
 
     pub fn now(&mut self) -> UnixNanos {
-        self.time.read(self.around.clocks.wall())
+        self.time.read(self.ctx.clocks.wall())
     }
 
     /// Takes messages out of the mailbox; those whose chains are not in memory wait for a reader task.
@@ -329,7 +329,7 @@ impl Actor {
             self.mailbox.take_except(&deferred, lane, max, &mut taken);
         }
         // Only a chain that is in memory can get rows meanwhile.
-        let store = Arc::clone(&self.around.store);
+        let store = Arc::clone(&self.ctx.store);
         let mut probe = store.probe();
         for mail in taken {
             // Nothing is fetched for a caller who is gone.
@@ -343,7 +343,7 @@ impl Actor {
 
     /// Puts a message where it belongs: among the ready ones, or behind the loading of its chain.
     pub fn admit(&mut self, mail: Mail) {
-        let store = Arc::clone(&self.around.store);
+        let store = Arc::clone(&self.ctx.store);
         self.admit_with(mail, &mut store.probe());
     }
 
@@ -395,8 +395,8 @@ impl Actor {
 
     /// Has a reader task look at the rows; what it finds comes back as an event.
     pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
-        let (store, events, tasks) = (Arc::clone(&self.around.store), self.events.0.clone(), self.around.tasks.clone());
-        self.around.tasks.spawn(async move {
+        let (store, events, tasks) = (Arc::clone(&self.ctx.store), self.events.0.clone(), self.ctx.tasks.clone());
+        self.ctx.tasks.spawn(async move {
             let event = tasks.blocking(move || read(&*store)).await;
             // The epoch may be over.
             drop(events.send(event));
@@ -404,7 +404,7 @@ impl Actor {
     }
 
     pub fn storage(&self, error: &bristlecone_storage::state::Error) -> Over {
-        self.around.unreadable(error);
+        self.ctx.unreadable(error);
         Over::Storage
     }
 
@@ -515,11 +515,11 @@ impl Actor {
     pub fn pursue_backlog(&mut self) {
         let (offers, refills) = self.backlog.pursue(self.group.id());
         for offer in offers {
-            self.around.queues.offer(offer);
+            self.ctx.queues.offer(offer);
         }
         let evicted = self.backlog.take_announcement();
         if !evicted.is_empty() {
-            self.around.queues.announce_evicted(&evicted);
+            self.ctx.queues.announce_evicted(&evicted);
         }
         for mut refill in refills {
             let slots = self.slots.clone();
@@ -534,7 +534,7 @@ impl Actor {
     fn sweep(&mut self) {
         let now = self.now();
         let slots: Vec<Slot> = self.slots.clone().collect();
-        let meta = self.around.meta.borrow().clone();
+        let meta = self.ctx.meta.borrow().clone();
         let retentions =
             meta.namespaces().map(|entry| (entry.record.id.clone(), entry.for_machine.retention)).collect();
         let after = self.sweep_after.clone();
@@ -563,7 +563,7 @@ impl Actor {
 
     pub fn offer_query(&self, id: u64) {
         if let Some(offer) = self.queries.offer(id, self.group.id()) {
-            self.around.queues.offer(offer);
+            self.ctx.queues.offer(offer);
         }
     }
 
@@ -587,16 +587,16 @@ impl Actor {
             self.offer_off_sticky(id);
         }
         for (query_id, entity, queue) in expired.untaken {
-            let asking = ask_for_polls(Arc::clone(&self.around), self.mailbox.clone(), entity, query_id, queue);
-            self.around.tasks.spawn(asking);
+            let asking = ask_for_polls(Arc::clone(&self.ctx), self.mailbox.clone(), entity, query_id, queue);
+            self.ctx.tasks.spawn(asking);
         }
         self.expire_updates(now);
     }
 }
 
 /// Asks the broker of a query's queue whether anybody polls it: the query's caller is better told than kept waiting.
-async fn ask_for_polls(around: Arc<Surroundings>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
-    let Some(cluster) = around.cluster.get() else { return };
+async fn ask_for_polls(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
+    let Some(cluster) = ctx.cluster.get() else { return };
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
     let described = cluster.describe_queue(&queue.namespace_id, &queue.name, queue.kind(), by).await;
     if described.is_ok_and(|described| !described.polled_lately) {

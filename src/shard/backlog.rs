@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::context::{UnixNanos, timestamp};
 use bristlecone_machine::row::TaskKey;
-use bristlecone_machine::stamp::{UnixNanos, timestamp};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use bristlecone_proto::record;

@@ -21,7 +21,7 @@ use super::history::{EventReader, ReadError, Wanted, find_event};
 use super::load::report_undecodable;
 use super::mailbox::{Answer, Body, Claim, Mail};
 use super::tally::Tally;
-use super::{CallError, EntityKey, Surroundings, outbox};
+use super::{CallError, EntityKey, ShardContext, outbox};
 
 /// Events of the first page that a worker gets with its task.
 pub const PAGE_EVENTS: i64 = 256;
@@ -101,7 +101,7 @@ impl Actor {
             return Ok(());
         }
         let Pending { rows, releases, touched, grown, forgets, tally, meta_index } = std::mem::take(&mut self.pending);
-        let asked_at = self.around.clocks.wall();
+        let asked_at = self.ctx.clocks.wall();
         let confirmed = if rows.is_empty() && meta_index == 0 {
             let (group, epoch) = (self.group.clone(), self.epoch);
             self.meanwhile(async move { group.confirm(&epoch).await.map_err(|_| Over::Unknown) }).await
@@ -194,7 +194,7 @@ impl Actor {
             }
         }
         for (sender, sequence, target) in forgets {
-            self.around.tasks.spawn(outbox::forget(Arc::clone(&self.around), sender, sequence, target));
+            self.ctx.tasks.spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
         }
         self.wake_readers(grown);
         self.pursue();
@@ -210,13 +210,13 @@ impl Actor {
                 namespace: String::new(),
             };
             let from = outbox::Sender {
-                around: Arc::clone(&self.around),
+                ctx: Arc::clone(&self.ctx),
                 mailbox: self.mailbox.clone(),
                 group: self.group.clone(),
                 epoch: self.epoch,
                 led_at: self.led_at,
             };
-            self.around.tasks.spawn(outbox::deliver(from, sender, sequence, send));
+            self.ctx.tasks.spawn(outbox::deliver(from, sender, sequence, send));
         }
     }
 
@@ -270,15 +270,15 @@ impl Actor {
             query_id: task.query_id,
             task: None,
         };
-        let queues = self.around.queues.clone();
+        let queues = self.ctx.queues.clone();
         match delivery.wanted() {
             None => queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into()),
             Some(wanted) => {
-                let (around, mailbox) = (Arc::clone(&self.around), self.mailbox.clone());
+                let (ctx, mailbox) = (Arc::clone(&self.ctx), self.mailbox.clone());
                 let starting = queues.begin_start();
-                self.around.tasks.spawn(async move {
+                self.ctx.tasks.spawn(async move {
                     let _starting = starting;
-                    let Some(page) = read(&around, EntityKey::of(&entity).slot(), wanted).await else {
+                    let Some(page) = read(&ctx, EntityKey::of(&entity).slot(), wanted).await else {
                         return tracing::error!("the events of a task cannot be read; it will time out");
                     };
                     match delivery.add_events(page) {
@@ -287,7 +287,9 @@ impl Actor {
                         }
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {
-                            drop(mailbox.push(Mail::unanswered(entity, input::Kind::Quarantine(Quarantine { reason }))));
+                            drop(
+                                mailbox.push(Mail::unanswered(entity, input::Kind::Quarantine(Quarantine { reason }))),
+                            );
                         }
                     }
                 });
@@ -348,14 +350,14 @@ fn fail(release: Release, error: &CallError) {
     }
 }
 
-async fn read(around: &Surroundings, slot: Slot, wanted: Wanted) -> Option<EventPage> {
-    let reader = EventReader { store: Arc::clone(&around.store), tasks: around.tasks.clone() };
+async fn read(ctx: &ShardContext, slot: Slot, wanted: Wanted) -> Option<EventPage> {
+    let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
-        let turn = around.memory.history_read().await;
+        let turn = ctx.memory.history_read().await;
         match reader.read(slot, wanted.clone()).await {
             Ok(page) => return Some(page),
-            Err(ReadError::Store(error)) => around.unreadable(&error),
+            Err(ReadError::Store(error)) => ctx.unreadable(&error),
             Err(error) => tracing::warn!(%error, "events cannot be read"),
         }
         drop(turn);

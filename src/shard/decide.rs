@@ -7,7 +7,7 @@ mod query;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_machine::{Entity, Row, Stamp, reply};
+use bristlecone_machine::{Entity, Row, StepContext, reply};
 use bristlecone_proto::entity::{EntityId, HistoryEnd, Input, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -55,7 +55,7 @@ impl Actor {
         {
             return refuse(mail, CallError::Busy);
         }
-        if valid_until(&mail.body).is_some_and(|until| until < self.around.clocks.wall()) {
+        if valid_until(&mail.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
             return refuse(mail, CallError::Busy);
         }
         if self.fetch_missing_runs(&key, &mail) {
@@ -99,7 +99,7 @@ impl Actor {
 
     /// Whether the message's namespace, as this node knows it, exists and is in a state to take it.
     fn namespace_takes(&self, mail: &Mail) -> bool {
-        let meta = self.around.meta.borrow();
+        let meta = self.ctx.meta.borrow();
         meta.namespace_by_id(&mail.entity.namespace_id).is_some_and(|namespace| match &mail.body {
             Body::Input { input, .. } => takes(namespace, &mail.entity, input),
             _ => !is_renamed(namespace, &mail.entity),
@@ -147,7 +147,7 @@ impl Actor {
             self.waking = self.waking.saturating_sub(1);
         }
         if planted::has(Bug::DedupOff) {
-            let fresh = format!("{:032x}", self.around.entropy.next());
+            let fresh = format!("{:032x}", self.ctx.entropy.next());
             match &mut input.kind {
                 Some(input::Kind::Start(start)) => start.request_id = fresh,
                 Some(input::Kind::Signal(signal)) => signal.request_id = fresh,
@@ -219,7 +219,7 @@ impl Actor {
         caller_timeout_ms: u64,
     ) -> Result<(Reply, Noted), CallError> {
         let now = self.now();
-        let meta = self.around.meta.borrow().clone();
+        let meta = self.ctx.meta.borrow().clone();
         let namespace = meta.namespace_by_id(&id.namespace_id);
         let Some(namespace) = namespace.filter(|entry| takes(entry, id, input)) else {
             if !self.passed_barrier {
@@ -228,16 +228,16 @@ impl Actor {
             return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), Noted::default()));
         };
         let lookup = Lookup::new(&meta);
-        let settings = self.around.dynamic.of(&namespace.record.name);
+        let settings = self.ctx.dynamic.of(&namespace.record.name);
         let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let stamp = Stamp {
+        let stamp = StepContext {
             now,
-            seed: self.around.entropy.next(),
+            seed: self.ctx.entropy.next(),
             limits: &settings.core,
             namespace: &namespace.for_machine,
             namespaces: &lookup,
             caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.around.memory, &live.entity, input),
+            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &live.entity, input),
         };
         // Rows know the id only, and the name is another while the namespace is deleted.
         if live.entity.id.namespace != namespace.record.name {
@@ -255,7 +255,7 @@ impl Actor {
             return Err(CallError::StaleMetadata);
         }
         if let Some(live) = self.entities.loaded(key)
-            && let Err(exhausted) = memory::check_pinning(&self.around.memory, &live.entity, input, &step)
+            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &live.entity, input, &step)
         {
             return Ok((reply::rejected(exhausted.into()), Noted::default()));
         }
@@ -286,7 +286,8 @@ impl Actor {
             if continues {
                 live.entity.receipts = Default::default();
             }
-            noted.task_closed |= was_speculative && live.entity.current().is_none_or(|run| run.pending_task().is_none());
+            noted.task_closed |=
+                was_speculative && live.entity.current().is_none_or(|run| run.pending_task().is_none());
             let soft = machine::deadline(&live.entity).soft;
             self.deadlines.set_soft(key, soft);
         }
@@ -310,7 +311,7 @@ impl Actor {
         let slot = key.slot();
         for row in rows {
             if let Row::Send { sequence, send } = &row {
-                self.memory.note_send(&self.around.memory, key, *sequence, send.as_deref());
+                self.memory.note_send(&self.ctx.memory, key, *sequence, send.as_deref());
             }
             match &row {
                 Row::Task { key, task } => self.backlog.row(&id.namespace_id, key, task.clone()),

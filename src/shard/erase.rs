@@ -84,7 +84,9 @@ impl Actor {
     pub fn erase(&mut self, key: &EntityKey, mail: Mail) {
         let now = self.now();
         let target = Target::of_deletion(&mail.body).or_else(|| Target::of_purge(&mail.body));
-        let (Some(target), Some(entry)) = (target, self.entities.get(key)) else { return refuse(mail, CallError::Busy) };
+        let (Some(target), Some(entry)) = (target, self.entities.get(key)) else {
+            return refuse(mail, CallError::Busy);
+        };
         let Some(live) = entry.live.as_deref_mut() else { return refuse(mail, CallError::Busy) };
         if live.in_flight {
             return self.pending.release(Release::Requeue(Box::new(mail)));
@@ -140,7 +142,7 @@ impl Actor {
                 }
                 for sequence in sends {
                     self.outbox.removed(key, sequence);
-                    self.memory.note_send(&self.around.memory, key, sequence, None);
+                    self.memory.note_send(&self.ctx.memory, key, sequence, None);
                 }
                 self.forget_erased(key, run_ids, left);
                 reply::done()

@@ -13,8 +13,8 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bristlecone_machine::context::{Namespace, NamespaceLookup};
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::{Namespace, NamespaceLookup};
 use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 
@@ -66,7 +66,7 @@ pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
 impl Actor {
     /// Handles a `Fence` input; its reply leaves with the batch that commits the meta index.
     pub fn fence(&mut self, key: &EntityKey, mail: Mail) {
-        let Some(cluster) = self.around.cluster.get().filter(|_| self.passed_barrier) else {
+        let Some(cluster) = self.ctx.cluster.get().filter(|_| self.passed_barrier) else {
             return self.await_barrier(key, mail);
         };
         self.pending.meta_index = cluster.parts().meta.group().applied();
@@ -85,9 +85,9 @@ impl Actor {
 
     /// Starts a metadata read barrier; `event` reports whether it passed.
     pub fn after_barrier(&self, event: impl FnOnce(bool) -> Event + Send + 'static) {
-        let (around, events) = (Arc::clone(&self.around), self.events.0.clone());
-        self.around.tasks.spawn(async move {
-            let passed = match around.cluster.get() {
+        let (ctx, events) = (Arc::clone(&self.ctx), self.events.0.clone());
+        self.ctx.tasks.spawn(async move {
+            let passed = match ctx.cluster.get() {
                 Some(cluster) => cluster.parts().meta.catch_up().await.is_ok(),
                 None => false,
             };

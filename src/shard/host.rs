@@ -30,12 +30,12 @@ use super::reoffer::Reoffers;
 use super::retention;
 use super::sizes::SizeWarnings;
 use super::status::Monitor;
-use super::{CallError, EntityKey, Shard, Surroundings};
+use super::{CallError, EntityKey, Shard, ShardContext};
 use crate::memory::CacheShare;
 
 /// Runs the epochs of one replica.
 pub struct Host {
-    around: Arc<Surroundings>,
+    ctx: Arc<ShardContext>,
     group: Group,
     mailbox: Mailbox,
     reoffer: Arc<Reoffers>,
@@ -44,7 +44,7 @@ pub struct Host {
     monitor: Arc<Monitor>,
 }
 
-pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
+pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
     let mailbox = Mailbox::default();
     let reoffer = Arc::new(Reoffers::default());
     let (leads, leading) = watch::channel(false);
@@ -53,13 +53,13 @@ pub fn new(group: Group, around: Arc<Surroundings>) -> (Shard, Host) {
     let shard = Shard {
         group: group.clone(),
         mailbox: mailbox.clone(),
-        memory: Arc::clone(&around.memory),
+        memory: Arc::clone(&ctx.memory),
         reoffer: Arc::clone(&reoffer),
         leads: leading,
         stop: Arc::new(stopping),
         monitor: Arc::clone(&monitor),
     };
-    (shard, Host { around, group, mailbox, reoffer, leads, stop, monitor })
+    (shard, Host { ctx, group, mailbox, reoffer, leads, stop, monitor })
 }
 
 impl Host {
@@ -69,7 +69,7 @@ impl Host {
         loop {
             let leads = leadership.borrow_and_update().is_local;
             // With a wrong clock it would fire timers early: then it waits until the leadership has gone elsewhere.
-            if leads && !*self.stop.borrow() && self.around.clock_is_good() && self.has_fenced_metadata() {
+            if leads && !*self.stop.borrow() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
                 self.epoch().await;
             }
             // Whoever saw it lead a moment ago may still write.
@@ -95,7 +95,7 @@ impl Host {
     }
 
     fn has_fenced_metadata(&self) -> bool {
-        self.around.cluster.get().is_some_and(|cluster| !is_behind_fence(&self.group, &cluster.parts().meta))
+        self.ctx.cluster.get().is_some_and(|cluster| !is_behind_fence(&self.group, &cluster.parts().meta))
     }
 
     async fn epoch(&mut self) {
@@ -137,17 +137,17 @@ impl Host {
         let extent = self.group.extent()?;
         let slots = Slot::try_from(extent.first_slot).ok()?..Slot::try_from(extent.end_slot).ok()?;
         let mut time = ShardTime::new(epoch.time);
-        let now = time.read(self.around.clocks.wall());
-        let store = Arc::clone(&self.around.store);
+        let now = time.read(self.ctx.clocks.wall());
+        let store = Arc::clone(&self.ctx.store);
         let range = slots.clone();
-        let share = CacheShare::new(&self.around.memory.backlogs, self.group.id());
-        let mut deadlines = Deadlines::new(CacheShare::new(&self.around.memory.deadlines, self.group.id()));
+        let share = CacheShare::new(&self.ctx.memory.backlogs, self.group.id());
+        let mut deadlines = Deadlines::new(CacheShare::new(&self.ctx.memory.deadlines, self.group.id()));
         let scan = deadlines.first_scan(slots.clone(), now);
-        let read = self.around.tasks.blocking(move || Recovered::read(&*store, range, share, scan)).await;
+        let read = self.ctx.tasks.blocking(move || Recovered::read(&*store, range, share, scan)).await;
         let recovered = match read {
             Ok(recovered) => recovered,
             Err(error) => {
-                self.around.unreadable(&error);
+                self.ctx.unreadable(&error);
                 return None;
             }
         };
@@ -156,12 +156,12 @@ impl Host {
         let sends = if planted::has(Bug::OutboxForgotten) { Vec::new() } else { recovered.sends };
         let mut memory = ShardMemory::default();
         for (sender, sequence, send) in sends {
-            memory.note_send(&self.around.memory, &sender, sequence, Some(&send));
+            memory.note_send(&self.ctx.memory, &sender, sequence, Some(&send));
             outbox.added(&sender, sequence, send);
         }
-        let first_query = self.around.entropy.next() as u64;
+        let first_query = self.ctx.entropy.next() as u64;
         let mut actor = Actor {
-            around: Arc::clone(&self.around),
+            ctx: Arc::clone(&self.ctx),
             group: self.group.clone(),
             mailbox: self.mailbox.clone(),
             reoffer: Arc::clone(&self.reoffer),
@@ -171,7 +171,7 @@ impl Host {
             time,
             led_at: 0,
             size_warnings: SizeWarnings::default(),
-            entities: Entities::new(self.around.entities_max),
+            entities: Entities::new(self.ctx.entities_max),
             memory,
             fetches: Vec::new(),
             ready: Default::default(),

@@ -104,7 +104,7 @@ impl Actor {
     /// Reserves memory for one more reader task; `None` if loading has to wait. It waits only while the actor has a
     /// load or a ready input that makes it ask again.
     pub fn begin_load(&mut self) -> Option<Charge> {
-        let account = &self.around.memory.entities;
+        let account = &self.ctx.memory.entities;
         if account.used() + LOAD_BYTES > account.capacity() {
             let is_due = self.memory.forced_at.is_none_or(|at| at.elapsed() >= FORCED_LOAD_INTERVAL);
             if self.memory.loads > 0 || !(is_due || self.ready.is_empty()) {
@@ -122,12 +122,12 @@ impl Actor {
         live.weight.weighed += loaded;
         live.weight.payloads_bound += loaded;
         live.weight.written += written;
-        reweigh(&self.around.memory, Tenant::numbered(self.group.id()), live);
+        reweigh(&self.ctx.memory, Tenant::numbered(self.group.id()), live);
     }
 
     /// Keeps the cache within its share, and releases what callers that have gone left behind.
     pub fn trim_cache(&mut self) {
-        let budget = &self.around.memory;
+        let budget = &self.ctx.memory;
         if self.memory.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
             self.memory.swept_at = Some(Instant::now());
             self.memory.evict_from = 0;

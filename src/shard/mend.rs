@@ -41,7 +41,7 @@ impl Actor {
             drop(respond.send(Err(CallError::WrongShard)));
             return Ok(());
         }
-        let store = &*self.around.store;
+        let store = &*self.ctx.store;
         let (savepoint, limits) = (self.pending.rows.savepoint(), self.batch_limits());
         let mended = match mend {
             Mend::Listings(listings) => listings.iter().try_for_each(|listing| {

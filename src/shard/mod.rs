@@ -82,12 +82,12 @@ pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
 pub use search::{SearchError, page_bytes, rows_in_page, search};
 pub use tally::announce_counters;
 
-use crate::routing::Cluster;
 use crate::config::Dynamic;
+use crate::matching::Queues;
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::MetaView;
 use crate::node::Clocks;
-use crate::matching::Queues;
+use crate::routing::Cluster;
 use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
 
 /// Names a chain within its shard; clones share the text.
@@ -150,7 +150,7 @@ pub enum CallError {
 
 /// What every shard of a node works with.
 #[derive(Debug)]
-pub struct Surroundings {
+pub struct ShardContext {
     pub me: u64,
     pub store: Arc<dyn StateStore>,
     /// The time that shards go by: the wall clock, without steps that others do not confirm.
@@ -169,7 +169,7 @@ pub struct Surroundings {
     pub fatal: UnboundedSender<String>,
 }
 
-impl Surroundings {
+impl ShardContext {
     /// Whether this node's clock may decide.
     pub fn clock_is_good(&self) -> bool {
         self.clocks.is_good()
@@ -308,10 +308,10 @@ pub struct Shards {
 
 impl Shards {
     /// Starts to host a group's replica.
-    pub fn open(&self, group: Group, surroundings: &Arc<Surroundings>) -> Shard {
-        let (shard, host) = host::new(group, Arc::clone(surroundings));
+    pub fn open(&self, group: Group, shard_context: &Arc<ShardContext>) -> Shard {
+        let (shard, host) = host::new(group, Arc::clone(shard_context));
         self.by_group.write().insert(shard.group.id(), shard.clone());
-        surroundings.tasks.spawn(host.run());
+        shard_context.tasks.spawn(host.run());
         shard
     }
 

@@ -24,7 +24,7 @@ use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::mailbox::{Mail, Mailbox};
-use super::{EntityKey, Surroundings};
+use super::{EntityKey, ShardContext};
 
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(10);
@@ -109,7 +109,7 @@ impl Outbox {
 /// Who sends: the leader of an epoch.
 #[derive(Debug, Clone)]
 pub struct Sender {
-    pub around: Arc<Surroundings>,
+    pub ctx: Arc<ShardContext>,
     pub mailbox: Mailbox,
     pub group: Group,
     pub epoch: Epoch,
@@ -120,7 +120,7 @@ pub struct Sender {
 impl Sender {
     /// Until when a copy that leaves now is valid; `None` when the epoch is over: the next one sends the row.
     async fn valid_until(&mut self) -> Option<UnixNanos> {
-        let mut now = self.around.clocks.wall();
+        let mut now = self.ctx.clocks.wall();
         while now.saturating_sub(self.led_at) > nanos(SURE) {
             match self.group.confirm(&self.epoch).await {
                 // However long that took, most of the copy's time is left.
@@ -132,7 +132,7 @@ impl Sender {
                 Err(ReadError::NoQuorum) => tokio::time::sleep(ASK_AGAIN).await,
                 Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
             }
-            now = self.around.clocks.wall();
+            now = self.ctx.clocks.wall();
         }
         // Should all clocks have been set back meanwhile, a copy is not valid for longer.
         Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT)))
@@ -157,8 +157,8 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
 }
 
 /// Tells a receiver that a row is gone.
-pub async fn forget(around: Arc<Surroundings>, sender: EntityId, sequence: u64, target: EntityId) {
-    let Some(cluster) = around.cluster.get() else { return };
+pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
+    let Some(cluster) = ctx.cluster.get() else { return };
     tokio::time::sleep(KEPT).await;
     for _ in 0..FORGET_ATTEMPTS {
         let forget = Forget { sender: Some(sender.clone()), sequence };
@@ -178,7 +178,7 @@ async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Opti
         if let Some(origin) = &mut input.origin {
             origin.valid_until = valid_until;
         }
-        if let Some(cluster) = from.around.cluster.get()
+        if let Some(cluster) = from.ctx.cluster.get()
             && let Ok(reply) = cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT).await
             && !bristlecone_machine::is_for_later(&reply)
         {

@@ -134,7 +134,8 @@ impl Actor {
         let is_corrupt = live.faults.corrupt.is_some();
         if let Some(target) = Target::of_deletion(&mail.body) {
             // The core is tried first, because it notifies parents and children.
-            let core_finds_it = live.entity.current().is_some() || live.entity.schedule.is_some() || target.names_a_run();
+            let core_finds_it =
+                live.entity.current().is_some() || live.entity.schedule.is_some() || target.names_a_run();
             let names_corrupt_run =
                 explicit_run(&mail.body).is_some_and(|run| live.faults.corrupt_runs.contains_key(&run));
             if core_finds_it && !is_corrupt && !names_corrupt_run && live.faults.erasure.is_none() {

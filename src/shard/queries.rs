@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{EntityId, DirectQuery, Rejection, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{DirectQuery, EntityId, Rejection, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::common::v1::{Payloads, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
@@ -104,7 +104,7 @@ impl Queries {
     /// Keeps a query that is to be offered; returns its id.
     pub fn add(&mut self, query: WaitingQuery, entity: EntityId, route: DirectQuery, now: Instant) -> u64 {
         let WaitingQuery { id, run_id, request, respond, deadline, .. } = query;
-        let sticky_for = bristlecone_machine::stamp::duration_nanos(route.sticky_timeout.as_ref());
+        let sticky_for = bristlecone_machine::context::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
         let direct = Direct {

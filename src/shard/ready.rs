@@ -163,7 +163,8 @@ mod tests {
     use bristlecone_proto::entity::{EntityId, Wake, input};
 
     fn mail(namespace: &str, number: usize) -> Mail {
-        let entity = EntityId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..EntityId::default() };
+        let entity =
+            EntityId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..EntityId::default() };
         Mail::unanswered(entity, input::Kind::Wake(Wake {}))
     }
 

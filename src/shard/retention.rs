@@ -103,7 +103,7 @@ pub fn sweep(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_machine::stamp::timestamp;
+    use bristlecone_machine::context::timestamp;
     use bristlecone_proto::record::Visibility;
     use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore};
     use bristlecone_storage::vfs::ModelVfs;

@@ -29,8 +29,8 @@ use prost::Message;
 
 use self::lookup::Lookup;
 use super::visibility::order_of;
-use crate::query::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 use crate::memory::weigh_encoded;
+use crate::query::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 
 /// Ranges and rows between two looks at the clock.
 const ROWS_A_LOOK: u32 = 256;
@@ -317,7 +317,7 @@ impl<'a> Search<'a> {
     }
 
     fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
-        let start_time = Some(bristlecone_machine::stamp::timestamp(start));
+        let start_time = Some(bristlecone_machine::context::timestamp(start));
         self.filter.sort_values(&Visibility { start_time, ..Visibility::default() })
     }
 
@@ -423,7 +423,7 @@ fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     let sort_values = match order {
         Order::Listing => 0,
         Order::StartTime { .. } => {
-            let start_time = Some(bristlecone_machine::stamp::timestamp(0));
+            let start_time = Some(bristlecone_machine::context::timestamp(0));
             filter.sort_values(&Visibility { start_time, ..Visibility::default() }).len()
         }
         Order::Other => return None,

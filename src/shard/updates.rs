@@ -121,7 +121,7 @@ impl Actor {
             return Some(respond);
         };
         // After so long the caller hears how far its update has come.
-        let wait_ms = self.around.dynamic.of(&live.entity.id.namespace).frontend.history_wait_ms;
+        let wait_ms = self.ctx.dynamic.of(&live.entity.id.namespace).frontend.history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
         let (input, status) = (input.clone(), status.clone());

@@ -13,7 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use bristlecone_machine::stamp::nanos;
+use bristlecone_machine::context::nanos;
 use bristlecone_machine::{schedule, standalone};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;

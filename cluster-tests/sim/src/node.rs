@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use bristlecone::routing::Cluster;
 use bristlecone::config::Settings;
 use bristlecone::frontend::ApiService;
 use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
+use bristlecone::routing::Cluster;
 use bristlecone::transport::Model;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;

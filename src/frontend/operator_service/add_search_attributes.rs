@@ -7,10 +7,10 @@ use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, AddSearchAttributesResponse};
 
-use crate::query;
 use crate::frontend::call::Call;
 use crate::frontend::search_attributes::{check_name, most_of};
 use crate::frontend::{Frontend, Result, errors};
+use crate::query;
 
 pub async fn handle(
     frontend: Frontend,

@@ -1,8 +1,8 @@
 //! DeleteNamespace: it is marked as deleted and renamed, so that its name is free at once. Until its delay is over it
 //! can be undeleted; deleting it again with another delay changes when that is.
 
+use bristlecone_machine::context::{duration, duration_nanos, timestamp};
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::{duration, duration_nanos, timestamp};
 use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -13,7 +13,11 @@ use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors};
 use crate::metadata::{DELETED_INFIX, SYSTEM_NAMESPACE};
 
-pub async fn handle(frontend: Frontend, call: Call, request: DeleteNamespaceRequest) -> Result<DeleteNamespaceResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DeleteNamespaceRequest,
+) -> Result<DeleteNamespaceResponse> {
     let mut namespace = match (request.namespace.as_str(), request.namespace_id.as_str()) {
         ("", "") => return Err(errors::namespace_not_set()),
         (name, "") => frontend.any_namespace(name)?.record.clone(),

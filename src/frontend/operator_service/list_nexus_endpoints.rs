@@ -12,7 +12,11 @@ use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 use crate::metadata::endpoints;
 
-pub async fn handle(frontend: Frontend, _: Call, request: ListNexusEndpointsRequest) -> Result<ListNexusEndpointsResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    _: Call,
+    request: ListNexusEndpointsRequest,
+) -> Result<ListNexusEndpointsResponse> {
     let meta = frontend.cluster().meta();
     if !request.name.is_empty() {
         let named = endpoints::find(&meta, &request.name).map(|endpoint| endpoints::shown(&meta, endpoint));

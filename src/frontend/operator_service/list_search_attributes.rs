@@ -4,11 +4,15 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
     ListSearchAttributesRequest, ListSearchAttributesResponse,
 };
 
-use crate::query::{PREDEFINED, SYSTEM};
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors};
+use crate::query::{PREDEFINED, SYSTEM};
 
-pub async fn handle(frontend: Frontend, _: Call, request: ListSearchAttributesRequest) -> Result<ListSearchAttributesResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    _: Call,
+    request: ListSearchAttributesRequest,
+) -> Result<ListSearchAttributesResponse> {
     let namespace = frontend.named_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
     Ok(ListSearchAttributesResponse {

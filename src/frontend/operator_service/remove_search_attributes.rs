@@ -6,9 +6,9 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
     RemoveSearchAttributesRequest, RemoveSearchAttributesResponse,
 };
 
-use crate::query;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors};
+use crate::query;
 
 pub async fn handle(
     frontend: Frontend,

@@ -7,7 +7,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleReques
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, check, errors, schedules};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: CreateScheduleRequest) -> Result<CreateScheduleResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: CreateScheduleRequest,
+) -> Result<CreateScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     if request.request_id.is_empty() {
         return Err(rejections::invalid_argument("RequestId is not set on request."));

@@ -9,7 +9,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{CreateWorkflowRuleRe
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors};
 
-pub async fn handle(frontend: Frontend, call: Call, request: CreateWorkflowRuleRequest) -> Result<CreateWorkflowRuleResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: CreateWorkflowRuleRequest,
+) -> Result<CreateWorkflowRuleResponse> {
     frontend.check_workflow_rules(&request.namespace, "CreateWorkflowRule")?;
     let namespace = frontend.namespace(&request.namespace)?;
     let settings = frontend.cluster().settings_of(&request.namespace);

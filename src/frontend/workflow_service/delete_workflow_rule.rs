@@ -7,7 +7,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteWorkflowRuleRe
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, request: DeleteWorkflowRuleRequest) -> Result<DeleteWorkflowRuleResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DeleteWorkflowRuleRequest,
+) -> Result<DeleteWorkflowRuleResponse> {
     frontend.check_workflow_rules(&request.namespace, "DeleteWorkflowRule")?;
     let namespace = frontend.namespace(&request.namespace)?;
     if request.rule_id.is_empty() {

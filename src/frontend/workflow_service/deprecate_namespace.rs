@@ -7,7 +7,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{DeprecateNamespaceRe
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, request: DeprecateNamespaceRequest) -> Result<DeprecateNamespaceResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DeprecateNamespaceRequest,
+) -> Result<DeprecateNamespaceResponse> {
     let mut namespace = frontend.namespace(&request.namespace)?.record.clone();
     if namespace.state() != NamespaceState::Deprecated {
         namespace.set_state(NamespaceState::Deprecated);

@@ -6,9 +6,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::describe_workflow_execution;
-use crate::jobs::batch;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, batches};
+use crate::jobs::batch;
 
 pub async fn handle(
     frontend: Frontend,

@@ -9,7 +9,11 @@ use crate::frontend::{Frontend, Result, errors};
 /// Its two spaces are the API's.
 const BOTH_SET: &str = "GetNamespace operation failed.  Both ID and Name specified in request.";
 
-pub async fn handle(frontend: Frontend, _: Call, request: DescribeNamespaceRequest) -> Result<DescribeNamespaceResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    _: Call,
+    request: DescribeNamespaceRequest,
+) -> Result<DescribeNamespaceResponse> {
     let namespace = match (request.namespace.as_str(), request.id.as_str()) {
         ("", "") => return Err(errors::namespace_not_set()),
         (name, "") => frontend.any_namespace(name)?,

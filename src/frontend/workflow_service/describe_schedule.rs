@@ -18,7 +18,11 @@ use crate::frontend::{Frontend, Result, errors, schedules};
 const SETTLES_WITHIN: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub async fn handle(frontend: Frontend, call: Call, request: DescribeScheduleRequest) -> Result<DescribeScheduleResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DescribeScheduleRequest,
+) -> Result<DescribeScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     let give_up = call.answer_by().min(Instant::now() + SETTLES_WITHIN);
     let mut response = loop {

@@ -22,7 +22,11 @@ use crate::frontend::{Frontend, Result, check};
 /// Builds of which one request may ask whether they are in use.
 const BUILDS_MAX: usize = 5;
 
-pub async fn handle(frontend: Frontend, call: Call, request: DescribeTaskQueueRequest) -> Result<DescribeTaskQueueResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DescribeTaskQueueRequest,
+) -> Result<DescribeTaskQueueResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     let is_enhanced = request.api_mode() == DescribeTaskQueueMode::Enhanced;
     let settings = frontend.cluster().settings();

@@ -3,8 +3,8 @@
 //! # Contract
 //! The refusal of either operation is a failure of both, with a status for each.
 
+use bristlecone_machine::context::duration_nanos;
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::duration_nanos;
 use bristlecone_proto::entity::{Rejection, UpdateWithStart};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, ExecuteMultiOperationResponse, StartWorkflowExecutionRequest,

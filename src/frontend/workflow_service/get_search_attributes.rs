@@ -3,9 +3,9 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSearchAttributesRequest, GetSearchAttributesResponse};
 
-use crate::query::{PREDEFINED, SYSTEM};
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, search_attributes};
+use crate::query::{PREDEFINED, SYSTEM};
 
 pub async fn handle(_: Frontend, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));

@@ -7,7 +7,11 @@ use crate::frontend::history::{HistoryResponse, Reading};
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check};
 
-pub async fn handle(frontend: Frontend, call: Call, request: GetWorkflowExecutionHistoryRequest) -> Result<HistoryResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: GetWorkflowExecutionHistoryRequest,
+) -> Result<HistoryResponse> {
     let frontend = if request.wait_new_event { frontend.of_reader() } else { frontend };
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = request.history_event_filter_type();

@@ -3,9 +3,9 @@
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListBatchOperationsRequest, ListBatchOperationsResponse};
 
-use crate::jobs::batch;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
+use crate::jobs::batch;
 
 pub async fn handle(
     frontend: Frontend,

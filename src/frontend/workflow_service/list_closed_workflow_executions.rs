@@ -7,9 +7,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListClosedWorkflowExecutionsRequest, ListClosedWorkflowExecutionsResponse,
 };
 
-use crate::query::{Check, Condition, Filter, Value};
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, listing};
+use crate::query::{Check, Condition, Filter, Value};
 
 pub async fn handle(
     frontend: Frontend,

@@ -6,9 +6,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListOpenWorkflowExecutionsRequest, ListOpenWorkflowExecutionsResponse,
 };
 
-use crate::query::{Check, Filter, Value};
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, listing};
+use crate::query::{Check, Filter, Value};
 
 pub async fn handle(
     frontend: Frontend,

@@ -5,7 +5,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkflowRulesReq
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, _call: Call, request: ListWorkflowRulesRequest) -> Result<ListWorkflowRulesResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    _call: Call,
+    request: ListWorkflowRulesRequest,
+) -> Result<ListWorkflowRulesResponse> {
     frontend.check_workflow_rules(&request.namespace, "ListWorkflowRules")?;
     let namespace = frontend.namespace(&request.namespace)?;
     let rules = namespace.record.workflow_rules.values().filter_map(|kept| kept.rule.clone()).collect();

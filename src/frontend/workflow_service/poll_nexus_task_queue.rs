@@ -8,7 +8,11 @@ use crate::frontend::call::Call;
 use crate::frontend::poll::Polled;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, request: PollNexusTaskQueueRequest) -> Result<PollNexusTaskQueueResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: PollNexusTaskQueueRequest,
+) -> Result<PollNexusTaskQueueResponse> {
     let waiting = frontend.accept_poll(
         &call,
         Polled {

@@ -1,7 +1,7 @@
 //! RegisterNamespace: known on every live node when this is answered.
 
+use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
@@ -10,7 +10,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceReq
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors, namespaces};
 
-pub async fn handle(frontend: Frontend, call: Call, request: RegisterNamespaceRequest) -> Result<RegisterNamespaceResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: RegisterNamespaceRequest,
+) -> Result<RegisterNamespaceResponse> {
     namespaces::check_name(&request.namespace, &frontend.cluster().settings().core)?;
     if request.is_global_namespace {
         return Err(reply::invalid_argument("Cannot register global namespace when not enabled"));

@@ -1,6 +1,6 @@
 //! RespondWorkflowTaskCompleted: a worker's commands.
 
-use bristlecone_machine::stamp::timestamp;
+use bristlecone_machine::context::timestamp;
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::WorkflowTaskToken;
 use bristlecone_proto::temporal::api::command::v1::Command;

@@ -3,12 +3,12 @@
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 
-use crate::jobs::batch;
-use crate::query::{self, FilterError, Query};
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check, errors};
+use crate::jobs::batch;
 use crate::memory;
+use crate::query::{self, FilterError, Query};
 
 pub async fn handle(
     frontend: Frontend,

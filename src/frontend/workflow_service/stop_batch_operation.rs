@@ -10,7 +10,11 @@ use super::terminate_workflow_execution;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, batches};
 
-pub async fn handle(frontend: Frontend, call: Call, request: StopBatchOperationRequest) -> Result<StopBatchOperationResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: StopBatchOperationRequest,
+) -> Result<StopBatchOperationResponse> {
     batches::check_request(&request.job_id, &request.namespace)?;
     if request.reason.is_empty() {
         return Err(invalid_argument("Reason is not set on request."));

@@ -7,7 +7,11 @@ use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check, errors};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: UnpauseActivityRequest) -> Result<UnpauseActivityResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: UnpauseActivityRequest,
+) -> Result<UnpauseActivityResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     let execution = check::operated(&mut request.execution, &frontend.cluster().settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);

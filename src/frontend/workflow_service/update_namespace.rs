@@ -1,7 +1,7 @@
 //! UpdateNamespace: what the request names is changed, the rest stays.
 
+use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
-use bristlecone_machine::stamp::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState as State, ReplicationState};
@@ -11,7 +11,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceReque
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors, namespaces, search_attributes};
 
-pub async fn handle(frontend: Frontend, call: Call, request: UpdateNamespaceRequest) -> Result<UpdateNamespaceResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: UpdateNamespaceRequest,
+) -> Result<UpdateNamespaceResponse> {
     let before = &frontend.namespace(&request.namespace)?.record;
     let mut namespace = before.clone();
     if let Some(info) = request.update_info.clone() {

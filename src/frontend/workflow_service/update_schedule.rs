@@ -6,7 +6,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleReques
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, check, errors, schedules};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: UpdateScheduleRequest) -> Result<UpdateScheduleResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: UpdateScheduleRequest,
+) -> Result<UpdateScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     frontend.check_request_id(&request.request_id)?;
     check::note_types(request.search_attributes.as_mut(), &namespace);

@@ -154,7 +154,8 @@ impl Operator<'_> {
                 api::update_workflow_execution_options::handle(frontend, call, update).await?;
             }
             Operation::UnpauseActivitiesOperation(operation) => {
-                api::unpause_activity::handle(frontend, call, unpause(operation, namespace, workflow_execution)).await?;
+                api::unpause_activity::handle(frontend, call, unpause(operation, namespace, workflow_execution))
+                    .await?;
             }
             Operation::ResetActivitiesOperation(operation) => {
                 api::reset_activity::handle(frontend, call, reset_activities(operation, namespace, workflow_execution))

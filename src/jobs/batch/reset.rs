@@ -1,6 +1,6 @@
 //! Where an execution is reset to.
 
-use bristlecone_machine::stamp;
+use bristlecone_machine::context;
 use bristlecone_proto::entity::HistoryHead;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -64,7 +64,12 @@ pub async fn point(
 }
 
 /// The first or last workflow task that completed; if none did, the one after the first scheduled event.
-async fn task(frontend: &Frontend, namespace: &str, execution: &WorkflowExecution, which: Which) -> Result<i64, Failed> {
+async fn task(
+    frontend: &Frontend,
+    namespace: &str,
+    execution: &WorkflowExecution,
+    which: Which,
+) -> Result<i64, Failed> {
     const PAGE_EVENTS: u32 = 1_000;
     let cluster = frontend.cluster();
     let deadline = Call::own().answer_by();
@@ -115,7 +120,7 @@ async fn build(
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;
-    let expired = point.expire_time.as_ref().is_some_and(|time| stamp::nanos(time) < frontend.cluster().wall());
+    let expired = point.expire_time.as_ref().is_some_and(|time| context::nanos(time) < frontend.cluster().wall());
     let refused = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {

@@ -17,10 +17,10 @@ use super::pace::Pace;
 use super::progress::{Progress, Target, json, payloads, read};
 use super::targets::Targets;
 use super::{job, request};
-use crate::query::Filter;
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend};
 use crate::memory::{Tenant, weigh};
+use crate::query::Filter;
 
 /// How often progress is noted.
 const NOTE_EVERY: Duration = Duration::from_secs(1);

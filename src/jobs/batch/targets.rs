@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::stamp::nanos;
+use bristlecone_machine::context::nanos;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
 use bristlecone_proto::record::Visibility;
@@ -13,9 +13,9 @@ use bristlecone_storage::state::keys::{SLOTS, slot_of};
 use bytes::Bytes;
 
 use super::progress::{Cursor, Progress, Target};
-use crate::routing::Cluster;
-use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 use crate::frontend::Call;
+use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
+use crate::routing::Cluster;
 
 /// Executions that are asked for at a time. A page can have up to twice as many, and each heartbeat lists them.
 const PAGE_EXECUTIONS: u32 = 50;

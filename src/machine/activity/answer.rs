@@ -14,8 +14,8 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
 
 use super::{Found, add_started, find, find_started, is_started, retry};
+use crate::context::timestamp;
 use crate::draft::Draft;
-use crate::stamp::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply, standalone};
 

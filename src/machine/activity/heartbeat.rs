@@ -4,8 +4,8 @@ use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
 use super::{answer, find_started};
+use crate::context::timestamp;
 use crate::draft::Draft;
-use crate::stamp::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 

@@ -27,9 +27,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{is_started, options};
 use crate::budget::MASK_PATHS_MAX;
-use crate::entity::Run;
+use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::draft::{Draft, normal_queue};
-use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
+use crate::entity::Run;
 use crate::{Step, fold, reply, retry, standalone, validate};
 
 /// Which pending activities of a run are meant.

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAt
 use bristlecone_proto::temporal::api::common::v1::ActivityType;
 use prost_types::FieldMask;
 
-use crate::stamp::Limits;
+use crate::context::Limits;
 use crate::validate;
 
 /// The paths of a mask, written `lowerCamel` whichever way they came.
@@ -112,7 +112,7 @@ fn lower_camel(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stamp::duration;
+    use crate::context::duration;
     use alloc::string::ToString;
     use bristlecone_proto::temporal::api::common::v1::{Priority, RetryPolicy};
 

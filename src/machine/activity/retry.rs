@@ -5,8 +5,8 @@ use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
+use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::draft::Draft;
-use crate::stamp::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
 use crate::{retry, rules, standalone};
 

@@ -13,9 +13,9 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::is_started;
-use crate::entity::Run;
+use crate::context::timestamp;
 use crate::draft::Draft;
-use crate::stamp::timestamp;
+use crate::entity::Run;
 use crate::{Step, reply, rules, standalone, tasks};
 
 /// Claims the offered attempt for a poll. A claim repeated with the poll's request id is answered again;

@@ -12,8 +12,8 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use prost_types::{Duration, Timestamp};
 
 use super::{add_started, is_started, retry};
+use crate::context::{UnixNanos, duration_nanos, nanos};
 use crate::draft::Draft;
-use crate::stamp::{UnixNanos, duration_nanos, nanos};
 use crate::validate::failure;
 use crate::{rules, standalone};
 
@@ -139,7 +139,7 @@ fn after(from: UnixNanos, timeout: Option<&Duration>) -> Option<UnixNanos> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stamp::{duration, timestamp};
+    use crate::context::{duration, timestamp};
 
     const SECOND: i64 = 1_000_000_000;
 

@@ -15,7 +15,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
-    AwaitChild, EntityId, ChildOutcome, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
+    AwaitChild, ChildOutcome, EntityId, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -25,8 +25,8 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use prost::Message;
 
 use super::{Ended, is_child_of, waits_for};
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::validate::failure;
 use crate::{Step, reply};
 

@@ -14,9 +14,9 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, close, nothing_buffered};
-use crate::entity::Run;
+use crate::context::{StepContext, duration_nanos};
 use crate::draft::{Draft, normal_queue};
-use crate::stamp::{Stamp, duration_nanos};
+use crate::entity::Run;
 use crate::validate::{self, search_attributes};
 use crate::{new_run, successor};
 
@@ -59,7 +59,7 @@ pub(super) fn apply(
 fn completed(
     run: &Run,
     attributes: &ContinueAsNewWorkflowExecutionCommandAttributes,
-    at: &Stamp<'_>,
+    at: &StepContext<'_>,
 ) -> Result<ContinueAsNewWorkflowExecutionCommandAttributes, CommandFailure> {
     let mut command = attributes.clone();
     let started = &run.started;
@@ -118,7 +118,7 @@ fn completed(
 
 fn check_sizes(
     command: &ContinueAsNewWorkflowExecutionCommandAttributes,
-    at: &Stamp<'_>,
+    at: &StepContext<'_>,
 ) -> Result<(), CommandFailure> {
     let fatal = |text: &str| CommandFailure::fatal(CAUSE, text);
     if !validate::payloads_fit(command.input.as_ref(), at.limits) {

@@ -8,8 +8,8 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::{CommandContext, CommandFailure, pending_limit};
+use crate::context::duration_nanos;
 use crate::draft::Draft;
-use crate::stamp::duration_nanos;
 use crate::validate;
 
 pub(crate) fn apply(

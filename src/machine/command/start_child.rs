@@ -16,8 +16,8 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
+use crate::context::{Namespace, StepContext};
 use crate::draft::Draft;
-use crate::stamp::{Namespace, Stamp};
 use crate::{cron, ids, new_run, tasks, validate};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
@@ -178,7 +178,7 @@ fn check_search_attributes(
     }
     let bare = Namespace { name: target.namespace.clone(), ..Namespace::default() };
     let namespace = at.namespaces.by_id(&target.namespace_id).unwrap_or(&bare);
-    validate::search_attributes::check(attributes, &Stamp { namespace, ..at.clone() })
+    validate::search_attributes::check(attributes, &StepContext { namespace, ..at.clone() })
 }
 
 fn check_ids(workflow_id: &str, workflow_type: &str, namespace: &str, limit: usize) -> Result<(), String> {

@@ -9,9 +9,9 @@ use bristlecone_proto::temporal::api::history::v1::UpsertWorkflowSearchAttribute
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::{CommandContext, CommandFailure, bytes_after_upsert, map_bytes};
+use crate::context::Limits;
 use crate::draft::Draft;
 use crate::fold;
-use crate::stamp::Limits;
 use crate::validate::{self, search_attributes};
 
 pub(super) fn apply(

@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use super::{Draft, Writing};
+use crate::context::nanos;
 use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::row::Row;
-use crate::stamp::nanos;
 use crate::{activity, deadline, schedule, tasks, visibility};
 
 impl Draft<'_> {
@@ -53,7 +53,7 @@ impl Draft<'_> {
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
         }
-        record.current_start_time = Some(crate::stamp::timestamp(run.start_time));
+        record.current_start_time = Some(crate::context::timestamp(run.start_time));
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);
         }

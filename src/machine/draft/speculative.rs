@@ -21,7 +21,7 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
 use super::Draft;
 use super::task::{current_queue, start_to_close_timeout};
-use crate::stamp::{duration, timestamp};
+use crate::context::{duration, timestamp};
 use crate::workflow_task::answer;
 
 impl Draft<'_> {

@@ -14,8 +14,8 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::{Duration, Timestamp};
 
 use super::Draft;
+use crate::context::{Limits, duration, duration_nanos, timestamp};
 use crate::entity::{Run, SoftStart};
-use crate::stamp::{Limits, duration, duration_nanos, timestamp};
 use crate::{event, fold, standalone};
 
 impl Draft<'_> {

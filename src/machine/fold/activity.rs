@@ -12,8 +12,8 @@ use bristlecone_proto::temporal::api::history::v1::{
     ActivityTaskStartedEventAttributes, HistoryEvent,
 };
 
+use crate::context::Limits;
 use crate::entity::Run;
-use crate::stamp::Limits;
 use crate::{payload, tasks};
 
 pub fn scheduled(

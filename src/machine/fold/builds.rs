@@ -16,10 +16,10 @@ use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::options::effective;
 use crate::payload;
-use crate::stamp::Limits;
 
 const BUILD_IDS: &str = "BuildIds";
 const BINARY_CHECKSUMS: &str = "BinaryChecksums";

@@ -5,9 +5,9 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 
 use super::Deferred;
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::options::{effective, in_new_fields};
-use crate::stamp::Limits;
 
 pub fn updated(
     run: &mut Run,

@@ -11,10 +11,10 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 
 use super::builds::Builds;
+use crate::context::{Limits, duration_nanos, nanos, timestamp};
 use crate::entity::Run;
 use crate::event;
 use crate::rows::{Rows, Shared};
-use crate::stamp::{Limits, duration_nanos, nanos, timestamp};
 use crate::tasks;
 
 /// The run that a first event opens. The event is not counted yet: `next_event_id` is 1. `None` when it

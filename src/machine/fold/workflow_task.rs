@@ -16,10 +16,10 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 
 use super::builds::Builds;
-use crate::entity::Run;
 use crate::command::camel;
+use crate::context::Limits;
+use crate::entity::Run;
 use crate::payload;
-use crate::stamp::Limits;
 
 pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledEventAttributes) {
     let sticky = a.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);

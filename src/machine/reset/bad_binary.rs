@@ -10,9 +10,9 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
-use crate::entity::Run;
+use crate::context::{StepContext, nanos};
 use crate::draft::Draft;
-use crate::stamp::{Stamp, nanos};
+use crate::entity::Run;
 
 impl Draft<'_> {
     pub(crate) fn reset_from_bad_binary(&mut self, run_id: &str) {
@@ -47,7 +47,7 @@ impl Draft<'_> {
 }
 
 /// The first point of a bad binary, and why it is bad. The history behind one that has expired may be gone.
-fn bad_point<'a>(run: &Run, at: &Stamp<'a>) -> Option<(ResetPointInfo, &'a str)> {
+fn bad_point<'a>(run: &Run, at: &StepContext<'a>) -> Option<(ResetPointInfo, &'a str)> {
     let points = &run.head.auto_reset_points.as_ref()?.points;
     points.iter().find_map(|point| {
         let reason = at.namespace.bad_binaries.get(&point.binary_checksum)?;

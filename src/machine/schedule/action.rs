@@ -29,8 +29,8 @@ use jiff::Timestamp;
 use prost::Message;
 
 use super::{Missed, SECOND, advance, show};
+use crate::context::{UnixNanos, nanos, timestamp};
 use crate::draft::Draft;
-use crate::stamp::{UnixNanos, nanos, timestamp};
 use crate::start::policy::{self, Decision};
 use crate::{Step, reply, start as workflow_start};
 

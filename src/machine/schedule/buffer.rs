@@ -81,7 +81,7 @@ pub(super) fn regardless(buffered: &[ScheduleBuffered], default: Policy) -> Plan
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stamp::timestamp;
+    use crate::context::timestamp;
 
     fn buffered(policies: &[Policy]) -> Vec<ScheduleBuffered> {
         let start = |(at, policy): (usize, &Policy)| ScheduleBuffered {

@@ -10,8 +10,8 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 };
 
 use super::calendar::YEARS;
+use crate::context::{duration, duration_nanos};
 use crate::cron;
-use crate::stamp::{duration, duration_nanos};
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;

@@ -17,9 +17,9 @@ use prost::Message;
 use super::{
     NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
 };
-use crate::entity::Schedule;
+use crate::context::{UnixNanos, nanos, timestamp};
 use crate::draft::Draft;
-use crate::stamp::{UnixNanos, nanos, timestamp};
+use crate::entity::Schedule;
 use crate::validate::search_attributes::with_registered_types;
 use crate::{Step, reply};
 

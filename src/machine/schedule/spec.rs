@@ -20,7 +20,7 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use super::calendar::{Calendar, Probe, Times, YEARS};
-use crate::stamp::{UnixNanos, duration_nanos, nanos};
+use crate::context::{UnixNanos, duration_nanos, nanos};
 use crate::{cron, ids};
 
 const SECOND: i64 = 1_000_000_000;
@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn start_and_end_belong_to_the_range() {
-        let bound = |text| Some(crate::stamp::timestamp(at(text)));
+        let bound = |text| Some(crate::context::timestamp(at(text)));
         let spec = ScheduleSpec {
             start_time: bound("2026-01-02T00:00:00Z"),
             end_time: bound("2026-01-02T02:00:00Z"),

@@ -9,8 +9,8 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartActivityExecutionRequest;
 
 use super::{SCHEDULED_EVENT_ID, started};
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::{Step, reply};
 
 /// Request ids, and links, that are attached to one run.

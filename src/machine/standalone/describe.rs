@@ -14,10 +14,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost_types::Timestamp;
 
 use super::{SCHEDULED_EVENT_ID, attach, find, type_of};
-use crate::entity::Run;
+use crate::context::{duration, duration_nanos, nanos, timestamp};
 use crate::describe::activity_state;
 use crate::draft::Draft;
-use crate::stamp::{duration, duration_nanos, nanos, timestamp};
+use crate::entity::Run;
 use crate::{Step, activity, reply};
 
 /// The edge makes the token for the next call from the number of transitions.

@@ -16,9 +16,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::{SCHEDULED_EVENT_ID, find, length};
 use crate::activity::is_started;
-use crate::entity::Run;
+use crate::context::Limits;
 use crate::draft::Draft;
-use crate::stamp::Limits;
+use crate::entity::Run;
 use crate::{Step, payload, reply, validate};
 
 /// An attempt in a worker's hands hears of it with its next heartbeat; one that nobody has is canceled at once.

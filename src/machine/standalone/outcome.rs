@@ -11,9 +11,9 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use super::SCHEDULED_EVENT_ID;
+use crate::context::timestamp;
 use crate::draft::Draft;
 use crate::fold;
-use crate::stamp::timestamp;
 
 /// What an attempt, or the whole of it, came to.
 struct Outcome {

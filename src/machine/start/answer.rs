@@ -16,8 +16,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost::Message;
 
-use crate::entity::Run;
 use crate::draft::Draft;
+use crate::entity::Run;
 use crate::fold;
 use crate::workflow_task::answer as task_answer;
 

@@ -10,9 +10,9 @@ use bristlecone_proto::temporal::api::enums::v1::{
     EventType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
 
+use crate::context::nanos;
 use crate::draft::Draft;
 use crate::reply;
-use crate::stamp::nanos;
 
 /// What a start comes to. The run ids are those of the open run.
 #[derive(Debug, Clone, PartialEq)]

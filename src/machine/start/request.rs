@@ -10,8 +10,8 @@ use bristlecone_proto::temporal::api::common::v1::{Callback, Link, callback};
 use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
+use crate::context::Limits;
 use crate::draft::Draft;
-use crate::stamp::Limits;
 use crate::{cron, new_run, reply, schedule, validate};
 
 /// The request with its defaults filled in, or why it is refused. The request id may be empty: then it

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
+use bristlecone_machine::context::{NamespaceLookup, duration, timestamp};
 use bristlecone_machine::reply::code;
 use bristlecone_machine::schedule::ID_PREFIX;
-use bristlecone_machine::stamp::{NamespaceLookup, duration, timestamp};
-use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Stamp, Step, check, step};
+use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, check, step};
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::entity::{EntityId, CompleteWorkflowTask, Poll, Rejection, StartWorkflowTask, Wake, reply};
+use bristlecone_proto::entity::{CompleteWorkflowTask, EntityId, Poll, Rejection, StartWorkflowTask, Wake, reply};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -107,7 +107,7 @@ impl Fixture {
         self.steps += 1;
         let search_attributes = ["A", "B"].map(|name| (name.to_string(), IndexedValueType::Keyword.into())).into();
         let namespace = Namespace { id: "n".into(), name: "default".into(), search_attributes, ..Default::default() };
-        let at = Stamp {
+        let at = StepContext {
             now: self.now,
             seed: self.steps,
             limits: &self.limits,
@@ -333,7 +333,8 @@ fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
         fixture.commands([large()].into_iter().chain((0..10_000).map(small)).chain([last()]));
         fixture
     };
-    let bytes = run(usize::MAX).entity.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
+    let bytes =
+        run(usize::MAX).entity.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
     assert!(run(bytes).is_running());
     assert!(!run(bytes - 1).is_running());
 }

@@ -1,7 +1,7 @@
 //! A chain that is quarantined takes nothing until an operator releases or deletes it.
 
-use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Stamp, step};
+use bristlecone_machine::context::NamespaceLookup;
+use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, StepContext, step};
 use bristlecone_proto::entity::{EntityId, Release, Wake, input, reply};
 use bristlecone_proto::record;
 
@@ -17,7 +17,7 @@ impl NamespaceLookup for NoNamespaces {
 #[test]
 fn only_a_release_is_taken() {
     let (limits, namespace) = (Limits::default(), Namespace::default());
-    let at = Stamp {
+    let at = StepContext {
         now: 1,
         seed: 1,
         limits: &limits,

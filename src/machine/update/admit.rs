@@ -11,9 +11,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecuti
 use prost::Message;
 
 use super::{in_flight, status};
-use crate::entity::{Admitted, Run};
+use crate::context::Limits;
 use crate::draft::Draft;
-use crate::stamp::Limits;
+use crate::entity::{Admitted, Run};
 use crate::{Step, reply, validate};
 
 pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionRequest) -> Step {

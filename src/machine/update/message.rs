@@ -21,9 +21,9 @@ use prost_types::Any;
 
 use super::admit::check_total;
 use super::{News, aborted_by_closing, failed, outgoing_id};
-use crate::entity::Admitted;
 use crate::command::{CommandContext, CommandFailure};
 use crate::draft::Draft;
+use crate::entity::Admitted;
 use crate::{reply, validate};
 
 const CAUSE: Cause = Cause::BadUpdateWorkflowExecutionMessage;

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAt
 use prost_types::Duration;
 
 use super::{duration, own_queue, priority, retry_policy, task_queue};
-use crate::stamp::{self, Limits};
+use crate::context::{self, Limits};
 
 /// The command with every timeout and the retry policy filled in, or what is wrong with it.
 ///
@@ -55,16 +55,16 @@ pub(crate) fn complete(
         ));
     };
     // All four are always present: some SDKs rely on it.
-    command.schedule_to_close_timeout = Some(stamp::duration(timeouts.schedule_to_close));
-    command.schedule_to_start_timeout = Some(stamp::duration(timeouts.schedule_to_start));
-    command.start_to_close_timeout = Some(stamp::duration(timeouts.start_to_close));
-    command.heartbeat_timeout = Some(stamp::duration(timeouts.heartbeat));
+    command.schedule_to_close_timeout = Some(context::duration(timeouts.schedule_to_close));
+    command.schedule_to_start_timeout = Some(context::duration(timeouts.schedule_to_start));
+    command.start_to_close_timeout = Some(context::duration(timeouts.start_to_close));
+    command.heartbeat_timeout = Some(context::duration(timeouts.heartbeat));
     Ok(command)
 }
 
 fn checked(timeout: Option<&Duration>, what: &str) -> Result<i64, String> {
     let timeout = duration(timeout).map_err(|error| format!("invalid {what}: {error}"))?;
-    Ok(stamp::duration_nanos(timeout.as_ref()))
+    Ok(context::duration_nanos(timeout.as_ref()))
 }
 
 /// Nanoseconds; 0 is none.

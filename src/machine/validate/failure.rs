@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::failure::v1::{
 };
 use prost::Message;
 
-use crate::stamp::Limits;
+use crate::context::Limits;
 
 pub(crate) const FAILURE_TOO_LARGE: &str = "Failure exceeds size limit.";
 pub(crate) const RESULT_TOO_LARGE: &str = "Complete result exceeds size limit.";

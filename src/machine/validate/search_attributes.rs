@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::json::{self, Value};
-use crate::stamp::{Limits, Stamp};
+use crate::context::{Limits, StepContext};
 
 /// The type of a value that is over its size limit is checked only up to this length; [`check_size`] rejects it anyway.
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
@@ -47,7 +47,7 @@ const INTERNAL: [&str; 6] = [
 
 /// Drops what a run was given under names that its namespace has forgotten since, or has for values of another type by
 /// now. SDKs hand on all that a run has, and no worker can take a name out of the history.
-pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &Stamp<'_>) {
+pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &StepContext<'_>) {
     attributes.indexed_fields.retain(|name, payload| {
         let had = had.indexed_fields.get(name);
         let keeps = match type_of(name, at) {
@@ -64,7 +64,7 @@ pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttr
 
 /// Whether the attributes may be set: their names, how many they are, and their types. [`check_size`] must
 /// follow.
-pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &Stamp<'_>) -> Result<(), String> {
+pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     // What a namespace does not know is said first, as by a server that stores attributes under other names.
     if let Some(name) = attributes.indexed_fields.keys().find(|name| !is_ours(name) && type_of(name, at).is_none()) {
@@ -114,7 +114,7 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
 pub(crate) fn registered_types(
     attributes: Option<&SearchAttributes>,
     previous: &BTreeMap<String, i32>,
-    at: &Stamp<'_>,
+    at: &StepContext<'_>,
 ) -> BTreeMap<String, i32> {
     let entry = |(name, payload): (&String, &Payload)| {
         let registered = match type_of(name, at) {
@@ -160,7 +160,7 @@ fn is_ours(name: &str) -> bool {
     SYSTEM.contains(&name) || INTERNAL.contains(&name)
 }
 
-fn type_of(name: &str, at: &Stamp<'_>) -> Option<IndexedValueType> {
+fn type_of(name: &str, at: &StepContext<'_>) -> Option<IndexedValueType> {
     use IndexedValueType as T;
     match name {
         "TemporalChangeVersion" | "BinaryChecksums" | "BuildIds" | "TemporalPauseInfo" | "TemporalReportedProblems" => {
@@ -264,12 +264,12 @@ pub(crate) fn json_payload(text: &str) -> Payload {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stamp::Namespace;
+    use crate::context::Namespace;
 
     #[derive(Debug)]
     struct NoNamespaces;
 
-    impl crate::stamp::NamespaceLookup for NoNamespaces {
+    impl crate::context::NamespaceLookup for NoNamespaces {
         fn id_of(&self, _: &str) -> Option<String> {
             None
         }
@@ -288,7 +288,7 @@ mod tests {
             search_attributes.into_iter().map(|(name, t)| (name.to_string(), t.into())).collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let at = Stamp {
+        let at = StepContext {
             now: 0,
             seed: 0,
             limits: &limits,
@@ -348,7 +348,7 @@ mod tests {
         let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let at = Stamp {
+        let at = StepContext {
             now: 0,
             seed: 0,
             limits: &limits,

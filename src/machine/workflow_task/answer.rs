@@ -9,10 +9,10 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskScheduledEventAttributes};
 
-use crate::entity::{Run, SoftStart};
+use crate::context::nanos;
 use crate::draft::normal_queue;
+use crate::entity::{Run, SoftStart};
 use crate::event;
-use crate::stamp::nanos;
 
 /// Of a start that is in memory only.
 pub(crate) fn of_soft_start(entity: &EntityId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {

@@ -26,10 +26,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCo
 use prost_types::Timestamp;
 
 use super::{answer, start, timeout, token};
-use crate::entity::Run;
 use crate::command::{self, CommandContext, CommandFailure};
+use crate::context::{Limits, nanos};
 use crate::draft::Draft;
-use crate::stamp::{Limits, nanos};
+use crate::entity::Run;
 use crate::validate::{self, failure};
 use crate::{Step, activity, reply, terminate, update};
 

@@ -14,9 +14,9 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
 use super::answer::{of_hard_start, of_soft_start};
-use crate::entity::{Run, SoftStart};
+use crate::context::{StepContext, duration_nanos};
 use crate::draft::Draft;
-use crate::stamp::{Stamp, duration_nanos};
+use crate::entity::{Run, SoftStart};
 use crate::{Step, event, reply, update};
 
 pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -> Step {
@@ -173,7 +173,7 @@ pub(crate) fn start_now(
 
 /// The started event of the pending workflow task, with the id that it has or will have.
 fn started_event(
-    at: &Stamp<'_>,
+    at: &StepContext<'_>,
     run: &Run,
     request_id: &str,
     identity: &str,

@@ -3,10 +3,10 @@
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use crate::entity::{Run, SoftStart};
+use crate::context::nanos;
 use crate::draft::Draft;
+use crate::entity::{Run, SoftStart};
 use crate::reply;
-use crate::stamp::nanos;
 
 /// Accepts the token: afterwards the start that it names is durable. Nothing is changed otherwise.
 pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result<(), Rejection> {

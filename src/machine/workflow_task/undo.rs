@@ -6,8 +6,8 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;
 
 use super::answer;
+use crate::context::duration;
 use crate::draft::{Draft, current_queue, normal_queue};
-use crate::stamp::duration;
 use crate::{Step, reply};
 
 /// The poll is gone. A soft start is forgotten; a repeated attempt that is only marked as started is

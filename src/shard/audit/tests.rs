@@ -13,7 +13,7 @@ use bristlecone_storage::vfs::ModelVfs;
 use super::*;
 use crate::shard::{mend, rows};
 use bristlecone_machine::Row;
-use bristlecone_machine::stamp::timestamp;
+use bristlecone_machine::context::timestamp;
 
 const NAMESPACE: &str = "32049b68-7872-4094-8e63-d0dd59896a83";
 const OTHER: &str = "0192f1a0-0000-7000-8000-000000000001";

@@ -1,7 +1,7 @@
 //! A broker matched a task with a poll: the task is started, and goes to the poll's node.
 
+use bristlecone_machine::context::nanos;
 use bristlecone_machine::row::{TaskKey, TaskKind};
-use bristlecone_machine::stamp::nanos;
 use bristlecone_proto::entity::{EntityId, Input, QueryTaskToken, reply::Kind as ReplyKind};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{self, QueryDelivery, WorkflowDelivery};
@@ -45,7 +45,7 @@ impl Actor {
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
         let id = claim.task.query_id;
-        let me = self.around.me;
+        let me = self.ctx.me;
         let delivery = self.queries.get_mut(id).filter(|query| !query.taken).map(|query| {
             query.taken = true;
             Delivery::Query(Box::new(QueryDelivery {

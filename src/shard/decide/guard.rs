@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_machine::{self as machine, Entity, Stamp, Step, reply};
+use bristlecone_machine::{self as machine, Entity, Step, StepContext, reply};
 use bristlecone_proto::entity::{Input, input::Kind};
 use bristlecone_storage::runtime::panic_message;
 
@@ -25,7 +25,12 @@ impl Actor {
     ///
     /// # Errors
     /// The step panicked or its result breaks an invariant: `Busy` at first, then `Quarantined`.
-    pub(super) fn guarded_step(&mut self, key: &EntityKey, input: &Input, stamp: &Stamp<'_>) -> Result<Step, CallError> {
+    pub(super) fn guarded_step(
+        &mut self,
+        key: &EntityKey,
+        input: &Input,
+        stamp: &StepContext<'_>,
+    ) -> Result<Step, CallError> {
         let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = input.kind.as_ref().is_some_and(machine::ends_quarantine);
@@ -72,7 +77,7 @@ impl Actor {
             Ok(written) => {
                 // Clients and outboxes retry. The shard's own inputs bring no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
-                if let Err(error) = check_growth(&self.around.memory, live, &step, batch.bytes_len() - start)
+                if let Err(error) = check_growth(&self.ctx.memory, live, &step, batch.bytes_len() - start)
                     && is_retried
                 {
                     batch.roll_back(savepoint);

@@ -47,7 +47,7 @@ impl Actor {
                 self.pending.release(Release::OfferQuery(id));
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
-                let limit = self.around.dynamic.all().core.buffered_queries_max;
+                let limit = self.ctx.dynamic.all().core.buffered_queries_max;
                 let Some(live) = self.entities.loaded(key) else { return };
                 // Whoever has given up takes no room.
                 live.queries.retain(|query| !query.respond.is_closed());
@@ -103,7 +103,7 @@ impl Actor {
             let (answered, waiting): (Vec<_>, Vec<_>) =
                 std::mem::take(&mut live.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
             live.queries = waiting;
-            let settings = self.around.dynamic.of(&live.entity.id.namespace);
+            let settings = self.ctx.dynamic.of(&live.entity.id.namespace);
             for query in answered {
                 let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
                 let reply = answer_of(result, &settings.core);

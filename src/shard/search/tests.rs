@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::stamp::timestamp;
+use bristlecone_machine::context::timestamp;
 use bristlecone_proto::node::{Scan, ScanPosition};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore};
 use proptest::prelude::*;
@@ -227,7 +227,7 @@ proptest! {
             prop_assert_eq!(counted.count, i64::try_from(expected.len()).expect("few"), "count of {}", query);
             let mut groups = BTreeMap::new();
             for run in &expected {
-                *groups.entry(filter::status_name(run.status())).or_insert(0) += 1;
+                *groups.entry(query::status_name(run.status())).or_insert(0) += 1;
             }
             prop_assert_eq!(counted.groups, groups, "groups of {}", query);
 

@@ -94,7 +94,8 @@ async fn updates_and_queries_leave_room_for_other_calls_and_other_namespaces() {
     let calls_max = Lane::Calls.limits().calls_max;
     let send = |namespace: &str, kind: input::Kind| {
         let entity = Some(EntityId { namespace_id: namespace.into(), ..EntityId::default() });
-        let call = EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
+        let call =
+            EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) };
         // A call that was admitted is pending, because the other node is cut off.
         let mut call = Box::pin(one.peers.call(2, request, SOON));

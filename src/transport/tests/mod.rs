@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{
-    EntityCall, LeaderHint, NodeStatus, Notice, Request, Response, StatusReply, StatusRequest, notice, request, response,
+    EntityCall, LeaderHint, NodeStatus, Notice, Request, Response, StatusReply, StatusRequest, notice, request,
+    response,
 };
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;

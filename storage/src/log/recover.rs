@@ -114,7 +114,8 @@ pub(super) fn recover(
 
 /// Checks that the log holds every batch that the mark says was synced.
 fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
-    let (batch, hash_chain) = last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
+    let (batch, hash_chain) =
+        last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
     let offset = last.filter(|last| last.segment == mark.segment).map_or(0, |last| last.scan.end());
     let corrupt = |what: String| Err(blame(files, mark.file_of(mark.segment), offset, what));
     if batch < mark.batch {

@@ -50,8 +50,11 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
             }
             (_, Key::Task { run, event, .. }) => found.push(Wake::Task { run_id: run.to_string(), event }),
             (slot, Key::Entity { namespace, workflow, row: EntityRow::Record }) => {
-                let id =
-                    EntityId { namespace_id: namespace.to_string(), workflow_id: workflow.into(), ..EntityId::default() };
+                let id = EntityId {
+                    namespace_id: namespace.to_string(),
+                    workflow_id: workflow.into(),
+                    ..EntityId::default()
+                };
                 wanted.extend(demanded(store, slot, &id).context(id.workflow_id)?);
             }
             _ => {}

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone::routing::Cluster;
 use bristlecone::metadata::META_GROUP;
+use bristlecone::routing::Cluster;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,

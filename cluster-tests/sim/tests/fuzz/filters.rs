@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone::query::Filter;
 use bristlecone::metadata::rules;
+use bristlecone::query::Filter;
 use bristlecone_machine::rules::Condition;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};

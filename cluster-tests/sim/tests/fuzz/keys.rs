@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use bristlecone_storage::state::keys::{
-    Attribute, EntityRow, Double, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
+    Attribute, Double, EntityRow, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
 };
 
 use crate::target::{Answer, Target};

@@ -2,9 +2,9 @@
 
 #![allow(deprecated, reason = "clients still send what the API has given up")]
 
+use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::schedule::ID_PREFIX;
-use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Entity, Limits, Namespace, Stamp, deadline, step};
+use bristlecone_machine::{Entity, Limits, Namespace, StepContext, deadline, step};
 use bristlecone_proto::entity::{EntityId, Input, Rejection, input, reply};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::schedule::v1::{
@@ -35,7 +35,7 @@ impl NamespaceLookup for NoOther {
 /// What the chain comes to, or why it does not.
 fn sent(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
     let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
-    let at = Stamp {
+    let at = StepContext {
         now: NOW * 1_000_000_000,
         seed: 1,
         limits: &limits,

@@ -185,7 +185,11 @@ fn what_every_step_copies_is_limited() {
     let request = RespondWorkflowTaskCompletedRequest { binary_checksum: long.clone(), ..Default::default() };
     assert_rejected(&Fixture::workflow().complete(request), code::INVALID_ARGUMENT, "BinaryChecksum length");
     let request = StartWorkflowExecutionRequest { versioning_override: pinned(long), ..start() };
-    assert_rejected(&Fixture::new("wf").send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "VersioningOverride");
+    assert_rejected(
+        &Fixture::new("wf").send(Kind::Start(request.into())),
+        code::INVALID_ARGUMENT,
+        "VersioningOverride",
+    );
 
     let mut fixture = Fixture::workflow();
     fixture.limits.state_bytes_max = 3_000;

@@ -32,8 +32,8 @@ mod worker;
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::row::{TaskKey, TaskKind};
-use bristlecone_machine::stamp::QueueLevels;
 use bristlecone_proto::entity::{
     ActivityStarted, Answer, Forget, Harden, Input, Origin, Poll, Purge, Raze, StartActivity, StartWorkflowTask,
     StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
@@ -281,7 +281,7 @@ impl Commands {
             sender == line.what() && line.value("to").is_none_or(|wanted| wanted == target)
         };
         let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a row waits");
-        let run_id = self.shell.chain(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
+        let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let (target, outcome) = self.shell.deliver(&sender, sequence);
         let reply = Some(outcome.reply.clone().into());
         let answer = Answer { sequence, run_id: run_id.unwrap_or_default(), reply };

@@ -14,12 +14,12 @@ pub mod store;
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::load::{Loader, runs_needed};
 use bristlecone_machine::row::TaskKey;
 use bristlecone_machine::schedule::Missed;
-use bristlecone_machine::stamp::NamespaceLookup;
-use bristlecone_machine::{Entity, Deadlines, Limits, Namespace, Row, Stamp, UpdateNews, check, deadline, step};
+use bristlecone_machine::{Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateNews, check, deadline, step};
 use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
@@ -112,7 +112,7 @@ impl Shell {
         let needed = runs_needed(&input, held.entity.record.as_ref());
         held.load(&needed);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
-        let at = Stamp {
+        let at = StepContext {
             now: self.now,
             seed: self.inputs,
             limits: &self.limits,
@@ -200,7 +200,8 @@ impl Shell {
 
     /// Hands the receiver's reply to the sender of an outbox row, and lets the receiver forget it.
     pub fn answer(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
-        let run_id = self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
+        let run_id =
+            self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
         let answer = Answer { sequence, run_id, reply: Some(reply.into()) };
         let outcome = self.send(sender, of(input::Kind::Answer(answer)));
         if self.entities[sender].entity.sends.get(&sequence).is_none() {
@@ -222,14 +223,14 @@ impl Shell {
 
     /// When the chain has to be woken.
     pub fn deadlines(&self, workflow_id: &str) -> Deadlines {
-        self.chain(workflow_id).map(deadline).unwrap_or_default()
+        self.entity(workflow_id).map(deadline).unwrap_or_default()
     }
 
     /// Whether the chain has taken this outbox row of another one.
     pub fn has_receipt(&self, workflow_id: &str, sender: &str, sequence: u64) -> bool {
         let EntityId { namespace_id, workflow_id: sender, .. } = entity_id(sender);
         let key = ReceiptKey { namespace_id, workflow_id: sender, sequence };
-        self.chain(workflow_id).is_some_and(|entity| entity.receipts.contains(&key))
+        self.entity(workflow_id).is_some_and(|entity| entity.receipts.contains(&key))
     }
 
     pub fn entity(&self, workflow_id: &str) -> Option<&Entity> {

@@ -1,6 +1,6 @@
 //! What holds between any two operations, over all chains: whatever waits has something that will wake it.
 
-use bristlecone_machine::stamp::{duration_nanos, nanos};
+use bristlecone_machine::context::{duration_nanos, nanos};
 use bristlecone_machine::{Entity, Run, deadline};
 use bristlecone_proto::entity::{Send, input};
 use bristlecone_proto::record;
@@ -91,7 +91,7 @@ fn first_task(shell: &Shell, workflow_id: &str, run: &Run) {
         return;
     }
     let parent = run.started.parent_workflow_execution.as_ref().expect("only a child waits for its parent");
-    let Some(entity) = shell.chain(&parent.workflow_id) else { panic!("the parent is nowhere") };
+    let Some(entity) = shell.entity(&parent.workflow_id) else { panic!("the parent is nowhere") };
     let told = sends(entity).any(|(send, kind)| {
         let here = send.target.as_ref().is_some_and(|target| target.workflow_id == workflow_id);
         let initiated = run.started.parent_initiated_event_id;

@@ -215,7 +215,7 @@ impl World {
                 self.closed.remove(&(workflow_id.to_string(), run_id.clone()));
             }
         }
-        let Some((entity, store)) = self.shell.chain(workflow_id).zip(self.shell.store(workflow_id)) else { return };
+        let Some((entity, store)) = self.shell.entity(workflow_id).zip(self.shell.store(workflow_id)) else { return };
         for run in entity.runs.values().filter(|run| !run.is_running()) {
             let closed = Closed {
                 status: run.head.status,
@@ -645,14 +645,14 @@ fn pending(run: &Run) -> Vec<i64> {
 fn sticky_attributes() -> StickyExecutionAttributes {
     StickyExecutionAttributes {
         worker_task_queue: Some(TaskQueue { name: STICKY.into(), ..TaskQueue::default() }),
-        schedule_to_start_timeout: Some(bristlecone_machine::stamp::duration(3 * SECOND)),
+        schedule_to_start_timeout: Some(bristlecone_machine::context::duration(3 * SECOND)),
     }
 }
 
 fn failure(retryable: bool, delay_s: i64) -> Failure {
     let info = ApplicationFailureInfo {
         non_retryable: !retryable,
-        next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::stamp::duration(delay_s * SECOND)),
+        next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::context::duration(delay_s * SECOND)),
         ..ApplicationFailureInfo::default()
     };
     Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }

@@ -12,7 +12,7 @@ pub type UnixNanos = i64;
 
 /// The outside world at the moment of a decision.
 #[derive(Debug, Clone)]
-pub struct Stamp<'a> {
+pub struct StepContext<'a> {
     pub now: UnixNanos,
     /// Fresh random bits for this input; all ids that the step invents derive from them.
     pub seed: u128,
