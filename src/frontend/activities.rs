@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
+use bristlecone_machine::activity::standalone;
 use bristlecone_machine::context::{duration, nanos};
-use bristlecone_machine::{reply, standalone};
+use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, input, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;

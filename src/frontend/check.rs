@@ -1,6 +1,7 @@
 //! Checks of requests that need no workflow, beside those that the state machine makes anyway.
 
-use bristlecone_machine::{Limits, reply, standalone, validate};
+use bristlecone_machine::activity::standalone;
+use bristlecone_machine::{Limits, reply, validate};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};

@@ -1,6 +1,7 @@
 //! From what a worker sends back (a token, or the ids of an activity) to the chain that waits for it.
 
-use bristlecone_machine::{reply, standalone};
+use bristlecone_machine::activity::standalone;
+use bristlecone_machine::reply;
 use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken,
 };

@@ -26,6 +26,8 @@ mod heartbeat;
 mod operator;
 mod options;
 mod retry;
+pub mod rules;
+pub mod standalone;
 mod start;
 mod timeout;
 
@@ -40,8 +42,9 @@ use bristlecone_proto::temporal::api::history::v1::{
     ActivityTaskCanceledEventAttributes, ActivityTaskStartedEventAttributes, HistoryEvent,
 };
 
-use crate::draft::Draft;
-use crate::{event, payload, reply, standalone, validate};
+use crate::entity::draft::Draft;
+use crate::workflow::event;
+use crate::{payload, reply, validate};
 
 pub(crate) use answer::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use heartbeat::heartbeat_activity;

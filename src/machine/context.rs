@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use prost_types::Timestamp;
 
-use crate::rules::Rule;
+use crate::activity::rules::Rule;
 
 /// Unix time in nanoseconds. Shard time never runs backwards.
 pub type UnixNanos = i64;

@@ -1,5 +1,19 @@
 //! The state that decisions are taken on: a workflow id with the runs that are loaded.
 
+pub(crate) mod batch;
+pub(crate) mod check;
+pub(crate) mod deadline;
+pub(crate) mod delete;
+pub(crate) mod draft;
+pub(crate) mod ids;
+pub mod load;
+pub(crate) mod outbox;
+pub mod row;
+pub mod rows;
+pub(crate) mod tasks;
+pub(crate) mod visibility;
+pub(crate) mod wake;
+
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,7 +28,7 @@ use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
 
 use crate::context::UnixNanos;
-use crate::rows::{Rows, Shared};
+use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
 
 /// A workflow id and whatever of it is loaded.
@@ -25,7 +39,7 @@ pub struct Entity {
     pub id: EntityId,
     /// `None`: no run of this id is known (none ever started, or all were removed).
     pub record: Option<record::Entity>,
-    /// Loaded runs by run id; see [`crate::load::runs_needed`].
+    /// Loaded runs by run id; see [`crate::entity::load::runs_needed`].
     pub runs: BTreeMap<String, Arc<Run>>,
     /// Outbox rows that wait for their answer, by sequence.
     pub sends: Rows<u64, Send>,

@@ -29,54 +29,15 @@
 
 extern crate alloc;
 
-mod activity;
-mod batch;
+pub mod activity;
 pub mod budget;
-mod cancel;
-mod check;
-mod child;
-mod close;
-mod command;
 pub mod context;
-mod cron;
-mod deadline;
-mod delete;
-mod describe;
-mod draft;
 pub mod entity;
-mod event;
-mod external;
-mod external_payloads;
-mod fold;
-mod history_head;
-mod ids;
-pub mod load;
-mod new_run;
-mod options;
-mod outbox;
-mod pause;
 mod payload;
-mod query;
-mod rebuild;
 pub mod reply;
-mod reset;
-mod retry;
-pub mod row;
-pub mod rows;
-pub mod rules;
 pub mod schedule;
-mod signal;
-mod signal_with_start;
-pub mod standalone;
-mod start;
-mod successor;
-mod tasks;
-mod terminate;
-pub mod update;
 pub mod validate;
-mod visibility;
-mod wake;
-mod workflow_task;
+pub mod workflow;
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -86,19 +47,25 @@ use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record;
 
 pub use bristlecone_proto::entity::{Input, Reply};
-pub use check::{Violation, check};
 pub use context::{Limits, Namespace, StepContext};
-pub use deadline::{Deadlines, deadline};
+pub use entity::check::{Violation, check};
+pub use entity::deadline::{Deadlines, deadline};
+pub use entity::outbox::is_for_later;
+pub use entity::row::Row;
+pub use entity::tasks::waiting as waiting_tasks;
+pub use entity::visibility::of as listing_of_run;
 pub use entity::{Entity, Run, SoftStart};
-pub use outbox::is_for_later;
-pub use rebuild::rebuild;
-pub use row::Row;
 pub use schedule::listed as listing_of_schedule;
-pub use tasks::waiting as waiting_tasks;
-pub use update::{News, UpdateNews};
-pub use visibility::of as listing_of_run;
+pub use workflow::rebuild::rebuild;
+pub use workflow::update::{News, UpdateNews};
 
-use draft::Draft;
+use activity::standalone;
+use entity::draft::Draft;
+use entity::{batch, delete, outbox, row, tasks, wake};
+use workflow::{
+    cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
+    terminate, update, workflow_task,
+};
 
 /// What a decision comes to.
 #[derive(Debug, Clone)]

@@ -26,6 +26,7 @@ mod action;
 mod advance;
 mod buffer;
 mod calendar;
+pub(crate) mod cron;
 mod parse;
 mod show;
 mod spec;
@@ -50,9 +51,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::context::{Limits, duration, duration_nanos, nanos, timestamp};
-use crate::draft::Draft;
+use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
-use crate::{Step, budget, new_run, reply, validate};
+use crate::workflow::new_run;
+use crate::{Step, budget, reply, validate};
 
 pub(crate) use action::{closed, start, started, tell, watch, watched};
 pub use advance::Missed;

@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::standalone;
+use bristlecone_machine::activity::standalone;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::attribute::{Attribute, NAMESPACE_DIVISION, Names};

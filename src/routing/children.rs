@@ -1,4 +1,4 @@
-//! Reads a closed child's outcome for a parent that was reset (see `src/machine/child/after_reset.rs`).
+//! Reads a closed child's outcome for a parent that was reset (see `src/machine/workflow/child/after_reset.rs`).
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{ChildOutcome, EntityId};

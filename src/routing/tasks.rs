@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::{reply, standalone};
+use bristlecone_machine::activity::standalone;
+use bristlecone_machine::reply;
 use bristlecone_proto::entity::{
     ActivityStarted, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted, WorkflowTaskToken, input,
     reply::Kind as ReplyKind,

@@ -695,7 +695,7 @@ pub fn is_wake(body: &Body) -> bool {
 /// A run that the message names and that is worth fetching together with the chain.
 pub fn explicit_run(body: &Body) -> Option<String> {
     match body {
-        Body::Input { input, .. } => machine::load::runs_needed(input, None).into_iter().next(),
+        Body::Input { input, .. } => machine::entity::load::runs_needed(input, None).into_iter().next(),
         Body::Query { request, .. } => request.execution.as_ref().map(|execution| execution.run_id.clone()),
         Body::AwaitHistory { head, .. } => {
             head.head.as_ref().and_then(|head| head.execution.as_ref()).map(|execution| execution.run_id.clone())

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::context::{UnixNanos, timestamp};
-use bristlecone_machine::row::TaskKey;
+use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use bristlecone_proto::record;

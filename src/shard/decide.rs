@@ -111,7 +111,7 @@ impl Actor {
         let Some(live) = self.entities.loaded(key) else { return true };
         let record = live.entity.record.as_ref();
         let needed = match &mail.body {
-            Body::Input { input, .. } => machine::load::runs_needed(input, record),
+            Body::Input { input, .. } => machine::entity::load::runs_needed(input, record),
             Body::Query { request, .. } => named_run(request.execution.as_ref()),
             Body::AwaitHistory { head, .. } => named_run(head.head.as_ref().and_then(|head| head.execution.as_ref())),
             Body::AnswerQuery { .. } | Body::OfQuery { .. } | Body::Mend { .. } => Vec::new(),

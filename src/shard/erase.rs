@@ -8,8 +8,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 
-use bristlecone_machine::load::Loader;
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::load::Loader;
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row, reply};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};

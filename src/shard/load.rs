@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::load::Loader;
+use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::{Entity, Row, Run};
 use bristlecone_proto::entity::{EntityId, Send};
 use bristlecone_proto::record;

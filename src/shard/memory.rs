@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::rows::Rows;
+use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::{Entity, Row, Run, Step};
 use bristlecone_proto::entity::{Harden, Input, Send, input};
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use bristlecone_machine::row::TaskKey;
+use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::{self as machine, Entity, Row, reply};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::node::QuarantinedWorkflow;

@@ -4,7 +4,7 @@
 //! One [`Row`] becomes the operations on its own key, save `Visibility`, which also moves the rows of
 //! the indexes (`visibility.rs`), and `PurgeRun`, which removes all that a run left.
 
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node;

@@ -13,8 +13,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use bristlecone_machine::activity::standalone;
 use bristlecone_machine::context::nanos;
-use bristlecone_machine::{schedule, standalone};
+use bristlecone_machine::schedule;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;

@@ -24,7 +24,7 @@
 //! | the leader of an execution's shard | the operation's outcome is unknown | it is repeated |
 //!
 //! An operation may be sent again after any of these. It is carried out once all the same: the scan passes
-//! each workflow once, and a workflow remembers the jobs that changed it (`src/machine/batch.rs`). Counts are saved
+//! each workflow once, and a workflow remembers the jobs that changed it (`src/machine/entity/batch.rs`). Counts are saved
 //! together with the pending executions, so each is counted once.
 
 #![allow(deprecated, reason = "the API gives some of what today's tools send new names")]

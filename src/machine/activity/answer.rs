@@ -14,10 +14,11 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
 
 use super::{Found, add_started, find, find_started, is_started, retry};
+use crate::activity::standalone;
 use crate::context::timestamp;
-use crate::draft::Draft;
+use crate::entity::draft::Draft;
 use crate::validate::{self, failure};
-use crate::{Step, reply, standalone};
+use crate::{Step, reply};
 
 /// Completed. By id, a workflow's activity that no worker has started can be completed too.
 pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) -> Step {

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHea
 
 use super::{answer, find_started};
 use crate::context::timestamp;
-use crate::draft::Draft;
+use crate::entity::draft::Draft;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 

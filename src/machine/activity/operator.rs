@@ -26,11 +26,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::{is_started, options};
+use crate::activity::standalone;
 use crate::budget::MASK_PATHS_MAX;
 use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::draft::{Draft, normal_queue};
 use crate::entity::Run;
-use crate::{Step, fold, reply, retry, standalone, validate};
+use crate::entity::draft::{Draft, normal_queue};
+use crate::workflow::{fold, retry};
+use crate::{Step, reply, validate};
 
 /// Which pending activities of a run are meant.
 enum Wanted<'a> {

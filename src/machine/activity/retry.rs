@@ -5,10 +5,11 @@ use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
+use crate::activity::{rules, standalone};
 use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::draft::Draft;
+use crate::entity::draft::Draft;
 use crate::validate::failure;
-use crate::{retry, rules, standalone};
+use crate::workflow::retry;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {

@@ -13,10 +13,12 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::is_started;
+use crate::activity::{rules, standalone};
 use crate::context::timestamp;
-use crate::draft::Draft;
 use crate::entity::Run;
-use crate::{Step, reply, rules, standalone, tasks};
+use crate::entity::draft::Draft;
+use crate::entity::tasks;
+use crate::{Step, reply};
 
 /// Claims the offered attempt for a poll. A claim repeated with the poll's request id is answered again;
 /// any other claim of a started attempt is refused, and the broker drops the task. So it does when a rule of the

@@ -12,10 +12,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use prost_types::{Duration, Timestamp};
 
 use super::{add_started, is_started, retry};
+use crate::activity::{rules, standalone};
 use crate::context::{UnixNanos, duration_nanos, nanos};
-use crate::draft::Draft;
+use crate::entity::draft::Draft;
 use crate::validate::failure;
-use crate::{rules, standalone};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum What {
@@ -64,7 +64,7 @@ fn offer(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) {
 }
 
 fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, timeout_type: TimeoutType) {
-    let name = crate::command::camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
+    let name = crate::workflow::command::camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
     let mut timeout = failure::timeout(format!("activity {name} timeout"), timeout_type);
     let alone = standalone::is_standalone(draft.id());
     if alone {

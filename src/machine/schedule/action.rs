@@ -30,9 +30,10 @@ use prost::Message;
 
 use super::{Missed, SECOND, advance, show};
 use crate::context::{UnixNanos, nanos, timestamp};
-use crate::draft::Draft;
-use crate::start::policy::{self, Decision};
-use crate::{Step, reply, start as workflow_start};
+use crate::entity::draft::Draft;
+use crate::workflow::start as workflow_start;
+use crate::workflow::start::policy::{self, Decision};
+use crate::{Step, reply};
 
 const RECENT_ACTIONS: usize = 10;
 /// Of a result or failure that is kept for the next run, less than a blob by this.

@@ -11,8 +11,8 @@ use prost::Message;
 use super::show::{FutureTimes, future_times};
 use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, spend, start_workflow};
 use crate::context::{UnixNanos, duration_nanos, nanos, timestamp};
-use crate::draft::Draft;
 use crate::entity::Schedule;
+use crate::entity::draft::Draft;
 
 /// Times that one step looks at; the next step goes on.
 const TIMES_MAX: usize = 10_000;

@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 
 use super::calendar::YEARS;
 use crate::context::{duration, duration_nanos};
-use crate::cron;
+use crate::schedule::cron;
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;

@@ -18,8 +18,8 @@ use super::{
     NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
 };
 use crate::context::{UnixNanos, nanos, timestamp};
-use crate::draft::Draft;
 use crate::entity::Schedule;
+use crate::entity::draft::Draft;
 use crate::validate::search_attributes::with_registered_types;
 use crate::{Step, reply};
 

@@ -21,7 +21,8 @@ use jiff::tz::TimeZone;
 
 use super::calendar::{Calendar, Probe, Times, YEARS};
 use crate::context::{UnixNanos, duration_nanos, nanos};
-use crate::{cron, ids};
+use crate::entity::ids;
+use crate::schedule::cron;
 
 const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;

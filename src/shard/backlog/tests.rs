@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_machine::Row;
-use bristlecone_machine::row::TaskKind;
+use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};

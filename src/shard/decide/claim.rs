@@ -1,7 +1,7 @@
 //! A broker matched a task with a poll: the task is started, and goes to the poll's node.
 
 use bristlecone_machine::context::nanos;
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{EntityId, Input, QueryTaskToken, reply::Kind as ReplyKind};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{self, QueryDelivery, WorkflowDelivery};

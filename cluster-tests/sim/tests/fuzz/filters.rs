@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bristlecone::metadata::rules;
 use bristlecone::query::Filter;
-use bristlecone_machine::rules::Condition;
+use bristlecone_machine::activity::rules::Condition;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::{ActivityStartingTrigger, Trigger};

@@ -33,7 +33,7 @@ mod worker;
 use std::collections::BTreeMap;
 
 use bristlecone_machine::context::QueueLevels;
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{
     ActivityStarted, Answer, Forget, Harden, Input, Origin, Poll, Purge, Raze, StartActivity, StartWorkflowTask,
     StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,

@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::load::{Loader, runs_needed};
-use bristlecone_machine::row::TaskKey;
+use bristlecone_machine::entity::load::{Loader, runs_needed};
+use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::{Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateNews, check, deadline, step};
 use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use bristlecone_machine::row::TaskKind;
+use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_machine::{News, Row, UpdateNews};
 use bristlecone_proto::entity::{Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;

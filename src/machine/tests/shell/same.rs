@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use bristlecone_machine::rows::Rows;
+use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::{Entity, Limits, Run, rebuild};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;

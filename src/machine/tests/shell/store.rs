@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;

@@ -13,7 +13,7 @@ mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::row::{TaskKey, TaskKind};
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, Answer, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity,

@@ -1,7 +1,7 @@
 //! Workflow rules of the namespace: `rule slow type=Work attempts=2` makes one that pauses what it applies to,
 //! `no-rule slow` removes it.
 
-use bristlecone_machine::rules::{Compare, Condition, Field, Is, Rule};
+use bristlecone_machine::activity::rules::{Compare, Condition, Field, Is, Rule};
 
 use super::{Commands, Line};
 

@@ -1,7 +1,7 @@
 //! Standalone activities: what clients send. `standalone=a` names the activity, also in workers' and operators'
 //! commands.
 
-use bristlecone_machine::standalone;
+use bristlecone_machine::activity::standalone;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptions, Priority};
 use bristlecone_proto::temporal::api::enums::v1::{ActivityIdConflictPolicy, ActivityIdReusePolicy};

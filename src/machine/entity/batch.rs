@@ -1,0 +1,38 @@
+//! Makes the operations of batch jobs idempotent.
+//!
+//! # Contract
+//! A job retries its unfinished operations after a failover. By then the workflow may have continued as new or been
+//! reset, and the request ids of a run do not carry over; most operations have none at all. So the workflow's own record
+//! lists the jobs that changed it, written in the same step as the change.
+
+use bristlecone_proto::entity::input::Kind;
+
+use crate::entity::draft::Draft;
+use crate::{Step, decide, reply};
+
+/// Jobs that a workflow remembers. An entry is needed only until its job has recorded its progress.
+const JOBS_MAX: usize = 16;
+
+/// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
+pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
+    // A job deletes run by run, and deleting is idempotent.
+    if matches!(kind, Kind::Delete(_)) || draft.record().is_none() {
+        return decide(draft, kind);
+    }
+    if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {
+        return draft.reject(reply::plain(reply::code::ALREADY_EXISTS, "the batch job already changed this workflow"));
+    }
+    // Clients are told that cancelling a closed run succeeded. The job needs to know, to look for the next run.
+    if let Kind::RequestCancel(request) = kind
+        && draft.find(request.workflow_execution.as_ref()).is_ok_and(|run_id| !draft.run(&run_id).is_running())
+    {
+        return draft.reject(reply::workflow_completed());
+    }
+    // A step that is rejected or changes nothing discards this with the rest of its draft.
+    let jobs = &mut draft.record_mut().batch_jobs;
+    if jobs.len() >= JOBS_MAX {
+        jobs.remove(0);
+    }
+    jobs.push(job);
+    decide(draft, kind)
+}

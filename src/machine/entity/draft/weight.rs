@@ -1,0 +1,83 @@
+//! How much a run weighs: the bytes of its rows besides the history, and its largest batch of events.
+//!
+//! # Contract
+//! A run's weight is kept in its head and moved by what each step changes, so that nobody has to
+//! read all rows to know it. A run that grew too heavy is terminated, as is one whose step writes too large a
+//! batch of events. Rows that change do not count for that: many heartbeats may be due at once.
+
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use prost::Message;
+
+use super::Draft;
+use crate::entity::Run;
+use crate::entity::rows::Rows;
+
+impl Draft<'_> {
+    /// Brings the weights of all runs that were touched up to date. The transitions must be closed.
+    pub(super) fn weigh(&mut self) {
+        let run_ids: Vec<String> = self.writing.keys().cloned().collect();
+        for run_id in run_ids {
+            let growth = self.growth(&run_id);
+            let before = self.before.runs.get(&run_id).map_or(0, |run| run.head.state_bytes);
+            self.raw_run_mut(&run_id).head.state_bytes = before.saturating_add(growth).max(0);
+        }
+    }
+
+    /// Bytes of the largest batch of events that this step writes of a run. All batches must have ended.
+    pub(super) fn batch_bytes(&self, run_id: &str) -> i64 {
+        let batches = self.writing.get(run_id).into_iter().flat_map(|writing| &writing.finished);
+        batches.map(|batch| batch.iter().map(super::buffer::encoded_len).sum::<i64>()).max().unwrap_or(0)
+    }
+
+    /// Bytes by which this step makes the rows of a run grow.
+    fn growth(&self, run_id: &str) -> i64 {
+        let Some(run) = self.get(run_id) else { return 0 };
+        let requests = run.signal_requests.changes().map(|(request_id, before, now)| {
+            let weight = |row: Option<&()>| row.map_or(0, |()| bytes(request_id.len()));
+            weight(now) - weight(before)
+        });
+        let fields = match self.before.runs.get(run_id) {
+            Some(before) if Arc::ptr_eq(&before.fields, &run.fields) => 0,
+            Some(before) => bytes(run.fields.encoded_len()) - bytes(before.fields.encoded_len()),
+            None => bytes(run.fields.encoded_len()),
+        };
+        growth(&run.activities)
+            + growth(&run.timers)
+            + growth(&run.children)
+            + growth(&run.external_signals)
+            + growth(&run.external_cancels)
+            + growth(&run.buffered)
+            + growth(&run.updates)
+            + requests.sum::<i64>()
+            + fields
+    }
+}
+
+fn growth<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
+    let weight = |row: Option<&V>| row.map_or(0, |row| bytes(row.encoded_len()));
+    rows.changes().map(|(_, before, now)| weight(now) - weight(before)).sum()
+}
+
+/// What the head of the run says that it weighs, counted anew.
+pub(crate) fn weight(run: &Run) -> i64 {
+    fn rows<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
+        rows.iter().map(|(_, row)| bytes(row.encoded_len())).sum()
+    }
+    let requests = run.signal_requests.iter().map(|(request_id, ())| bytes(request_id.len())).sum::<i64>();
+    rows(&run.activities)
+        + rows(&run.timers)
+        + rows(&run.children)
+        + rows(&run.external_signals)
+        + rows(&run.external_cancels)
+        + rows(&run.buffered)
+        + rows(&run.updates)
+        + requests
+        + bytes(run.fields.encoded_len())
+}
+
+fn bytes(length: usize) -> i64 {
+    i64::try_from(length).unwrap_or(i64::MAX)
+}

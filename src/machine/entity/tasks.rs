@@ -1,0 +1,160 @@
+//! Rows of the backlogs: which task, if any, a run's state or a pending activity offers to workers.
+
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::Priority;
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+
+use crate::context::{Limits, nanos};
+use crate::entity::row::{Row, TaskKey, TaskKind};
+use crate::entity::{Entity, Run};
+use crate::workflow::workflow_task;
+
+/// Levels of priority unless others are configured.
+const LEVELS_DEFAULT: u8 = 5;
+
+/// A row of a backlog: its key and its value.
+pub type Offer = (TaskKey, record::Task);
+
+/// The workflow task, while it is durably scheduled and not durably started.
+pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
+    if !run.is_running() || run.is_paused() {
+        return None;
+    }
+    let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
+    Some(of_task(workflow_id, run, task))
+}
+
+/// All task rows that the entity's state calls for.
+pub fn waiting(entity: &Entity) -> Vec<Offer> {
+    let Some(run) = entity.current() else { return Vec::new() };
+    let workflow_id = &entity.id.workflow_id;
+    let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
+    of_workflow(workflow_id, run).into_iter().chain(activities).collect()
+}
+
+/// What changed of the speculative workflow task, which stands in no row.
+pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
+    let of = |entity: &Entity| {
+        let mut runs = entity.runs.values();
+        runs.find_map(|run| {
+            // One that went with an answer was never offered.
+            let task = run.speculative.as_deref().filter(|_| !workflow_task::went_with_answer(run))?;
+            Some(of_task(&entity.id.workflow_id, run, task))
+        })
+    };
+    let (before, now) = (of(before), of(now));
+    if before == now {
+        return Vec::new();
+    }
+    let gone = before.map(|(key, _)| (key, None));
+    gone.into_iter().chain(now.map(|(key, task)| (key, Some(task)))).collect()
+}
+
+fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
+    let key = TaskKey {
+        kind: TaskKind::Workflow,
+        queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        priority: level(run.head.priority_levels, task.priority.as_ref()),
+        scheduled: task.scheduled_time.as_ref().map_or(0, nanos),
+        run_id: run.id.clone(),
+        scheduled_event_id: task.scheduled_event_id,
+    };
+    let (fairness_key, fairness_weight) = fairness(task.priority.as_ref());
+    let value = record::Task {
+        workflow_id: workflow_id.to_string(),
+        attempt: task.attempt,
+        stamp: run.head.workflow_task_stamp,
+        scheduled_time: task.scheduled_time,
+        fairness_key,
+        fairness_weight,
+        sticky: task.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky),
+    };
+    (key, value)
+}
+
+/// The activity task, while its attempt is due for dispatch and not started, unless the run's pause holds it back.
+pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
+    if !activity.offered || run.holds_back(activity) {
+        return None;
+    }
+    let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
+    let levels = if activity.priority_levels == 0 { run.head.priority_levels } else { activity.priority_levels };
+    let key = TaskKey {
+        kind: TaskKind::Activity,
+        queue: activity.task_queue.clone(),
+        priority: level(levels, priority.as_ref()),
+        scheduled: activity.scheduled_time.as_ref().map_or(0, nanos),
+        run_id: run.id.clone(),
+        scheduled_event_id: activity.scheduled_event_id,
+    };
+    let (fairness_key, fairness_weight) = fairness(priority.as_ref());
+    let value = record::Task {
+        workflow_id: workflow_id.to_string(),
+        attempt: activity.attempt,
+        stamp: activity.stamp,
+        scheduled_time: activity.scheduled_time,
+        fairness_key,
+        fairness_weight,
+        sticky: false,
+    };
+    Some((key, value))
+}
+
+/// Writes what changed from one offer to the other.
+pub fn change(before: Option<Offer>, now: Option<Offer>, rows: &mut Vec<Row>) {
+    if before == now {
+        return;
+    }
+    if let Some((key, _)) = before
+        && now.as_ref().is_none_or(|(now, _)| *now != key)
+    {
+        rows.push(Row::Task { key, task: None });
+    }
+    if let Some((key, task)) = now {
+        rows.push(Row::Task { key, task: Some(task) });
+    }
+}
+
+/// What an activity or child asks for goes before what its workflow asks for, field by field.
+pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority> {
+    let (Some(base), Some(own)) = (base, own) else { return own.or(base).cloned() };
+    Some(Priority {
+        priority_key: if own.priority_key != 0 { own.priority_key } else { base.priority_key },
+        fairness_key: if own.fairness_key.is_empty() { &base.fairness_key } else { &own.fairness_key }.clone(),
+        fairness_weight: if own.fairness_weight != 0.0 { own.fairness_weight } else { base.fairness_weight },
+    })
+}
+
+/// The priority levels that a run on this task queue keeps from its start.
+pub fn workflow_levels(queue: &str, limits: &Limits) -> u32 {
+    limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.workflow).into()
+}
+
+/// The priority levels that an activity on this task queue keeps from when it is scheduled. 0, for those of its run,
+/// while no queue has its own setting.
+pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
+    if limits.queue_priority_levels.is_empty() {
+        return 0;
+    }
+    match limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.activity) {
+        0 => LEVELS_DEFAULT.into(),
+        levels => levels.into(),
+    }
+}
+
+/// 1 (first) to the last of the stored levels; the middle when nothing was asked for. Not by what is configured now: a
+/// row has to be found again where it was written.
+fn level(levels: u32, priority: Option<&Priority>) -> u8 {
+    let last = u8::try_from(levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
+    match priority.map_or(0, |priority| priority.priority_key) {
+        key if key <= 0 => last.div_ceil(2),
+        key => u8::try_from(key).map_or(last, |key| key.min(last)),
+    }
+}
+
+fn fairness(priority: Option<&Priority>) -> (String, f32) {
+    priority.map(|priority| (priority.fairness_key.clone(), priority.fairness_weight)).unwrap_or_default()
+}

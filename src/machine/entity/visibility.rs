@@ -1,0 +1,72 @@
+//! What a listing shows of a run.
+
+use alloc::string::String;
+
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
+
+use crate::activity::standalone;
+use crate::context::{duration_nanos, timestamp};
+use crate::entity::Run;
+use crate::payload;
+use crate::validate::search_attributes::with_registered_types;
+use crate::workflow::successor;
+
+pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
+    let started = &run.started;
+    let backoff = successor::first_backoff(run);
+    let closed = !run.is_running();
+    let parent = started.parent_workflow_execution.as_ref();
+    let root = started.root_workflow_execution.as_ref();
+    let backoff = run.head.standalone.as_ref().map_or(backoff, |known| duration_nanos(known.start_delay.as_ref()));
+    record::Visibility {
+        workflow_id: entity.workflow_id.clone(),
+        run_id: run.id.clone(),
+        workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
+        task_queue: task_queue(run),
+        status: run.head.status,
+        start_time: Some(timestamp(run.start_time)),
+        execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
+        close_time: run.head.close_time,
+        // Shown of closed runs only: open ones would need a row for every event.
+        history_length: if closed { run.head.next_event_id - 1 } else { 0 },
+        history_size: if closed { run.head.history_size } else { 0 },
+        transitions: if closed { run.head.transitions } else { 0 },
+        memo: run.fields.memo.clone(),
+        search_attributes: search_attributes(run),
+        parent_workflow_id: parent.map(|e| e.workflow_id.clone()).unwrap_or_default(),
+        parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
+        root_workflow_id: root.map_or_else(|| entity.workflow_id.clone(), |e| e.workflow_id.clone()),
+        root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
+    }
+}
+
+/// A standalone activity may have been moved to another queue than it was started on.
+fn task_queue(run: &Run) -> String {
+    let pending = run.activities.iter().next().map(|(_, pending)| pending);
+    match run.head.standalone.as_deref().and_then(|known| pending.or(known.closed.as_ref())) {
+        Some(activity) => activity.task_queue.clone(),
+        None => run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+    }
+}
+
+/// Standalone activities stand in a division of their own, where listings of workflows don't look. Closed runs tell
+/// what their workers keep elsewhere.
+fn search_attributes(run: &Run) -> Option<SearchAttributes> {
+    let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
+    let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);
+    let is_external = count > 0 && !run.is_running();
+    if run.head.standalone.is_none() && !is_external {
+        return own;
+    }
+    let mut attributes = own.unwrap_or_default();
+    if run.head.standalone.is_some() {
+        attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), payload::keyword(standalone::DIVISION));
+    }
+    if is_external {
+        attributes.indexed_fields.insert("TemporalExternalPayloadCount".into(), payload::int(count));
+        attributes.indexed_fields.insert("TemporalExternalPayloadSizeBytes".into(), payload::int(bytes));
+    }
+    Some(attributes)
+}

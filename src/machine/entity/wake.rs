@@ -1,0 +1,135 @@
+//! Wake: fires the timers and timeouts of an entity that are due.
+//!
+//! # Contract
+//! What is due happens in the order of its time (then: timers, activities, workflow task, first workflow
+//! task, run timeout), each as if it had been handled alone; at the end one workflow task is scheduled
+//! if anything happened that the workflow has to see. A wake that finds nothing due corrects the
+//! deadline row. One step handles at most [`DUE_PER_STEP_MAX`] of them; the deadline stays due for the rest.
+
+use bristlecone_proto::entity::Wake;
+use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{
+    TimerFiredEventAttributes, WorkflowExecutionTimedOutEventAttributes,
+};
+
+use crate::activity::standalone;
+use crate::budget::DUE_PER_STEP_MAX;
+use crate::entity::deadline::{self, What};
+use crate::entity::draft::Draft;
+use crate::validate::failure;
+use crate::workflow::workflow_task::timeout;
+use crate::workflow::{close, event, successor};
+use crate::{Step, activity, reply, schedule};
+
+pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
+    let now = draft.now();
+    if draft.entity().schedule.is_some() {
+        return schedule::wake(draft);
+    }
+    let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
+        draft.rewrite_deadline();
+        return draft.finish(reply::done());
+    };
+    let run_id = run.id.clone();
+    let soft_due = deadline::soft(run).is_some_and(|at| at <= now);
+    let due = deadline::due(run, now, DUE_PER_STEP_MAX);
+    if !soft_due && due.is_empty() {
+        draft.rewrite_deadline();
+        return draft.finish(reply::done());
+    }
+    if due.iter().any(|(_, what)| matches!(what, What::RunTimeout | What::ExecutionTimeout)) {
+        draft.forget_unclaimed_task(&run_id);
+    }
+    let run = draft.run(&run_id);
+    let unclaimed = soft_due && run.speculative.is_some() && run.soft_start.is_none();
+    if is_quiet(&draft, &run_id) {
+        draft.begin_quietly(&run_id);
+    } else {
+        draft.begin_transition(&run_id);
+    }
+    // What was in memory only has been written, and may be due like everything else.
+    let mut due = deadline::due(draft.run(&run_id), now, DUE_PER_STEP_MAX + 1);
+    let next = if due.len() > DUE_PER_STEP_MAX { due.pop() } else { None };
+    let mut wants_task = unclaimed && handle(&mut draft, &run_id, What::TaskScheduleToStart);
+    for (_, what) in due {
+        wants_task |= handle(&mut draft, &run_id, what);
+        if !draft.run(&run_id).is_running() {
+            return draft.finish(reply::done());
+        }
+        if !draft.run(&run_id).has_started_task() {
+            // What the workflow has to see makes the next workflow task a first attempt.
+            draft.flush_buffer_for_task(&run_id);
+        }
+    }
+    if next.is_some() {
+        draft.continue_later();
+    }
+    // The step that fires the next timer schedules the task. A task scheduled now could be started at once, and the
+    // remaining timers would overflow its buffer and fail it.
+    if wants_task && !matches!(next, Some((_, What::Timer(_)))) {
+        draft.schedule_workflow_task(&run_id);
+    }
+    draft.finish(reply::done())
+}
+
+/// Whether all that happens is that the next attempt of a standalone activity is offered: who waits for news of it
+/// sleeps on until a worker has it.
+fn is_quiet(draft: &Draft<'_>, run_id: &str) -> bool {
+    let mut activities = draft.run(run_id).activities.iter();
+    standalone::is_standalone(draft.id()) && activities.all(|(_, pending)| activity::only_offers(pending, draft.now()))
+}
+
+/// Does what is due. Says whether the workflow has to see it.
+fn handle(draft: &mut Draft<'_>, run_id: &str, what: What) -> bool {
+    match what {
+        What::Timer(started_event_id) => fire(draft, run_id, started_event_id),
+        What::Activity(scheduled_event_id) => activity::wake(draft, run_id, scheduled_event_id),
+        What::TaskScheduleToStart => {
+            timeout::schedule_to_start(draft, run_id);
+            true
+        }
+        What::TaskStartToClose => {
+            timeout::start_to_close(draft, run_id);
+            true
+        }
+        What::FirstTask => true,
+        What::RunTimeout | What::ExecutionTimeout => {
+            time_out(draft, run_id, what == What::ExecutionTimeout);
+            false
+        }
+    }
+}
+
+fn fire(draft: &mut Draft<'_>, run_id: &str, started_event_id: i64) -> bool {
+    let Some(timer) = draft.run(run_id).timers.get(&started_event_id) else { return false };
+    let fired = TimerFiredEventAttributes { timer_id: timer.timer_id.clone(), started_event_id };
+    draft.add(run_id, Attributes::TimerFiredEventAttributes(fired));
+    true
+}
+
+/// The run, or the whole chain of runs, took too long. A run that times out alone is retried, or followed
+/// by its next cron start.
+fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
+    const NANOS_PER_MS: i64 = 1_000_000;
+    let now = draft.now();
+    let timeout = failure::timeout("workflow timeout".into(), TimeoutType::StartToClose);
+    let run = draft.run(run_id);
+    // Expirations are whole milliseconds, run timeouts are not: the two may be the same for all that.
+    let expired =
+        whole_execution || deadline::execution_expiration(run).is_some_and(|at| at < now.saturating_add(NANOS_PER_MS));
+    let (plan, retry_state) =
+        if expired { (None, RetryState::Timeout) } else { successor::after_failure(run, &timeout, now) };
+    let new_run_id = plan.as_ref().map(|_| draft.new_run_id()).unwrap_or_default();
+    draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
+    let attributes = WorkflowExecutionTimedOutEventAttributes {
+        retry_state: retry_state.into(),
+        new_execution_run_id: new_run_id.clone(),
+    };
+    let event = event::new(now, Attributes::WorkflowExecutionTimedOutEventAttributes(attributes));
+    close::close(draft, run_id, event);
+    if let Some(plan) = plan {
+        let last_result = draft.run(run_id).started.last_completion_result.clone();
+        successor::start_again(draft, run_id, new_run_id, &plan, last_result, Some(timeout));
+    }
+}

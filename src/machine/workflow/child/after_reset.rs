@@ -1,0 +1,133 @@
+//! Children of a run that was created by a reset, which may have closed while no parent run was open.
+//!
+//! # Contract
+//! The new run sends `AwaitChild` for every child that it knows as started.
+//!
+//! | the child | reply | the parent |
+//! |---|---|---|
+//! | is open | done | waits for `ChildClosed` |
+//! | has closed, and `ChildClosed` is in flight | retry later | waits for `ChildClosed` |
+//! | has closed | its last run and close event | records the child's real outcome |
+//! | has closed, and its workflow id was reused | the next run to look at | asks again, run by run from the first |
+//! | has been deleted, or passed retention | not found | records a failure that says so |
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bristlecone_proto::entity::{
+    AwaitChild, ChildOutcome, EntityId, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
+};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::RetryState;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionFailedEventAttributes};
+use prost::Message;
+
+use super::{Ended, is_child_of, waits_for};
+use crate::entity::Run;
+use crate::entity::draft::Draft;
+use crate::validate::failure;
+use crate::{Step, reply};
+
+const OUTCOME_LOST: &str = "the child workflow closed before its parent was reset, and its history no longer exists";
+
+/// On the parent: asks about every child that the new run knows as started.
+pub(crate) fn await_children(draft: &mut Draft<'_>, run_id: &str) {
+    let started = draft.run(run_id).children.iter().filter(|(_, child)| child.started_event_id != 0);
+    let children: Vec<record::Child> = started.map(|(_, child)| child.clone()).collect();
+    for child in children {
+        ask(draft, run_id, child, String::new());
+    }
+}
+
+/// On the child: reports that it is still open, or where its outcome is stored.
+pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
+    let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
+    let is_awaited = |run: &&Run| is_child_of(run, parent) && draft.belongs_to_chain(&run.id, &input.first_run_id);
+    let current = draft.entity().current().filter(is_awaited);
+    if current.is_some_and(Run::is_running) {
+        return draft.unchanged(reply::done());
+    }
+    let is_in_flight = draft.entity().sends.iter().any(|(_, send)| {
+        let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
+        matches!(kind, Some(input::Kind::ChildClosed(message)) if message.first_run_id == input.first_run_id)
+    });
+    if is_in_flight {
+        return draft.reject(reply::plain(reply::code::ABORTED, "the child's end is on its way to its parent"));
+    }
+    let run = if input.run_id.is_empty() { current } else { draft.get(&input.run_id).filter(is_awaited) };
+    let outcome = match run {
+        Some(run) => outcome_of(run),
+        None if input.run_id.is_empty() && !input.first_run_id.is_empty() => continue_at(&input.first_run_id),
+        None => return draft.reject(reply::not_found(OUTCOME_LOST)),
+    };
+    draft.unchanged(reply::of(ReplyKind::ChildOutcome(outcome)))
+}
+
+/// On the parent: handles the reply to `AwaitChild`.
+pub(crate) fn awaited(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    message: &AwaitChild,
+    answer: &Result<ReplyKind, Rejection>,
+) {
+    let run_id = &waits_for(draft, message.initiated_event_id, &message.first_run_id).unwrap_or_else(|| run_id.into());
+    let run = draft.get(run_id).filter(|run| run.is_running());
+    let child = run.and_then(|run| run.children.get(&message.initiated_event_id)).cloned();
+    let Some(child) = child.filter(|child| child.first_run_id == message.first_run_id) else { return };
+    let (child_run_id, end) = match answer {
+        Ok(ReplyKind::ChildOutcome(outcome)) if !outcome.next_run_id.is_empty() => {
+            return ask(draft, run_id, child, outcome.next_run_id.clone());
+        }
+        Ok(ReplyKind::ChildOutcome(outcome)) => {
+            let end = HistoryEvent::decode(outcome.close_event.clone()).ok().and_then(|event| event.attributes);
+            (&outcome.run_id, end.unwrap_or_else(|| failed(OUTCOME_LOST)))
+        }
+        Ok(_) => return,
+        Err(rejection) => (&child.run_id, failed(&rejection.message)),
+    };
+    let execution = WorkflowExecution { workflow_id: child.workflow_id.clone(), run_id: child_run_id.clone() };
+    let ended = Ended { child: &child, execution: &execution, started_event_id: child.started_event_id.max(0) };
+    let Some(event) = ended.event(&end) else { return };
+    draft.begin_transition(run_id);
+    draft.add(run_id, event);
+    draft.schedule_workflow_task(run_id);
+}
+
+fn ask(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
+    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
+    let target =
+        EntityId { namespace_id: child.namespace_id, workflow_id: child.workflow_id, namespace: child.namespace };
+    let message = AwaitChild {
+        parent: Some(parent),
+        initiated_event_id: child.initiated_event_id,
+        first_run_id: child.first_run_id,
+        run_id: child_run_id,
+    };
+    draft.send(run_id, target, Input { kind: Some(input::Kind::AwaitChild(message)), ..Input::default() });
+}
+
+/// Where a closed run's outcome is. A reset supersedes the successor; both are newer runs, so the search ends.
+fn outcome_of(run: &Run) -> ChildOutcome {
+    let head = &run.head;
+    match [&head.reset_run_id, &head.successor_run_id].into_iter().find(|run_id| !run_id.is_empty()) {
+        Some(next) => continue_at(next),
+        None => {
+            ChildOutcome { run_id: run.id.clone(), close_event_id: head.next_event_id - 1, ..ChildOutcome::default() }
+        }
+    }
+}
+
+fn continue_at(run_id: &str) -> ChildOutcome {
+    ChildOutcome { next_run_id: run_id.into(), ..ChildOutcome::default() }
+}
+
+/// Replaces a close event that cannot be read, so that the parent does not wait forever.
+fn failed(message: &str) -> Attributes {
+    Attributes::WorkflowExecutionFailedEventAttributes(WorkflowExecutionFailedEventAttributes {
+        failure: Some(failure::server(message, true)),
+        retry_state: RetryState::NonRetryableFailure.into(),
+        ..WorkflowExecutionFailedEventAttributes::default()
+    })
+}

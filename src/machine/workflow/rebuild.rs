@@ -1,0 +1,39 @@
+//! A run rebuilt from its history alone.
+//!
+//! # Contract
+//! What history does not tell is at its beginning: attempts of activities and of the workflow task,
+//! heartbeats, sticky queues, request ids.
+//!
+//! # Used by
+//! Resets, and the tests' replay check.
+
+use alloc::vec::Vec;
+
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use prost::Message;
+
+use crate::context::Limits;
+use crate::entity::Run;
+use crate::workflow::{external_payloads, fold};
+
+/// The run after these batches of events, and the events that wait behind them without an id. `None`
+/// when the first event is no first event.
+pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryEvent], limits: &Limits) -> Option<Run> {
+    let mut run = fold::start::run(run_id, batches.first()?.first()?, limits)?;
+    let mut deferred = fold::Deferred::default();
+    for batch in batches {
+        let batch_id = batch.first()?.event_id;
+        for event in batch {
+            fold::apply(&mut run, event, batch_id, limits, &mut deferred);
+            run.head.next_event_id = event.event_id + 1;
+            run.head.history_size += i64::try_from(event.encoded_len()).unwrap_or(i64::MAX);
+            external_payloads::count(&mut run.head, event);
+        }
+        run.head.last_batch_id = batch_id;
+    }
+    for event in buffered {
+        fold::apply(&mut run, event, 0, limits, &mut deferred);
+    }
+    deferred.finish(&mut run);
+    Some(run)
+}

@@ -1,0 +1,68 @@
+//! What the new run had asked of other workflows by the point of a reset, and has no answer to, is asked
+//! again in its name. The answer to the start of a child that is still under way goes to the new run.
+
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+
+use bristlecone_proto::entity::{CancelExternal, EntityId, Input, RunRef, SignalExternal, input};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+
+use crate::entity::draft::Draft;
+use crate::entity::ids;
+use crate::workflow::child;
+use crate::workflow::command::start_child;
+
+pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
+    let (run, under_way) = (draft.run(run_id), child::starts_of_reset_runs(draft));
+    let children = run.children.iter().filter(|(id, child)| child.started_event_id == 0 && !under_way.contains(id));
+    let externals = run.external_signals.iter().chain(run.external_cancels.iter());
+    let unanswered: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
+    for id in unanswered {
+        let Some(event) = draft.new_event(run_id, id).cloned() else { continue };
+        let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
+        match &event.attributes {
+            Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {
+                start_child::send(draft, run_id, id, a.clone(), event.user_metadata);
+            }
+            Some(A::SignalExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
+                let target = a.workflow_execution.clone().unwrap_or_default();
+                let message = SignalExternal {
+                    sender: sender(),
+                    initiated_event_id: id,
+                    run_id: target.run_id,
+                    signal_name: a.signal_name.clone(),
+                    input: a.input.clone(),
+                    header: a.header.clone(),
+                    child_workflow_only: a.child_workflow_only,
+                    request_id: ids::derived(run_id, id),
+                };
+                let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, entity, input::Kind::SignalExternal(message));
+            }
+            Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
+                let target = a.workflow_execution.clone().unwrap_or_default();
+                let message = CancelExternal {
+                    sender: sender(),
+                    initiated_event_id: id,
+                    run_id: target.run_id,
+                    child_workflow_only: a.child_workflow_only,
+                    reason: a.reason.clone(),
+                    request_id: ids::derived(run_id, id),
+                };
+                let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
+                send(draft, run_id, entity, input::Kind::CancelExternal(message));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The target that an initiated event names. The event leaves the name of the run's own namespace empty.
+fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
+    let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
+    EntityId { namespace_id: namespace_id.into(), workflow_id, namespace: namespace.into() }
+}
+
+fn send(draft: &mut Draft<'_>, run_id: &str, target: EntityId, kind: input::Kind) {
+    draft.send(run_id, target, Input { kind: Some(kind), ..Input::default() });
+}

@@ -1,0 +1,161 @@
+//! SignalWithStartWorkflowExecution: the open run is signaled, or a new one is started with the signal as
+//! its second event.
+//!
+//! # Contract
+//! An open run takes the signal of a request once, and a request that started a run is answered with that run when it
+//! comes again, which nobody but its sender can tell from a lost answer. With another signal, reuse policy or conflict
+//! policy it is a new request, whatever its id: the policies say whether another run starts.
+
+use alloc::string::String;
+
+use bristlecone_proto::entity::{Rejection, Reply, reply};
+use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse, StartWorkflowExecutionRequest,
+};
+
+use crate::Step;
+use crate::entity::draft::Draft;
+use crate::entity::ids;
+use crate::workflow::signal::{self, Signal};
+use crate::workflow::start::policy::{self, Decision};
+use crate::workflow::{new_run, start};
+
+pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkflowExecutionRequest) -> Step {
+    let signal = Signal {
+        name: &request.signal_name,
+        input: request.signal_input.as_ref(),
+        header: request.header.as_ref(),
+        identity: &request.identity,
+        request_id: &request.request_id,
+        links: &request.links,
+        sender: None,
+    };
+    let checked = signal::check_texts(&draft, &signal)
+        .and_then(|()| start::checked(&draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting))
+        .and_then(with_supported_policy);
+    let checked = match checked {
+        Ok(checked) => checked,
+        Err(rejection) => return draft.reject(rejection),
+    };
+    let fingerprint = fingerprint(request, &signal);
+    if let Some(run_id) = started_by(&draft, &signal, fingerprint) {
+        let reply = answer(&draft, run_id, false);
+        return draft.unchanged(reply);
+    }
+    match policy::decide(&draft, checked.workflow_id_reuse_policy(), checked.workflow_id_conflict_policy()) {
+        Err(rejection) => draft.reject(rejection),
+        Ok(Decision::UseExisting(run_id)) => signal_existing(draft, &run_id, &signal),
+        Ok(Decision::Create) => create(draft, checked, &signal, fingerprint, None),
+        Ok(Decision::TerminateExisting(run_id)) => create(draft, checked, &signal, fingerprint, Some(&run_id)),
+    }
+}
+
+/// A signal that must not reach an open run has nowhere to go.
+fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<StartWorkflowExecutionRequest, Rejection> {
+    if request.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::Fail {
+        return Ok(request);
+    }
+    Err(crate::reply::invalid_argument(
+        "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.",
+    ))
+}
+
+/// The current run, if this very request started it.
+fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Option<String> {
+    let record = draft.record()?;
+    let info = record.request_ids.get(signal.request_id)?;
+    // Earlier versions stored the hash of the signal alone.
+    let is_retry = info.signal_hash == fingerprint || info.signal_hash == hash(signal);
+    is_retry.then(|| record.current_run_id.clone())
+}
+
+/// Tells a retry from a new request that reuses the request id. Never 0.
+fn fingerprint(request: &SignalWithStartWorkflowExecutionRequest, signal: &Signal<'_>) -> u64 {
+    let policies = [request.workflow_id_reuse_policy, request.workflow_id_conflict_policy];
+    ids::hash(policies.into_iter().flat_map(i32::to_le_bytes).chain(hash(signal).to_le_bytes())).max(1)
+}
+
+/// Of the signal's name and what it brings; never 0, which stands for no signal.
+fn hash(signal: &Signal<'_>) -> u64 {
+    let payloads = signal.input.iter().flat_map(|input| &input.payloads).flat_map(|payload| &payload.data);
+    ids::hash(signal.name.bytes().chain([0]).chain(payloads.copied())).max(1)
+}
+
+/// The signal skips a start delay of the run.
+fn signal_existing(mut draft: Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Step {
+    if let Err(rejection) = signal::check(&draft, run_id, signal) {
+        return draft.reject(rejection);
+    }
+    if signal::is_repeated(&draft, run_id, signal) {
+        let reply = answer(&draft, run_id.into(), false);
+        return draft.unchanged(reply);
+    }
+    signal::deliver(&mut draft, run_id, signal);
+    draft.schedule_workflow_task(run_id);
+    let reply = answer(&draft, run_id.into(), false);
+    draft.finish(reply)
+}
+
+fn create(
+    mut draft: Draft<'_>,
+    request: StartWorkflowExecutionRequest,
+    signal: &Signal<'_>,
+    fingerprint: u64,
+    terminated: Option<&str>,
+) -> Step {
+    let run_id = draft.new_run_id();
+    if let Some(existing) = terminated {
+        start::terminate_existing(&mut draft, existing, &run_id);
+    }
+    let backoff = start::first_backoff(&draft, &request);
+    let new = start::new_run(&draft, request, run_id.clone(), backoff, false);
+    draft.create_run(new);
+    if let Some(info) = draft.run_mut(&run_id).head.request_ids.get_mut(signal.request_id) {
+        info.signal_hash = fingerprint;
+    }
+    signal::deliver(&mut draft, &run_id, signal);
+    new_run::first_task(&mut draft, &run_id);
+    let reply = answer(&draft, run_id, true);
+    draft.finish(reply)
+}
+
+/// It is the current run that has the signal.
+fn answer(draft: &Draft<'_>, run_id: String, started: bool) -> Reply {
+    crate::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
+        run_id,
+        first_execution_run_id: draft.record().map(|record| record.first_run_id.clone()).unwrap_or_default(),
+        started,
+        ..SignalWithStartWorkflowExecutionResponse::default()
+    }))
+}
+
+fn start_request(request: &SignalWithStartWorkflowExecutionRequest) -> StartWorkflowExecutionRequest {
+    let request = request.clone();
+    StartWorkflowExecutionRequest {
+        namespace: request.namespace,
+        workflow_id: request.workflow_id,
+        workflow_type: request.workflow_type,
+        task_queue: request.task_queue,
+        input: request.input,
+        workflow_execution_timeout: request.workflow_execution_timeout,
+        workflow_run_timeout: request.workflow_run_timeout,
+        workflow_task_timeout: request.workflow_task_timeout,
+        identity: request.identity,
+        request_id: request.request_id,
+        workflow_id_reuse_policy: request.workflow_id_reuse_policy,
+        workflow_id_conflict_policy: request.workflow_id_conflict_policy,
+        retry_policy: request.retry_policy,
+        cron_schedule: request.cron_schedule,
+        memo: request.memo,
+        search_attributes: request.search_attributes,
+        header: request.header,
+        workflow_start_delay: request.workflow_start_delay,
+        user_metadata: request.user_metadata,
+        links: request.links,
+        versioning_override: request.versioning_override,
+        priority: request.priority,
+        time_skipping_config: request.time_skipping_config,
+        ..StartWorkflowExecutionRequest::default()
+    }
+}

@@ -1,0 +1,254 @@
+//! What a worker says of updates when it completes a workflow task: accepted, rejected, answered.
+//!
+//! # Contract
+//! A message is taken where a command names it, or after the commands. One that makes no sense fails the
+//! workflow task; one about an update that the server has lost (its leader died) is taken if it carries
+//! the request.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+
+use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{
+    WorkflowExecutionUpdateAcceptedEventAttributes, WorkflowExecutionUpdateCompletedEventAttributes,
+};
+use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
+use bristlecone_proto::temporal::api::update::v1::{Acceptance, Rejection, Request, Response};
+use prost::{Message, Name};
+use prost_types::Any;
+
+use super::admit::check_total;
+use super::{News, aborted_by_closing, failed, outgoing_id};
+use crate::entity::Admitted;
+use crate::entity::draft::Draft;
+use crate::workflow::command::{CommandContext, CommandFailure};
+use crate::{reply, validate};
+
+const CAUSE: Cause = Cause::BadUpdateWorkflowExecutionMessage;
+const PROTOCOL: &str = "temporal.api.update.v1";
+
+enum Body {
+    Acceptance(Acceptance),
+    Rejection(Rejection),
+    Response(Response),
+}
+
+/// The message that a command names.
+pub(crate) fn take(draft: &mut Draft<'_>, ctx: &mut CommandContext, message_id: &str) -> Result<(), CommandFailure> {
+    if message_id.is_empty() {
+        return Err(bad("MessageID is not set on ProtocolMessageCommand."));
+    }
+    let with_id = (message_id.to_string(), 0)..=(message_id.to_string(), usize::MAX);
+    let first = ctx.messages.range(with_id).next().map(|(key, _)| key.clone());
+    match first.and_then(|key| ctx.messages.remove(&key)) {
+        Some(message) => apply(draft, &ctx.run_id, &message),
+        None => Err(bad(format!("ProtocolMessageCommand referenced absent message ID {message_id}"))),
+    }
+}
+
+pub(crate) fn apply(draft: &mut Draft<'_>, run_id: &str, message: &ProtocolMessage) -> Result<(), CommandFailure> {
+    let id = &message.protocol_instance_id;
+    let body = read(message, draft)?;
+    let mut state = state(draft, run_id, id);
+    if state == State::Unknown {
+        resurrect(draft, run_id, id, &body)?;
+        state = State::Admitted;
+    }
+    if !draft.run(run_id).is_running() && !matches!(body, Body::Rejection(_)) {
+        // The run closed by a command of the same answer: an update that the worker has seen does not go on to
+        // the next run.
+        if forget(draft, run_id, id).is_some() {
+            draft.tell(run_id, id, News::Aborted(aborted_by_closing()));
+        }
+        return Ok(());
+    }
+    match body {
+        Body::Acceptance(acceptance) => accept(draft, run_id, id, state, &acceptance),
+        Body::Rejection(rejection) => reject(draft, run_id, id, state, rejection),
+        Body::Response(response) => complete(draft, run_id, id, state, response),
+    }
+}
+
+/// Whether the message rejects an update: then it leaves no trace.
+pub(crate) fn is_rejection(message: &ProtocolMessage) -> bool {
+    message.body.as_ref().is_some_and(is::<Rejection>)
+}
+
+fn is<M: Name>(body: &Any) -> bool {
+    body.type_url.rsplit('/').next() == Some(M::full_name().as_str())
+}
+
+fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFailure> {
+    let Some(body) = &message.body else { return Err(unidentified("nil message body")) };
+    let name = body.type_url.rsplit('/').next().unwrap_or_default();
+    if name.is_empty() {
+        return Err(unidentified("no message name specified"));
+    }
+    let Some((protocol, message_type)) = name.rsplit_once('.') else {
+        return Err(unidentified(&format!("failed to extract protocol type: no . found in {name:?}")));
+    };
+    if !validate::blob_fits(body.encoded_len(), draft.at().limits) {
+        return Err(CommandFailure::fatal(CAUSE, format!("Message type {name} exceeds size limit.")));
+    }
+    if protocol != PROTOCOL {
+        return Err(bad(format!("unsupported protocol type {protocol}")));
+    }
+    let value = body.value.as_slice();
+    let unread = |error: prost::DecodeError| bad(format!("unable to unmarshal request: {error}"));
+    if is::<Acceptance>(body) {
+        Acceptance::decode(value).map(Body::Acceptance).map_err(unread)
+    } else if is::<Rejection>(body) {
+        Rejection::decode(value).map(Body::Rejection).map_err(unread)
+    } else if is::<Response>(body) {
+        Response::decode(value).map(Body::Response).map_err(unread)
+    } else {
+        Err(bad(format!("Message type *update.{message_type} not supported")))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Unknown,
+    Admitted,
+    Sent,
+    /// By this very answer, as [`State::ProvisionallyCompleted`].
+    ProvisionallyAccepted,
+    Accepted,
+    ProvisionallyCompleted,
+    Completed,
+}
+
+fn state(draft: &Draft<'_>, run_id: &str, id: &str) -> State {
+    let run = draft.run(run_id);
+    let is_new = |event_id: i64| draft.new_event(run_id, event_id).is_some();
+    if let Some(update) = run.admitted.iter().find(|update| update.id == id) {
+        return if update.sent { State::Sent } else { State::Admitted };
+    }
+    match run.updates.get(&id.to_string()) {
+        None => State::Unknown,
+        Some(update) if is_new(update.completed_event_id) => State::ProvisionallyCompleted,
+        Some(update) if update.completed_event_id != 0 => State::Completed,
+        Some(update) if is_new(update.accepted_event_id) => State::ProvisionallyAccepted,
+        Some(update) if update.accepted_event_id != 0 => State::Accepted,
+        Some(_) => State::Admitted,
+    }
+}
+
+/// The leader that sent the update may be gone, and its memory with it; the worker has the request.
+fn resurrect(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result<(), CommandFailure> {
+    let request = match body {
+        Body::Acceptance(acceptance) => acceptance.accepted_request.clone(),
+        Body::Rejection(rejection) => rejection.rejected_request.clone(),
+        Body::Response(_) => None,
+    };
+    let Some(request) = request else {
+        return Err(bad(format!(
+            "update {id} wasn't found on the server. This is most likely a transient error which will be resolved \
+             automatically by retries"
+        )));
+    };
+    // The id becomes part of a key, and this request has not been through admission.
+    validate::length(id, "UpdateId", draft.at().limits).map_err(bad)?;
+    check_total(draft.run(run_id), draft.at().limits).map_err(CommandFailure::refused)?;
+    draft.soft_mut(run_id).admitted.push(Admitted { id: id.into(), request: Arc::new(request), sent: true });
+    Ok(())
+}
+
+fn accept(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    id: &str,
+    state: State,
+    acceptance: &Acceptance,
+) -> Result<(), CommandFailure> {
+    if !matches!(state, State::Admitted | State::Sent) {
+        return Err(illegal(id, "Acceptance", state));
+    }
+    if acceptance.accepted_request_sequencing_event_id == 0 {
+        return Err(bad("invalid *update.Acceptance: accepted_request_sequencing_event_id is not set"));
+    }
+    if acceptance.accepted_request_message_id.is_empty() {
+        return Err(bad("invalid *update.Acceptance: accepted_request_message_id is not set"));
+    }
+    let attributes = WorkflowExecutionUpdateAcceptedEventAttributes {
+        protocol_instance_id: id.to_string(),
+        accepted_request_message_id: outgoing_id(id),
+        accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
+        accepted_request: forget(draft, run_id, id),
+    };
+    draft.add(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes));
+    draft.tell(run_id, id, News::Accepted);
+    Ok(())
+}
+
+fn reject(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    id: &str,
+    state: State,
+    rejection: Rejection,
+) -> Result<(), CommandFailure> {
+    if !matches!(state, State::Admitted | State::Sent) {
+        return Err(illegal(id, "Rejection", state));
+    }
+    if forget(draft, run_id, id).is_none() {
+        // History tells that it was admitted, and nothing more will.
+        draft.begin_transition(run_id);
+        draft.run_mut(run_id).updates.remove(&id.to_string());
+    }
+    draft.tell(run_id, id, News::Completed(failed(rejection.failure.unwrap_or_default()).into()));
+    Ok(())
+}
+
+fn complete(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    id: &str,
+    state: State,
+    response: Response,
+) -> Result<(), CommandFailure> {
+    if !matches!(state, State::ProvisionallyAccepted | State::Accepted) {
+        return Err(illegal(id, "Response", state));
+    }
+    let Some(meta) = &response.meta else { return Err(bad("invalid *update.Response: meta is not set")) };
+    if meta.update_id.is_empty() {
+        return Err(bad("invalid *update.Response: meta.update_id is not set"));
+    }
+    if meta.update_id != id {
+        return Err(bad(format!("invalid *update.Response: meta.update_id != {id}")));
+    }
+    let Some(outcome) = response.outcome else { return Err(bad("invalid *update.Response: outcome is not set")) };
+    let accepted_event_id = draft.run(run_id).updates.get(&id.to_string()).map_or(0, |u| u.accepted_event_id);
+    let attributes = WorkflowExecutionUpdateCompletedEventAttributes {
+        meta: response.meta,
+        accepted_event_id,
+        outcome: Some(outcome.clone()),
+    };
+    draft.add(run_id, Attributes::WorkflowExecutionUpdateCompletedEventAttributes(attributes));
+    draft.tell(run_id, id, News::Completed(outcome.into()));
+    Ok(())
+}
+
+/// Takes the update out of memory; its request.
+fn forget(draft: &mut Draft<'_>, run_id: &str, id: &str) -> Option<Request> {
+    let at = draft.run(run_id).admitted.iter().position(|update| update.id == id)?;
+    Some(Arc::unwrap_or_clone(draft.soft_mut(run_id).admitted.remove(at).request))
+}
+
+fn illegal(id: &str, message: &str, state: State) -> CommandFailure {
+    bad(format!(
+        "invalid state transition attempted for Update {id}: received *update.{message} message while in state \
+         {state:?}"
+    ))
+}
+
+/// What is no message of any protocol does not fail the workflow task.
+fn unidentified(message: &str) -> CommandFailure {
+    CommandFailure::refused(reply::invalid_argument(message))
+}
+
+fn bad(message: impl Into<String>) -> CommandFailure {
+    CommandFailure::new(CAUSE, message)
+}
