@@ -3,8 +3,10 @@
 import asyncio
 import functools
 import inspect
+import json
 import os
 import subprocess
+import time
 import uuid
 from datetime import timedelta
 from pathlib import Path
@@ -23,6 +25,13 @@ PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecon
 
 # Seconds that one test may take, unless it says otherwise (its attribute `seconds`).
 TEST_TIME = 60
+# Seconds that the cluster may take to settle after a restart.
+SETTLE_TIMEOUT = 90
+# Seconds without a change after which it counts as settled. Nodes choose task queue brokers twice a second.
+SETTLE_QUIET_PERIOD = 1.5
+
+# The `scripts/cluster` commands that the current test has run.
+cluster_commands = []
 
 
 def pytest_collection_modifyitems(items):
@@ -80,7 +89,40 @@ async def worker(worker_client, name):
 
 def cluster(*command):
     """Runs scripts/cluster, which knows from the environment which cluster is meant."""
+    cluster_commands.append(command)
     subprocess.run([CLUSTER, *command], check=True, timeout=60)
+
+
+def settled_terms():
+    """Returns each shard's Raft term, or None if the cluster is unhealthy or a leadership transfer is still due."""
+    command = [PROGRAM, "cluster", "status", "--output=json", f"--address={','.join(NODES)}"]
+    result = subprocess.run(command, capture_output=True, timeout=60)
+    if result.returncode != 0:
+        return None
+    shards = [group for group in json.loads(result.stdout)["groups"] if group["kind"] == "shard"]
+    if any(shard["leader"] != shard["preferred_leader"] for shard in shards):
+        return None
+    return {shard["id"]: shard["term"] for shard in shards}
+
+
+def wait_until_settled():
+    """Blocks until the cluster is healthy and leaders have stopped moving. Returns each shard's Raft term."""
+    deadline = time.monotonic() + SETTLE_TIMEOUT
+    previous = None
+    while (terms := settled_terms()) is None or terms != previous:
+        assert time.monotonic() < deadline, "the cluster did not settle"
+        previous = terms
+        time.sleep(SETTLE_QUIET_PERIOD if terms else 0.25)
+    return terms
+
+
+@pytest.fixture(autouse=True)
+def leave_cluster_settled():
+    """Keeps the leadership transfers that follow a node restart out of the next test."""
+    yield
+    if cluster_commands:
+        cluster_commands.clear()
+        wait_until_settled()
 
 
 async def until(condition, seconds=20):

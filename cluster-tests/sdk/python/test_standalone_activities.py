@@ -22,7 +22,7 @@ from temporalio.exceptions import ActivityAlreadyStartedError, ApplicationError,
 from temporalio.service import RPCError, RPCStatusCode
 
 import activities
-from conftest import cluster, make_worker, until
+from conftest import cluster, make_worker, settled_terms, until, wait_until_settled
 
 TEN = timedelta(seconds=10)
 
@@ -264,27 +264,45 @@ async def test_a_rate_that_operators_set(client, clients, name):
         assert await handle.result() == "Hello, World!"
 
 
-async def test_priorities_are_strict_and_keys_are_fair(client, clients, name):
-    """All wait before the worker comes, which takes one at a time."""
-    await config(client, name, set_fairness_weight_overrides={"heavy": 3})
-    for n in range(40):
-        await start(client, activities.greet, "many", name=name, suffix=f"-many-{n}", priority=Priority(fairness_key="heavy"))
-    for n in range(12):
-        await start(client, activities.greet, "few", name=name, suffix=f"-few-{n}", priority=Priority(fairness_key="light"))
-    await start(client, activities.greet, "last", name=name, suffix="-last", priority=Priority(priority_key=5))
-    await start(client, activities.greet, "first", name=name, suffix="-first", priority=Priority(priority_key=1))
+async def dispatch_order(client, worker_client, queue):
+    """Queues activities of mixed priority and fairness key, runs them serially, and returns their labels in order."""
+    await config(client, queue, set_fairness_weight_overrides={"heavy": 3})
+    tasks = [
+        *[("many", Priority(fairness_key="heavy"))] * 40,
+        *[("few", Priority(fairness_key="light"))] * 12,
+        ("last", Priority(priority_key=5)),
+        ("first", Priority(priority_key=1)),
+    ]
+    handles = [
+        await start(client, activities.greet, label, name=queue, suffix=f"-{n}-{label}", priority=priority)
+        for n, (label, priority) in enumerate(tasks)
+    ]
 
-    async def all_wait():
-        by_priority = (await describe_queue(client, name)).stats_by_priority_key
+    async def all_are_queued():
+        by_priority = (await describe_queue(client, queue)).stats_by_priority_key
         return {level: stats.approximate_backlog_count for level, stats in by_priority.items()} == {1: 1, 3: 52, 5: 1}
 
-    await until(all_wait)
-    async with make_worker(clients[2], name, max_concurrent_activities=1, max_concurrent_activity_task_polls=1):
-        assert await client.get_activity_handle(f"{name}-last").result() == "Hello, last!"
-    ended = [(e.close_time, e.activity_id) async for e in client.list_activities(f"TaskQueue = '{name}'")]
-    order = [activity_id.removeprefix(name + "-").split("-")[0] for _, activity_id in sorted(ended)]
-    assert (order[0], order[-1]) == ("first", "last")
-    assert 8 <= order[1:41].count("few") <= 12, "one of four, by weight"
+    await until(all_are_queued)
+    async with make_worker(worker_client, queue, max_concurrent_activities=1, max_concurrent_activity_task_polls=1):
+        results = await asyncio.gather(*[handle.result() for handle in handles])
+    assert results == [f"Hello, {label}!" for label, _ in tasks]
+    closed = [(e.close_time, e.activity_id) async for e in client.list_activities(f"TaskQueue = '{queue}'")]
+    return [activity_id.rsplit("-", 1)[1] for _, activity_id in sorted(closed)]
+
+
+async def test_priorities_are_strict_and_keys_are_fair(client, worker_client, name):
+    # Order is strict only while leaders stay in place: a task that is claimed during a leadership transfer is retried
+    # after a pause, and other tasks overtake it. CPU starvation can cause a transfer, so such a run is repeated.
+    for attempt in range(3):
+        terms = await asyncio.to_thread(wait_until_settled)
+        order = await dispatch_order(client, worker_client, f"{name}-{attempt}")
+        if await asyncio.to_thread(settled_terms) == terms:
+            break
+    assert (order[0], order[-1]) == ("first", "last"), order
+    assert 8 <= order[1:41].count("few") <= 12, "the light key gets a quarter of the dispatches"
+
+
+test_priorities_are_strict_and_keys_are_fair.seconds = 180
 
 
 async def test_a_key_does_not_wait_behind_the_flood_of_another(client, clients, name):
