@@ -1,8 +1,32 @@
-//! Bristlecone: a durable-workflow server that speaks Temporal's public gRPC API and needs no database.
+//! Bristlecone is a durable-workflow server that implements Temporal's public gRPC API and needs no external database.
 //!
-//! This crate is what is *served*: the API's edge, shards, task queues, the cluster's life. What is
-//! decided stands in `bristlecone-machine`, what is agreed in `bristlecone-raft`, what is kept in
-//! `bristlecone-storage`, what is said in `bristlecone-proto`.
+//! This crate is the server. It builds on `bristlecone-machine` (the pure state machine), `bristlecone-raft`
+//! (replication), `bristlecone-storage` (the log and the state store) and `bristlecone-proto` (messages and records).
+//!
+//! # Layers
+//! Each module may import only from the modules listed before it. `cluster-tests/tests/tidy.rs` enforces the order.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | [`process`], [`stdio`], [`in_flight`], [`token`], [`memory`], [`listen`], [`config_file`] | Utilities |
+//! | [`query`] | The visibility query language |
+//! | [`config`] | Dynamic configuration |
+//! | [`transport`] | RPC between nodes |
+//! | [`health`] | Readiness, clock skew, stalls and disk space |
+//! | [`metadata`] | Members, namespaces and the shard map |
+//! | `visibility` | The visibility index and searches over it |
+//! | [`matching`] | Task queues: matches tasks with polls |
+//! | [`shard`] | Runs entities and commits their changes |
+//! | [`routing`] | Sends each call to the node that can serve it |
+//! | [`frontend`] | Admission, and one handler per RPC |
+//! | `grpc` | The gRPC server |
+//! | [`jobs`] | Batch operations and namespace deletion |
+//! | [`node`] | Startup, reconciliation, metrics and shutdown |
+//! | [`mod@bench`] | The load generator |
+//! | [`cli`] | The command line |
+//!
+//! Where a lower layer has to call a higher one, it defines a trait for the higher layer to implement:
+//! [`matching::LocalShards`] and [`shard::ClusterClient`].
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +42,6 @@ pub mod listen;
 pub mod matching;
 pub mod memory;
 pub mod metadata;
-pub mod metrics;
 pub mod node;
 pub mod process;
 pub mod query;

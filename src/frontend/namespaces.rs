@@ -40,7 +40,7 @@ impl Frontend {
     /// Whether the node takes new work at the moment.
     pub(super) fn check_load(&self) -> Result<()> {
         let health = &self.cluster().parts().health;
-        if !health.refuses_starts() {
+        if !health.rejects_starts() {
             return Ok(());
         }
         self.refund();

@@ -1,3 +1,4 @@
 //! Background jobs that run on top of the frontend and the router.
 
 pub mod batch;
+pub mod namespace_deletion;

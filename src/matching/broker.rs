@@ -27,11 +27,11 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
+use super::OFFERED_IN_ALL_MAX;
 use super::fair::{Fair, Next, WEIGHT_MIN};
 use super::pace::{Meter, Rate, Scaling};
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
-use crate::shard::OFFERED_IN_ALL_MAX;
 use advice::Recall;
 use capacity::Capacity;
 use line::{Line, Waiting};

@@ -21,6 +21,7 @@
 
 mod broker;
 mod fair;
+mod local_shards;
 mod pace;
 mod polls;
 mod rendezvous;
@@ -41,12 +42,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+pub use local_shards::LocalShards;
 pub use polls::{Delivered, Parked};
 
 use crate::in_flight::{InFlight, Operation};
 use crate::memory::CacheShare;
 use crate::metadata::MetaView;
-use crate::shard::Shards;
 use crate::transport::{Change, Peers};
 
 /// A delivery that is older has arrived, or its connection would have been found dead before.
@@ -65,6 +66,8 @@ const CLAIM_TIME: Duration = Duration::from_secs(5);
 
 /// Starts that a node takes back at one time with retries; beyond that the node that delivered is told once.
 const UNDOS_MAX: usize = 10_000;
+/// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
+pub const OFFERED_IN_ALL_MAX: usize = 16 * 512;
 
 /// The task queues as one node sees them. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -88,7 +91,7 @@ struct Inner {
     undos: InFlight,
     undo_sender: OnceLock<mpsc::Sender<(Box<Undelivered>, Operation)>>,
     peers: Peers,
-    shards: Shards,
+    shards: Arc<dyn LocalShards>,
     tasks: Tasks,
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
@@ -100,7 +103,14 @@ struct Inner {
 }
 
 impl Queues {
-    pub fn new(me: u64, peers: Peers, shards: Shards, tasks: Tasks, clock: Arc<dyn Clock>, memory: CacheShare) -> Self {
+    pub fn new(
+        me: u64,
+        peers: Peers,
+        shards: Arc<dyn LocalShards>,
+        tasks: Tasks,
+        clock: Arc<dyn Clock>,
+        memory: CacheShare,
+    ) -> Self {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
             me,
@@ -414,7 +424,7 @@ impl Queues {
     fn take_offer(&self, from: u64, offer: Offer) {
         let Some(queue) = offer.queue.clone() else { return };
         let group_id = offer.group_id;
-        if queue.name == crate::jobs::batch::TASK_QUEUE
+        if queue.name == bristlecone_machine::validate::OWN_QUEUE
             && !offer.tasks.is_empty()
             && let Some(own_work) = self.inner.own_work.get()
         {
@@ -502,8 +512,8 @@ impl Queues {
             let give_up = Instant::now() + CLAIM_TIME;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;
-                let shard = self.inner.shards.get(matched.group_id);
-                let leader = shard.and_then(|shard| shard.group.leadership().borrow().leader);
+                let group = self.inner.shards.group(matched.group_id);
+                let leader = group.and_then(|group| group.leadership().borrow().leader);
                 outcome = self.ask(leader.unwrap_or(matched.node), claim.clone()).await;
             }
             if outcome == Outcome::Unspecified {
@@ -527,7 +537,8 @@ impl Queues {
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;
         }
-        self.inner.shards.claim(claim).await
+        let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
+        outcome.await.unwrap_or(Outcome::Retry)
     }
 
     /// Marks a task as being started or prepared for delivery. A stopping node waits until the result is dropped.
@@ -591,7 +602,17 @@ mod tests {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
-        (Queues::new(1, peers, Shards::default(), tasks, Arc::new(SystemClock), CacheShare::default()), key)
+        (
+            Queues::new(
+                1,
+                peers,
+                Arc::new(local_shards::NoShards),
+                tasks,
+                Arc::new(SystemClock),
+                CacheShare::default(),
+            ),
+            key,
+        )
     }
 
     #[tokio::test]

@@ -129,7 +129,7 @@ impl Queues {
         if !self.is_member_departing() {
             return false;
         }
-        let voters = self.inner.shards.get(group_id).map(|shard| shard.group.status().voters).unwrap_or_default();
+        let voters = self.inner.shards.group(group_id).map(|group| group.status().voters).unwrap_or_default();
         let members = self.inner.members.read();
         voters.iter().filter(|voter| members.brokers.contains(voter)).count() <= voters.len() / 2
     }

@@ -12,8 +12,8 @@ use bristlecone_storage::vfs::{DirLock, ModelVfs, RealVfs, Vfs};
 use tokio::sync::watch;
 
 use super::config::NodeConfig;
-use super::disk::Disk;
 use super::identity::DataDir;
+use crate::health::Disk;
 use crate::listen::FileBudget;
 use crate::transport::{Network, TcpNetwork};
 
@@ -71,7 +71,7 @@ impl Env {
                 // A directory that is not ours is refused before anything is created in it.
                 data.prepare(&config.role, &fresh_key())?;
                 // What opens its files next needs room.
-                Disk::new(Arc::clone(&vfs), Some(dir)).prepare();
+                Disk::new(Arc::clone(&vfs), Some(dir)).manage_ballast();
                 let state = RocksStore::open(&data.state(), options(RocksOptions::server()));
                 let state = state.with_context(|| format!("cannot open {}", data.state().display()))?;
                 (vfs, Arc::new(state), Some(Arc::from(lock)))

@@ -20,7 +20,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
-use super::{clocks, deletion, pulse, readiness};
+use super::readiness;
+use crate::health::{clocks, stall};
+use crate::jobs::namespace_deletion;
 use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
 use crate::routing::{Cluster, Parts};
 use crate::shard::freshness::is_behind_fence;
@@ -62,12 +64,12 @@ pub fn spawn(cluster: &Cluster, env: &Env, me: Member, seeds: Vec<String>, fatal
     tasks.spawn(report(cluster.clone(), me, seeds));
     tasks.spawn(notice_removal(cluster.clone(), fatal.clone()));
     tasks.spawn_service("scrubber", verify_rows(cluster.clone()));
-    tasks.spawn_service("namespace deletion", deletion::delete_namespaces(cluster.clone()));
+    tasks.spawn_service("namespace deletion", namespace_deletion::delete_namespaces(cluster.clone()));
 }
 
 /// Tells every member the time, twice a second.
 async fn tell_time(cluster: Cluster) {
-    let mut every = interval(clocks::EVERY);
+    let mut every = interval(clocks::BROADCAST_INTERVAL);
     loop {
         every.tick().await;
         tell(cluster.parts(), &cluster.meta());
@@ -89,10 +91,10 @@ pub(super) fn tell(parts: &Parts, view: &MetaView) {
 /// Notes how late this process is woken, or how long its disk has kept it waiting by then.
 async fn feel_pulse(cluster: Cluster) {
     loop {
-        let due = Instant::now() + pulse::EVERY;
+        let due = Instant::now() + stall::SAMPLE_INTERVAL;
         sleep_until(due).await;
         let parts = cluster.parts();
-        parts.clocks.pulse.woken(due.elapsed().max(parts.groups.0.log().busy_for()));
+        parts.clocks.stall_detector.record_delay(due.elapsed().max(parts.groups.0.log().busy_for()));
     }
 }
 
@@ -101,7 +103,7 @@ async fn know_members(cluster: Cluster) {
     let parts = cluster.parts();
     let mut every = interval(PASS);
     let mut pass = 0u32;
-    parts.disk.prepare();
+    parts.disk.manage_ballast();
     loop {
         every.tick().await;
         let view = cluster.meta();
@@ -129,7 +131,7 @@ async fn know_members(cluster: Cluster) {
 fn clock_witnesses(parts: &Parts, view: &MetaView) -> usize {
     let voters = parts.meta.group().status().voters;
     let counts = |node: &u64| {
-        voters.is_empty() || voters.contains(node) || *node == parts.me || parts.clocks.last_told(*node).is_some()
+        voters.is_empty() || voters.contains(node) || *node == parts.me || parts.clocks.last_reading_at(*node).is_some()
     };
     view.present_members().map(|member| member.node_id).filter(counts).count()
 }
@@ -137,8 +139,8 @@ fn clock_witnesses(parts: &Parts, view: &MetaView) -> usize {
 async fn look_at_disk(parts: &Parts) {
     let store = Arc::clone(&parts.store);
     let used = parts.tasks.blocking(move || store.usage().map_or(0, |usage| usage.disk)).await;
-    let shedding = parts.health.refuses_starts();
-    parts.health.set_shedding(&parts.disk.look(used, shedding).unwrap_or_default());
+    let shedding = parts.health.rejects_starts();
+    parts.health.set_shedding(&parts.disk.check(used, shedding).unwrap_or_default());
 }
 
 /// Members that answer, this one included.
@@ -153,7 +155,7 @@ pub fn alive(parts: &Parts, view: &MetaView) -> BTreeSet<u64> {
 fn brokers(parts: &Parts, view: &MetaView) -> Vec<u64> {
     let is_gone = |node: &u64| {
         let missed = parts.peers.last_missed(*node);
-        missed.is_some_and(|missed| parts.clocks.last_told(*node).is_none_or(|told| told <= missed))
+        missed.is_some_and(|missed| parts.clocks.last_reading_at(*node).is_none_or(|told| told <= missed))
     };
     alive(parts, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
@@ -381,7 +383,7 @@ fn is_near(status: &GroupStatus, node: u64) -> bool {
 
 /// Whether another node would keep a leadership that it is given.
 fn takes_leaderships(parts: &Parts, answering: &BTreeSet<u64>, node: u64) -> bool {
-    node != parts.me && answering.contains(&node) && !parts.clocks.leads_nothing(node)
+    node != parts.me && answering.contains(&node) && !parts.clocks.declines_leadership(node)
 }
 
 /// Whether leaders have to leave this node.
@@ -391,16 +393,16 @@ fn must_not_lead(parts: &Parts, view: &MetaView) -> bool {
 
 /// Its clock is wrong, its disk is full, it is starved, it drains, leaves, or has only begun to join.
 fn why_not_to_lead(parts: &Parts, view: &MetaView) -> Option<String> {
-    if let Some(offset) = parts.clocks.lately_too_far() {
+    if let Some(offset) = parts.clocks.recent_excessive_skew() {
         return Some(format!("the wall clock is {} ms away from the others'", offset / 1_000_000));
     }
-    if parts.clocks.is_lonely() {
+    if parts.clocks.lacks_agreement() {
         return Some("no majority of the members agrees with the wall clock".into());
     }
-    if parts.health.refuses_starts() {
+    if parts.health.rejects_starts() {
         return Some("the disk is nearly full".into());
     }
-    if parts.clocks.is_starved() {
+    if parts.clocks.is_stalled() {
         return Some("the process gets too little of the processor or of the disk, unlike the others".into());
     }
     let active = view.member(parts.me).is_some_and(|member| member.state() == State::Active);

@@ -15,17 +15,14 @@
 //! [`Node::stop`] is the orderly stop. After [`Ending::Failed`] the process has to end: storage
 //! or a background task failed, and going on would break promises.
 
-mod clocks;
 pub mod config;
 mod copies;
-mod deletion;
-mod disk;
 mod env;
 mod founding;
 mod identity;
 mod keeper;
+mod metrics;
 mod namespaces;
-mod pulse;
 mod readiness;
 mod stop;
 
@@ -43,15 +40,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-pub use clocks::Clocks;
 pub use config::{NodeConfig, Role};
-pub use disk::Disk;
 pub use env::{Env, SystemEntropy, Tuning};
 
 use crate::config::Dynamic;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{ApiService, Frontend};
-use crate::health::Health;
+use crate::health::{Clocks, Disk, Health};
 use crate::in_flight::InFlight;
 use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
@@ -254,7 +249,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     server.set_cluster(cluster.clone());
     // Before the first request, whose metrics would be lost without a recorder.
     if let Some(listener) = metrics {
-        crate::metrics::serve(listener, cluster.clone(), &env.tasks)?;
+        metrics::serve(listener, cluster.clone(), &env.tasks)?;
     }
     env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
     env.tasks.spawn(copy_check.watch(Arc::clone(&cluster.parts().health), fatal_sender.clone()));
@@ -337,7 +332,8 @@ fn assemble(
     let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), Arc::clone(&env.clock));
     let shards = Shards::default();
     let brokers = CacheShare::new(&memory.brokers, me);
-    let queues = Queues::new(me, peers.clone(), shards.clone(), env.tasks.clone(), Arc::clone(&env.clock), brokers);
+    let queues =
+        Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), Arc::clone(&env.clock), brokers);
     let clocks = Arc::new(Clocks::new(Arc::clone(&env.clock)));
     let shard_context = Arc::new(ShardContext {
         me,
@@ -346,6 +342,7 @@ fn assemble(
         entropy: Arc::clone(&env.entropy),
         tasks: env.tasks.clone(),
         meta: view,
+        metadata: meta.clone(),
         dynamic: Arc::clone(&dynamic),
         queues: queues.clone(),
         cluster: OnceLock::new(),
@@ -384,7 +381,7 @@ fn assemble(
         searches: Arc::new(Semaphore::new(cores)),
         long_searches: Arc::new(Semaphore::new(cores.div_ceil(2))),
     });
-    drop(shard_context.cluster.set(cluster.clone()));
+    drop(shard_context.cluster.set(Arc::new(cluster.clone())));
     (cluster, meta_actor)
 }
 

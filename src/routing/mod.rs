@@ -54,11 +54,10 @@ pub use serve::Server;
 pub use workers::Workers;
 
 use crate::config::{Dynamic, Settings};
-use crate::health::Health;
+use crate::health::{Clocks, Disk, Health};
 use crate::matching::Queues;
 use crate::memory::{self, Budget};
 use crate::metadata::{Meta, MetaView};
-use crate::node::{Clocks, Disk};
 use crate::shard::history::{ReadError, Wanted, find_event};
 use crate::shard::{CallError, EventReader, ShardContext, Shards};
 use crate::token::Tokens;
@@ -445,6 +444,27 @@ impl Cluster {
             Ok(_) => Err(unavailable("the leader gave no answer")),
             Err(error) => Err(peer_failure(&error)),
         }
+    }
+}
+
+impl crate::shard::ClusterClient for Cluster {
+    fn deliver<'a>(
+        &'a self,
+        target: &'a EntityId,
+        input: Input,
+        deadline: Instant,
+    ) -> futures::future::BoxFuture<'a, Result<Reply>> {
+        Box::pin(Cluster::deliver(self, target, input, deadline))
+    }
+
+    fn describe_queue(
+        &self,
+        queue: QueueKey,
+        deadline: Instant,
+    ) -> futures::future::BoxFuture<'_, Result<QueueDescription>> {
+        Box::pin(async move {
+            Cluster::describe_queue(self, &queue.namespace_id, &queue.name, queue.kind(), deadline).await
+        })
     }
 }
 

@@ -131,7 +131,7 @@ impl Cluster {
         match kind {
             notice::Kind::Clock(reading) => {
                 self.inner.queues.note_stop_phase(from, reading.stop_phase());
-                self.inner.clocks.heard(from, reading);
+                self.inner.clocks.record_reading(from, reading);
             }
             kind => self.inner.queues.notice(from, kind),
         }

@@ -598,7 +598,7 @@ impl Actor {
 async fn ask_for_polls(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
     let Some(cluster) = ctx.cluster.get() else { return };
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
-    let described = cluster.describe_queue(&queue.namespace_id, &queue.name, queue.kind(), by).await;
+    let described = cluster.describe_queue(queue, by).await;
     if described.is_ok_and(|described| !described.polled_lately) {
         // A shard that is too busy lets the query time out.
         drop(mailbox.push(Mail {

@@ -31,13 +31,14 @@ use bristlecone_proto::record;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
+use crate::matching::OFFERED_IN_ALL_MAX;
 use crate::memory::CacheShare;
 use evict::Evicted;
 use level::Level;
 pub use read::Refill;
 
-/// Tasks of one queue that a shard has on offer, unless there are dozens of priorities.
-pub const OFFERED_IN_ALL_MAX: usize = 16 * level::OFFERED_MAX;
+// Brokers size their queues for 16 full priority levels per shard.
+const _: () = assert!(OFFERED_IN_ALL_MAX == 16 * level::OFFERED_MAX);
 /// Queues, and their tasks, that are offered again at a time, and the pause before the next ones.
 const REOFFER_QUEUES: usize = 256;
 const REOFFER_TASKS: usize = 4_096;

@@ -66,10 +66,10 @@ pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
 impl Actor {
     /// Handles a `Fence` input; its reply leaves with the batch that commits the meta index.
     pub fn fence(&mut self, key: &EntityKey, mail: Mail) {
-        let Some(cluster) = self.ctx.cluster.get().filter(|_| self.passed_barrier) else {
+        if !self.passed_barrier {
             return self.await_barrier(key, mail);
-        };
-        self.pending.meta_index = cluster.parts().meta.group().applied();
+        }
+        self.pending.meta_index = self.ctx.metadata.group().applied();
         if let Body::Input { respond: Respond::To(respond), .. } = mail.body {
             self.pending.reply(respond, reply::done());
         }
@@ -87,10 +87,7 @@ impl Actor {
     pub fn after_barrier(&self, event: impl FnOnce(bool) -> Event + Send + 'static) {
         let (ctx, events) = (Arc::clone(&self.ctx), self.events.0.clone());
         self.ctx.tasks.spawn(async move {
-            let passed = match ctx.cluster.get() {
-                Some(cluster) => cluster.parts().meta.catch_up().await.is_ok(),
-                None => false,
-            };
+            let passed = ctx.metadata.catch_up().await.is_ok();
             // The epoch may be over.
             drop(events.send(event(passed)));
         });

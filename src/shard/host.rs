@@ -95,7 +95,7 @@ impl Host {
     }
 
     fn has_fenced_metadata(&self) -> bool {
-        self.ctx.cluster.get().is_some_and(|cluster| !is_behind_fence(&self.group, &cluster.parts().meta))
+        !is_behind_fence(&self.group, &self.ctx.metadata)
     }
 
     async fn epoch(&mut self) {

@@ -30,6 +30,7 @@
 mod actor;
 mod audit;
 mod backlog;
+mod client;
 mod commit;
 mod deadlines;
 mod decide;
@@ -76,18 +77,17 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 pub use audit::{Listing, audit};
-pub use backlog::OFFERED_IN_ALL_MAX;
+pub use client::ClusterClient;
 pub use history::EventReader;
 pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
 pub use search::{SearchError, page_bytes, rows_in_page, search};
 pub use tally::announce_counters;
 
 use crate::config::Dynamic;
-use crate::matching::Queues;
+use crate::health::Clocks;
+use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
-use crate::metadata::MetaView;
-use crate::node::Clocks;
-use crate::routing::Cluster;
+use crate::metadata::{Meta, MetaView};
 use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
 
 /// Names a chain within its shard; clones share the text.
@@ -158,10 +158,12 @@ pub struct ShardContext {
     pub entropy: Arc<dyn Entropy>,
     pub tasks: Tasks,
     pub meta: watch::Receiver<Arc<MetaView>>,
+    /// The metadata service, for read barriers and fences.
+    pub metadata: Meta,
     pub dynamic: Arc<Dynamic>,
     pub queues: Queues,
     /// Calls to other chains, wherever they live; set once the node is put together.
-    pub cluster: OnceLock<Cluster>,
+    pub cluster: OnceLock<Arc<dyn ClusterClient>>,
     /// Chains that one shard keeps in memory when nothing waits for them.
     pub entities_max: usize,
     pub memory: Arc<Budget>,
@@ -172,7 +174,7 @@ pub struct ShardContext {
 impl ShardContext {
     /// Whether this node's clock may decide.
     pub fn clock_is_good(&self) -> bool {
-        self.clocks.is_good()
+        self.clocks.is_trusted()
     }
 
     /// Notes that rows could not be read. A damaged file ends the node: it must not go on without these rows, and
@@ -334,27 +336,33 @@ impl Shards {
         let holds = |shard: &&Shard| shard.group.extent().is_some_and(|e| e.first_slot <= slot && slot < e.end_slot);
         shards.values().find(holds).cloned()
     }
+}
+
+impl LocalShards for Shards {
+    fn group(&self, group_id: u64) -> Option<Group> {
+        self.by_group.read().get(&group_id).map(|shard| shard.group.clone())
+    }
 
     /// Brokers may have changed: every backlog is offered again.
-    pub fn reoffer(&self) {
+    fn reoffer(&self) {
         for shard in self.by_group.read().values() {
             shard.reoffer.request_all();
         }
     }
 
     /// A broker has a poll for a queue whose offers it had no room for: the shards led here offer that queue again.
-    pub fn reoffer_queue(&self, queue: &QueueKey) {
+    fn reoffer_queue(&self, queue: &QueueKey) {
         for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
             shard.reoffer.request(queue);
         }
     }
 
     /// A broker matched a task with a poll.
-    pub async fn claim(&self, claim: Claim) -> Outcome {
+    fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
         let (Some(shard), Some(queue), Some(task), Some(poll)) =
             (self.get(claim.group_id), claim.queue, claim.task, claim.poll)
         else {
-            return Outcome::Retry;
+            return None;
         };
         let (done, outcome) = oneshot::channel();
         let entity = task.entity.clone().unwrap_or_default();
@@ -362,14 +370,11 @@ impl Shards {
         let claim = Box::new(mailbox::Claim { queue, task, poll, backlog_count_hint, poller_delta, done });
         let input = Box::new(claim.input());
         let body = Body::Input { input, respond: Respond::Claim(claim) };
-        match shard.send(entity, body, None) {
-            Ok(()) => outcome.await.unwrap_or(Outcome::Retry),
-            Err(_) => Outcome::Retry,
-        }
+        shard.send(entity, body, None).ok().map(|()| outcome)
     }
 
     /// A broker could do nothing for a task.
-    pub fn claim_result(&self, result: ClaimResult) {
+    fn claim_result(&self, result: ClaimResult) {
         if result.outcome() != Outcome::NoPollers {
             return;
         }
@@ -388,7 +393,7 @@ impl Shards {
     }
 
     /// Nobody has the task that was started.
-    pub fn undelivered(&self, undelivered: Box<Undelivered>) {
+    fn undelivered(&self, undelivered: Box<Undelivered>) {
         let Undelivered { entity: Some(entity), undo, query_id } = *undelivered else { return };
         let Some(shard) = self.of_entity(&entity) else { return };
         if query_id != 0 {

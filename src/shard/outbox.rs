@@ -163,8 +163,7 @@ pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, tar
     for _ in 0..FORGET_ATTEMPTS {
         let forget = Forget { sender: Some(sender.clone()), sequence };
         let input = Input { kind: Some(input::Kind::Forget(forget)), origin: None };
-        // In a box, because a call takes many kilobytes, and of those that sleep there may be thousands.
-        if Box::pin(cluster.deliver(&target, input, Instant::now() + ATTEMPT)).await.is_ok() {
+        if cluster.deliver(&target, input, Instant::now() + ATTEMPT).await.is_ok() {
             return;
         }
         tokio::time::sleep(PAUSE_MAX).await;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use bristlecone_proto::node::Refusal;
 use bristlecone_storage::log::{Log, LogOptions};
+use bristlecone_storage::runtime::Entropy;
 use bristlecone_storage::vfs::ModelVfs;
 use tokio::time::sleep;
 
 use super::*;
-use crate::node::SystemEntropy;
 use crate::transport::history::OWN_RUNS_MAX;
 
 /// Long enough for a tick to be counted, reported and stored.
@@ -40,7 +40,7 @@ impl Disk {
         let node = Node::start_as(&Net::Model(model.clone()), host, me, Some(&address)).await;
         let options = LogOptions { segment_bytes: 256 << 10, spare_segments: 1, ..LogOptions::default() };
         let files = Arc::new(self.files.clone());
-        let log = Log::open(files, PathBuf::from("/log"), options, &node.tasks, &SystemEntropy).await.expect("a log");
+        let log = Log::open(files, PathBuf::from("/log"), options, &node.tasks, &RandomEntropy).await.expect("a log");
         // The tombstone of a removed replica shares the log.
         log.save_vote((1 << 63) | 2, Bytes::from_static(b"\xff"), Box::new(drop));
         node.peers.load_history(&log, &address, None).expect("decodable");
@@ -188,4 +188,13 @@ async fn a_probe_tells_a_twin_from_a_paused_process_and_from_another_server() {
     let mut listener = model.host("other").listen("other:1").await.expect("free");
     tokio::spawn(async move { listener.accept().await.expect("probed").0.read_to_end(&mut Vec::new()).await });
     assert_eq!(copy.peers.probe("other:1", time).await, Found::Nothing);
+}
+
+#[derive(Debug)]
+struct RandomEntropy;
+
+impl Entropy for RandomEntropy {
+    fn next(&self) -> u128 {
+        rand::random()
+    }
 }

@@ -87,7 +87,7 @@ fn is_to_go(namespace: &record::Namespace) -> bool {
 async fn close_window(cluster: &Cluster, namespace: record::Namespace) {
     let deleted = namespace.deleted.as_ref().map_or(0, nanos);
     let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
-    if cluster.wall() < until || !cluster.parts().clocks.is_good() {
+    if cluster.wall() < until || !cluster.parts().clocks.is_trusted() {
         return;
     }
     let for_good = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });

@@ -1,4 +1,4 @@
-//! Prometheus metrics and health over HTTP: `/metrics`, `/healthz` (alive), `/readyz` (serves).
+//! Serves Prometheus metrics and probes over HTTP: `/metrics`, `/healthz` (liveness) and `/readyz` (readiness).
 
 mod server;
 
@@ -19,16 +19,16 @@ use self::server::Renderer;
 use crate::listen::FileBudget;
 use crate::routing::Cluster;
 
-/// How often gauges that nobody pushes are read, and histograms are tidied up.
-const READ_EVERY: Duration = Duration::from_secs(5);
+/// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// One recorder a process: nodes of a test share it.
+/// The process-wide recorder. Nodes that run in the same test process share it.
 static RECORDER: OnceLock<PrometheusHandle> = OnceLock::new();
 
 /// Serves metrics and probes on `listener` until the node stops.
 ///
 /// # Errors
-/// Another recorder is installed.
+/// Fails if a different metrics recorder is already installed.
 pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::Result<()> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
@@ -56,7 +56,7 @@ fn ready(cluster: &Cluster) -> (StatusCode, String) {
 }
 
 async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
-    let mut every = tokio::time::interval(READ_EVERY);
+    let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     loop {
         every.tick().await;
         let status = cluster.status_here();
@@ -84,7 +84,7 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
         let handle = handle.clone();
         let upkeep = move || {
             FileBudget::current().publish();
-            // Waits for a rendering that is under way.
+            // Blocks while a scrape is being rendered.
             handle.run_upkeep();
         };
         cluster.parts().tasks.blocking(upkeep).await;

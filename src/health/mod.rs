@@ -1,4 +1,10 @@
-//! How this node is: whether it serves, and what it sheds when it cannot take everything.
+//! Node health: readiness, load shedding, clock skew, stalls and free disk space.
+//!
+//! These types only hold state. The node's background tasks update them, and the other layers read them.
+
+pub mod clocks;
+mod disk;
+pub mod stall;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,17 +12,20 @@ use bristlecone_proto::node::StopPhase;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The health of a node, as its parts report it.
+pub use clocks::Clocks;
+pub use disk::Disk;
+
+/// The readiness, load-shedding state and shutdown phase of this node.
 #[derive(Debug)]
 pub struct Health {
     ready: watch::Sender<bool>,
-    /// Why the node is not ready. Locked while `ready` is changed.
+    /// Why the node is not ready. The lock also serializes updates of `ready`.
     unready_reason: Mutex<Option<String>>,
-    /// The metadata is as new as the cluster's was after this start.
+    /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
     shedding: Mutex<String>,
-    /// No new workflows: the disk is nearly full.
-    refuses_starts: AtomicBool,
+    /// Whether new workflows are rejected because the disk is nearly full.
+    rejects_starts: AtomicBool,
     stop_phase: watch::Sender<StopPhase>,
     retire: Notify,
 }
@@ -28,7 +37,7 @@ impl Default for Health {
             unready_reason: Mutex::new(Some("the node is starting".to_string())),
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
-            refuses_starts: AtomicBool::new(false),
+            rejects_starts: AtomicBool::new(false),
             stop_phase: watch::Sender::new(StopPhase::Running),
             retire: Notify::new(),
         }
@@ -49,73 +58,79 @@ impl Health {
         }
     }
 
-    /// Why the node is not ready; `None` when it is.
+    /// Returns why the node is not ready, or `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.unready_reason.lock().clone()
     }
 
-    /// Records how far the orderly stop has come. From the first phase on the node is not ready.
+    /// Records the progress of a graceful shutdown. The node is unready in every phase except `Running`.
     pub fn set_stop_phase(&self, phase: StopPhase) {
         self.stop_phase.send_replace(phase);
         self.set_unready_reason(None);
     }
 
+    /// Returns the current shutdown phase.
     pub fn stop_phase(&self) -> StopPhase {
         *self.stop_phase.borrow()
     }
 
+    /// Returns whether a graceful shutdown has begun.
     pub fn is_stopping(&self) -> bool {
         self.stop_phase() != StopPhase::Running
     }
 
-    /// Asks the node to stop in order because it is being removed, and waits until the stop has reached `phase`.
+    /// Requests a graceful shutdown because the node is being removed, and waits until it has reached `phase`.
     pub async fn retire(&self, phase: StopPhase) {
         self.retire.notify_one();
         // Cannot fail: the sender lives in `self`.
         let _ = self.stop_phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Completes once [`Health::retire`] was called. For one waiter.
+    /// Waits until [`Health::retire`] is called. Supports only one waiter.
     pub async fn retirement_requested(&self) {
         self.retire.notified().await;
     }
 
+    /// Returns whether the node is ready to serve requests.
     pub fn is_ready(&self) -> bool {
         *self.ready.borrow()
     }
 
+    /// Subscribes to changes in readiness.
     pub fn watch_ready(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
     }
 
-    /// The metadata has everything that the cluster had agreed on before this node's start.
+    /// Records that the local metadata includes everything that was committed before this process started.
     pub fn set_caught_up(&self) {
         self.caught_up.store(true, Ordering::Release);
     }
 
-    /// Until then what the metadata lacks may exist all the same.
+    /// Returns whether the local metadata has caught up. Until it has, a missing entry may still exist in the cluster.
     pub fn is_caught_up(&self) -> bool {
         self.caught_up.load(Ordering::Acquire)
     }
 
-    /// Why starts are refused; empty: they are not.
+    /// Sets the reason for rejecting new workflows. An empty reason accepts them again.
     pub fn set_shedding(&self, reason: &str) {
         let mut shedding = self.shedding.lock();
         if *shedding != reason {
             match reason {
-                "" => tracing::info!("takes new workflows again"),
-                _ => tracing::warn!(reason, "refuses new workflows"),
+                "" => tracing::info!("accepting new workflows again"),
+                _ => tracing::warn!(reason, "rejecting new workflows"),
             }
             *shedding = reason.to_string();
         }
-        self.refuses_starts.store(!reason.is_empty(), Ordering::Release);
+        self.rejects_starts.store(!reason.is_empty(), Ordering::Release);
     }
 
+    /// Returns why new workflows are rejected, or an empty string if they are accepted.
     pub fn shedding(&self) -> String {
         self.shedding.lock().clone()
     }
 
-    pub fn refuses_starts(&self) -> bool {
-        self.refuses_starts.load(Ordering::Acquire)
+    /// Returns whether new workflows are rejected.
+    pub fn rejects_starts(&self) -> bool {
+        self.rejects_starts.load(Ordering::Acquire)
     }
 }

@@ -1,8 +1,8 @@
 //! The HTTP server of the metrics port.
 //!
 //! # Contract
-//! A connection carries one request and has a deadline. Any connection may be evicted for a new one, and metrics are
-//! rendered off the runtime's threads, so neither a flood nor a hung scraper keeps a probe waiting.
+//! Each connection carries one request and has a deadline. Any connection may be evicted to admit a new one, and
+//! metrics are rendered on a blocking thread, so neither a connection flood nor a hung scraper delays a probe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use tower::ServiceExt;
 
 use crate::listen::{FileBudget, Pool, Slot, State};
 
-/// Time for the request line and headers to arrive.
-const HEADER_TIME: Duration = Duration::from_secs(5);
-/// Time for the whole exchange. Prometheus gives up after ten seconds by default.
-const CONNECTION_TIME: Duration = Duration::from_secs(30);
+/// Timeout for receiving the request line and headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the whole exchange. Prometheus's default scrape timeout is ten seconds.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const HEADER_BYTES_MAX: usize = 32 << 10;
-/// After a rendering, the next waits this many times as long as it took: scrapers get a fifth of a core at most.
-const REST_FACTOR: u32 = 4;
+/// The pause after a render, as a multiple of the time it took. Limits scrapers to about a fifth of a core.
+const PAUSE_FACTOR: u32 = 4;
 
 /// Serves `routes` on `listener`; never returns.
 pub(super) async fn accept_all(listener: TcpListener, routes: Router, tasks: Tasks) {
@@ -51,42 +51,43 @@ async fn serve_connection(stream: TcpStream, routes: Router, slot: &Slot) {
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIME)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES_MAX)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    match timeout(CONNECTION_TIME, connection).await {
+    match timeout(CONNECTION_TIMEOUT, connection).await {
         Ok(Err(error)) if error.is_timeout() => slot.count_closed("handshake_timeout"),
         Ok(_) => {}
         Err(_) => slot.count_closed("unread_response"),
     }
 }
 
-/// Renders the metrics, for one request at a time.
+/// Renders the metrics, serializing concurrent scrapes.
 #[derive(Clone)]
 pub(super) struct Renderer {
     handle: PrometheusHandle,
     tasks: Tasks,
-    /// When the next rendering may begin; locked during a rendering.
-    turn: Arc<Mutex<Instant>>,
+    /// Earliest start of the next render. The lock is held while rendering.
+    next_render: Arc<Mutex<Instant>>,
 }
 
 impl Renderer {
+    /// Creates a renderer that runs on the blocking threads of `tasks`.
     pub fn new(handle: PrometheusHandle, tasks: Tasks) -> Self {
-        Self { handle, tasks, turn: Arc::new(Mutex::new(Instant::now())) }
+        Self { handle, tasks, next_render: Arc::new(Mutex::new(Instant::now())) }
     }
 
-    /// The metrics in Prometheus's text format.
+    /// Returns the metrics in Prometheus's text format.
     pub async fn render(self) -> String {
-        let Self { handle, tasks, turn } = self;
-        let mut turn = turn.lock_owned().await;
-        sleep_until(*turn).await;
-        // The lock moves into the work, which goes on if the scraper disconnects.
+        let Self { handle, tasks, next_render } = self;
+        let mut next_render = next_render.lock_owned().await;
+        sleep_until(*next_render).await;
+        // The closure owns the lock because it keeps running if the scraper disconnects.
         let render = move || {
             let started = Instant::now();
             crate::stdio::publish_metrics();
             let text = handle.render();
-            *turn = Instant::now() + (started.elapsed() * REST_FACTOR).min(Duration::from_secs(1));
+            *next_render = Instant::now() + (started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1));
             text
         };
         tasks.blocking(render).await

@@ -1,0 +1,120 @@
+//! Detects when this process is starved of CPU or disk time.
+//!
+//! # Contract
+//! Four times a second, a task records how late it was woken or how long the log has been waiting for the disk,
+//! whichever is greater. A node that is consistently late while its peers are not is stalled, for example by a
+//! container limit, a noisy neighbour or a failing disk. It gives up leadership, because a slow leader delays every
+//! request and a slow follower delays none. If all nodes are late, the cause is load and no leadership moves. The
+//! median is used, so a single long pause, such as a suspended process, has no effect.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Interval between samples.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of samples in the sliding window, which covers five seconds.
+const WINDOW_SAMPLES: usize = 20;
+/// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.
+const DELAY_MIN: Duration = Duration::from_millis(30);
+const PEER_FACTOR: u32 = 4;
+/// How long a stalled node declines leadership. A follower has less load, so looking healthy does not prove that it has
+/// recovered. Another stall within `RELAPSE_WINDOW` of the cooldown's end doubles it, up to `LEADERSHIP_COOLDOWN_MAX`.
+const LEADERSHIP_COOLDOWN: Duration = Duration::from_secs(60);
+const LEADERSHIP_COOLDOWN_MAX: Duration = Duration::from_secs(960);
+const RELAPSE_WINDOW: Duration = Duration::from_secs(600);
+
+/// Compares this node's scheduling and disk delays with those of its peers.
+#[derive(Debug, Default)]
+pub struct StallDetector {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The most recent delays, oldest first.
+    late: VecDeque<Duration>,
+    /// The end and the length of the latest cooldown.
+    cooldown: Option<(Instant, Duration)>,
+}
+
+impl StallDetector {
+    /// Records one sample.
+    pub fn record_delay(&self, late: Duration) {
+        let mut state = self.state.lock();
+        if state.late.len() == WINDOW_SAMPLES {
+            state.late.pop_front();
+        }
+        state.late.push_back(late);
+    }
+
+    /// Returns the median of the recent delays, or zero until the window is full.
+    pub fn median_delay(&self) -> Duration {
+        let state = self.state.lock();
+        if state.late.len() < WINDOW_SAMPLES { Duration::ZERO } else { median(state.late.iter().copied().collect()) }
+    }
+
+    /// Returns whether this node is stalled or still in its cooldown. `others` holds the median delay of each peer.
+    pub fn is_stalled(&self, others: Vec<Duration>) -> bool {
+        let own = self.median_delay();
+        let is_outlier = !others.is_empty() && own >= median(others) * PEER_FACTOR;
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if own >= DELAY_MIN && is_outlier {
+            let cooldown = match state.cooldown {
+                Some((until, cooldown)) if now < until => cooldown,
+                Some((until, cooldown)) if now < until + RELAPSE_WINDOW => (cooldown * 2).min(LEADERSHIP_COOLDOWN_MAX),
+                Some(_) | None => LEADERSHIP_COOLDOWN,
+            };
+            state.cooldown = Some((now + cooldown, cooldown));
+        }
+        state.cooldown.is_some_and(|(until, _)| now < until)
+    }
+}
+
+fn median(mut times: Vec<Duration>) -> Duration {
+    times.sort_unstable();
+    times.get(times.len() / 2).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn with_delays(late: impl IntoIterator<Item = Duration>) -> StallDetector {
+        let stall_detector = StallDetector::default();
+        late.into_iter().for_each(|late| stall_detector.record_delay(late));
+        stall_detector
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_that_is_slower_than_its_peers_is_stalled_until_the_cooldown_ends() {
+        let stalled = with_delays([40 * MS; WINDOW_SAMPLES]);
+        assert!(stalled.is_stalled(vec![MS, 2 * MS]));
+        (0..WINDOW_SAMPLES).for_each(|_| stalled.record_delay(MS));
+        tokio::time::advance(LEADERSHIP_COOLDOWN - MS).await;
+        assert!(stalled.is_stalled(vec![MS, MS]));
+        tokio::time::advance(MS).await;
+        assert!(!stalled.is_stalled(vec![MS, MS]));
+        // A relapse doubles the cooldown.
+        (0..WINDOW_SAMPLES).for_each(|_| stalled.record_delay(40 * MS));
+        assert!(stalled.is_stalled(vec![MS, MS]));
+        (0..WINDOW_SAMPLES).for_each(|_| stalled.record_delay(MS));
+        tokio::time::advance(LEADERSHIP_COOLDOWN * 2 - MS).await;
+        assert!(stalled.is_stalled(vec![MS, MS]));
+        tokio::time::advance(MS).await;
+        assert!(!stalled.is_stalled(vec![MS, MS]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shared_load_pauses_and_startup_are_not_stalls() {
+        assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![30 * MS, 50 * MS]), "all nodes are late");
+        assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![]), "no peers to compare with");
+        assert!(!with_delays([40 * MS; WINDOW_SAMPLES - 1]).is_stalled(vec![MS, MS]), "too few samples");
+        let stopped = with_delays((0..WINDOW_SAMPLES).map(|wake| if wake % 4 == 0 { 20_000 * MS } else { MS }));
+        assert!(!stopped.is_stalled(vec![MS, MS]), "the process was suspended a few times");
+    }
+}
