@@ -1,13 +1,13 @@
-# What the scripts share: where things are, what has to be installed, and nodes as processes.
+# Shared by all scripts: paths, installation of build and test tools, and control of local nodes.
 # shellcheck shell=bash
 
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
-# What is installed for building and testing; goes away with the build.
+# Tools are installed under the target directory, so `cargo clean` removes them.
 tools=$target/tools
-# Where nodes keep data, log and pid file, and where the first one listens.
+# Holds each node's data, log and pid file.
 cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 first_port=${BRISTLECONE_FIRST_PORT:-7233}
 
@@ -20,7 +20,7 @@ has() { command -v "$1" >/dev/null 2>&1; }
 
 # ---------------------------------------------------------------- installing
 
-# Runs a system package manager if one is at hand and this user may.
+# Installs Debian packages. Fails without apt-get or root.
 install_packages() {
   if has apt-get && [ "$(id -u)" = 0 ]; then
     say "installing $*"
@@ -28,6 +28,18 @@ install_packages() {
   else
     return 1
   fi
+}
+
+# Puts PROGRAM on the PATH, installing PACKAGE from conda-forge if necessary. Fails without micromamba.
+need_conda_program() {
+  local program=$1 package=$2 prefix=$tools/conda/$1
+  has "$program" && return
+  if [ ! -x "$prefix/bin/$program" ]; then
+    has micromamba || return 1
+    say "installing $package"
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$package" >/dev/null || return 1
+  fi
+  export PATH=$PATH:$prefix/bin
 }
 
 need_rust() {
@@ -38,11 +50,11 @@ need_rust() {
 }
 
 need_cxx() {
-  has c++ || has g++ || has clang++ || install_packages g++ || die "a C++ compiler is missing (the storage engine is C++)"
+  has c++ || has g++ || has clang++ || install_packages g++ || die "a C++ compiler is missing (needed to build RocksDB)"
 }
 
-# bindgen reads the storage engine's headers through libclang. The wheel of that name brings the library
-# without root, but not clang's own headers: gcc's stand in for them.
+# bindgen needs libclang to parse RocksDB's headers. The Python wheel installs it without root, but lacks clang's
+# built-in headers, so gcc's are used instead.
 need_libclang() {
   [ -z "${LIBCLANG_PATH:-}" ] || return 0
   if has ldconfig && ldconfig -p | grep -qE 'libclang(-[0-9.]+)?\.so'; then return 0; fi
@@ -66,27 +78,27 @@ need_libclang() {
   fi
 }
 
-# A part of the Rust toolchain that may have been left out of it.
+# Installs a Rust toolchain component, such as clippy, if it is missing.
 need_component() {
   cargo "${1/rust/}" --version >/dev/null 2>&1 && return
   has rustup && rustup component add "$1" && return
-  die "$1 is missing in the Rust toolchain"
+  die "$1 is missing from the Rust toolchain"
 }
 
-# Where cargo keeps the source of a dependency.
+# Prints the source directory of a cargo dependency.
 source_of() {
   (cd "$root" && cargo metadata --quiet --format-version 1 --filter-platform "$(rustc -vV | sed -n 's/^host: //p')") |
     grep -oE "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"/]*/Cargo.toml\"" | cut -d '"' -f 4 | sed -n 1p | xargs -r dirname
 }
 
-# The definitions that the build script of librocksdb-sys uses on Linux.
+# The flags that the build script of librocksdb-sys uses on Linux.
 rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -include cstdint -DLZ4 -DZSTD -DNDEBUG
   -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
   -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT)
 
-# RocksDB has 340 C++ files, and most of the work on each is the headers that all of them include. A unity build in eight
-# pieces takes a sixth of the time, and serves all cargo profiles. If it fails, or the user has set flags, cargo compiles
+# RocksDB has 340 C++ files, and most of their compile time goes to shared headers. A unity build in eight pieces takes
+# a sixth of the time, and is shared by all cargo profiles. If it fails, or the user has set flags, cargo compiles
 # RocksDB file by file.
 need_rocksdb() {
   [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
@@ -117,7 +129,7 @@ compile_rocksdb() {
     ar crs "$out/pieces/lib.a" "$out"/pieces/*.o && mv "$out/pieces/lib.a" "$out/librocksdb.a" && rm -rf "$out/pieces"
 }
 
-# Everything that a build needs.
+# Installs everything that a build needs.
 need_build_tools() {
   need_rust
   need_cxx
@@ -125,7 +137,7 @@ need_build_tools() {
   need_rocksdb
 }
 
-# An interpreter that has the Python SDK, in BRISTLECONE_PYTHON.
+# Installs the Python SDK in a virtualenv, and exports its interpreter as BRISTLECONE_PYTHON.
 need_python_sdk() {
   local venv=$tools/python requirements=$root/cluster-tests/sdk/python/requirements.txt
   if ! cmp -s "$requirements" "$venv/requirements.txt"; then
@@ -134,12 +146,12 @@ need_python_sdk() {
     "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements"
     cp "$requirements" "$venv/requirements.txt"
   fi
-  # The sandbox of the SDK imports modules anew for every workflow: half of the time goes when they stay compiled.
+  # The SDK's sandbox re-imports modules for every workflow. Caching their bytecode halves the test time.
   unset PYTHONDONTWRITEBYTECODE
   export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
 }
 
-# The program, built when it is not up to date; BRISTLECONE_BIN names one that is there already.
+# Builds the release server and sets $bristlecone to its path. BRISTLECONE_BIN selects an existing binary instead.
 build_bristlecone() {
   if [ -n "${BRISTLECONE_BIN:-}" ]; then
     bristlecone=$BRISTLECONE_BIN
@@ -152,11 +164,11 @@ build_bristlecone() {
   bristlecone=$target/release/bristlecone
 }
 
-# Name and path of each test program, one a line; written by build_tests.
+# Lists the name and path of each test binary, one per line. Written by build_tests.
 test_programs=$target/test-programs
 
-# Builds all tests, then the optimized programs that they run. Always for the whole workspace: with fewer packages, dependencies
-# would have other features and be built again.
+# Builds all tests, then the optimized binaries that they run. Always builds the whole workspace, because selecting
+# packages changes the features of dependencies and recompiles them.
 build_tests() {
   (cd "$root" && cargo test --workspace --tests --no-run --message-format json-render-diagnostics) |
     sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
@@ -171,9 +183,9 @@ test_program() {
 
 has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2>/dev/null; }
 
-# Runs a command in a network namespace of its own, where this user may make one. Tests that make networks would else
-# send what is still on its way to the machine's default route, once theirs is gone. The mount namespace keeps concurrent
-# tests from holding each other's disks open.
+# Runs a command in a new network namespace, if permitted. Otherwise, after a test deletes its virtual network, pending
+# packets would leak to the machine's default route. The mount namespace keeps concurrent tests from holding each
+# other's disks open.
 without_network() {
   if has_network_namespaces; then
     unshare --net --mount bash -c 'ip link set lo up && exec "$@"' bash "$@"
@@ -182,7 +194,7 @@ without_network() {
   fi
 }
 
-# What the fault tests use beside the server. A test that lacks something skips itself and says so.
+# Installs the tools that the fault tests use. A test whose tool is missing reports itself as skipped.
 need_fault_tools() {
   { has ip && has tc && has mkfs.ext4; } || install_packages iproute2 e2fsprogs || true
   if has python3; then need_python_sdk; fi
@@ -195,7 +207,7 @@ api_address() { echo "127.0.0.1:$(api_port "$1")"; }
 internal_address() { echo "127.0.0.1:$(($(api_port "$1") + 1))"; }
 node_dir() { echo "$cluster_dir/n$1"; }
 
-# Numbers of the nodes that have a directory.
+# Prints the number of each node that has a directory.
 nodes() {
   local dir
   for dir in "$cluster_dir"/n*/; do
@@ -203,7 +215,7 @@ nodes() {
   done | sort -n
 }
 
-# All API addresses, with commas.
+# Prints all API addresses, separated by commas.
 addresses() {
   local n list=''
   for n in $(nodes); do list=${list:+$list,}$(api_address "$n"); done
@@ -215,30 +227,30 @@ node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 is_running() {
   local pid
   pid=$(node_pid "$1")
-  # A dead process that nobody has waited for yet (Z) does not run.
+  # A zombie (state Z) does not count as running.
   [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
 }
 
 require_node() {
-  [[ ${1:-} =~ ^[1-9]$ ]] || die "say which node: 1, 2, …"
+  [[ ${1:-} =~ ^[1-9]$ ]] || die "expected a node number from 1 to 9"
   [ -d "$(node_dir "$1")" ] || die "there is no node $1"
 }
 
-# Starts node N in the background. The very first one founds the cluster; every other joins those that were
-# started before it. A node that has data is just started, whatever it is told.
+# Starts node N in the background. The first node bootstraps the cluster, and later nodes join it. A node that already
+# has data restarts as the same member.
 start_node() {
   local n=$1 dir seeds='' other role
   dir=$(node_dir "$n")
   is_running "$n" && return
   for other in $(nodes); do
-    # The data of one that was started a moment ago may not be there yet; its pid file is.
+    # A node that has just been started has a pid file, but may have no data yet.
     if [ "$other" != "$n" ] && { [ -e "$(node_dir "$other")/pid" ] || [ -e "$(node_dir "$other")/data" ]; }; then
       seeds=${seeds:+$seeds,}$(internal_address "$other")
     fi
   done
   if [ -z "$seeds" ]; then role=(--bootstrap); else role=(--join "$seeds"); fi
   mkdir -p "$dir"
-  # A process group of its own: Ctrl-C is for the script, which stops nodes in order.
+  # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the nodes gracefully.
   set -m
   nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
     --internal-listen "$(internal_address "$n")" "${role[@]}" >>"$dir/log" 2>&1 </dev/null &
@@ -246,14 +258,14 @@ start_node() {
   set +m
 }
 
-# kill -9.
+# Sends SIGKILL to node N and waits for it to exit.
 kill_node() {
   is_running "$1" || return 0
   kill -9 "$(node_pid "$1")"
   while is_running "$1"; do sleep 0.05; done
 }
 
-# Asks nodes to stop (they hand their leaderships over), and waits until they have.
+# Stops the given nodes gracefully and waits for them to exit. Kills them after 30 s.
 stop_nodes() {
   local n tries=0
   for n in "$@"; do
@@ -263,7 +275,7 @@ stop_nodes() {
     while is_running "$n"; do
       tries=$((tries + 1))
       if [ $tries -ge 300 ]; then
-        say "node $n does not stop: killing it"
+        say "node $n did not stop in time; killing it"
         kill_node "$n"
       fi
       sleep 0.1
@@ -272,18 +284,18 @@ stop_nodes() {
   done
 }
 
-# Whether node N is a member that serves.
+# Succeeds if node N is a ready member of the cluster.
 is_member() {
   "$bristlecone" cluster members --address "$(addresses)" 2>/dev/null | grep -F " $(api_address "$1") " | grep -q ' ready '
 }
 
-# Waits until these nodes are members that serve.
+# Waits until the given nodes are ready members.
 wait_members() {
   local n
   for n in "$@"; do wait_until "$n" is_member "$n"; done
 }
 
-# Waits until these nodes are members, and everything has its replicas and leaders.
+# Waits until the given nodes are ready members and the cluster is healthy.
 wait_healthy() {
   wait_members "$@"
   wait_until "$1" healthy
@@ -291,19 +303,19 @@ wait_healthy() {
 
 healthy() { "$bristlecone" cluster health --address "$(addresses)" >/dev/null 2>&1; }
 
-# Whether something listens on the API port of node N, which is so before the others hear of it.
-serves() { (exec 3<>"/dev/tcp/$(api_address "$1" | tr : /)") 2>/dev/null; }
+# Succeeds if the API port of node N accepts connections. The node may not be ready yet.
+is_listening() { (exec 3<>"/dev/tcp/$(api_address "$1" | tr : /)") 2>/dev/null; }
 
-# Waits for a condition, for a minute, and while node N lives.
+# wait_until N COMMAND…: retries COMMAND until it succeeds. Exits if node N dies or about a minute passes.
 wait_until() {
   local n=$1 tries=0
   shift
   until "$@"; do
-    is_running "$n" || { tail -n 5 "$(node_dir "$n")/log" >&2 && die "node $n has ended; its log: $(node_dir "$n")/log"; }
+    is_running "$n" || { tail -n 5 "$(node_dir "$n")/log" >&2 && die "node $n exited; see $(node_dir "$n")/log"; }
     tries=$((tries + 1))
     if [ $tries -ge 300 ]; then
       "$bristlecone" cluster health --address "$(addresses)" >&2 || true
-      die "node $n is not well after a minute; its log: $(node_dir "$n")/log"
+      die "timed out waiting for node $n; see $(node_dir "$n")/log"
     fi
     sleep 0.2
   done

@@ -79,7 +79,7 @@ async fn rolling_restarts_behind_haproxy() {
 
 /// Runs the configuration of the operations guide, with this cluster's addresses.
 fn start_haproxy(cluster: &mut Cluster, nodes: &[(usize, u16)], address: &str) -> Child {
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/haproxy.cfg");
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples/haproxy.cfg");
     let mut config = std::fs::read_to_string(example).expect("it is in the repository");
     config = config.replace("bind :7233", &format!("bind {address}"));
     for (number, probe_port) in nodes {
