@@ -258,6 +258,45 @@ fn the_guides_name_what_is_there() {
     none(found);
 }
 
+/// A link to a section of a Markdown page names a heading that exists.
+#[test]
+fn documentation_anchors_exist() {
+    let mut found = Vec::new();
+    for (page, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for (file, anchor) in links.filter(|link| !link.contains("://")).filter_map(|link| link.split_once('#')) {
+            let target = if file.is_empty() { root().join(&page) } else { root().join(&page).with_file_name(file) };
+            let target = fs::read_to_string(target).unwrap_or_default();
+            if !target.lines().filter(|line| line.starts_with('#')).any(|heading| anchor_of(heading) == anchor) {
+                found.push(format!("{page} links to {file}#{anchor}"));
+            }
+        }
+    }
+    none(found);
+}
+
+/// Returns the anchor that GitHub generates for a Markdown heading.
+fn anchor_of(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+}
+
+/// A code block marked with `<!-- example: FILE -->` equals that file in `docs/examples`, which other tests run.
+#[test]
+fn quoted_examples_match_their_files() {
+    let mut found = Vec::new();
+    for (page, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
+        for marked in text.split("\n<!-- example: ").skip(1) {
+            let (file, block) = marked.split_once(" -->\n").expect("the marker ends its line");
+            let quoted = block.split_once('\n').and_then(|(_, body)| body.split("```").next());
+            if quoted != fs::read_to_string(root().join("docs/examples").join(file)).ok().as_deref() {
+                found.push(format!("{page} differs from docs/examples/{file}"));
+            }
+        }
+    }
+    none(found);
+}
+
 #[test]
 fn scripts_can_be_run() {
     use std::os::unix::fs::PermissionsExt;
