@@ -15,15 +15,15 @@
 //! [`Node::stop`] is the orderly stop. After [`Ending::Failed`] the process has to end: storage
 //! or a background task failed, and going on would break promises.
 
+mod bootstrap;
 pub mod config;
-mod copies;
+mod copy_check;
 mod env;
-mod founding;
 mod identity;
-mod keeper;
 mod metrics;
 mod namespaces;
 mod readiness;
+mod reconciler;
 mod stop;
 
 use std::net::SocketAddr;
@@ -182,7 +182,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         version: VERSION.to_string(),
         ..record::Member::default()
     };
-    let mut known = founding::identify(&config, &env, &peers, &me).await?;
+    let mut known = bootstrap::identify(&config, &env, &peers, &me).await?;
     if !known.is_new {
         // Opening the log takes time, during which a copy that probes this address must find the node.
         who.set_identity(&record::NodeIdentity { incarnation: 0, ..known.identity.clone() });
@@ -193,7 +193,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     }
     let (fatal_sender, fatal) = mpsc::unbounded_channel();
     let log = open_log(&config, &env, &known, &fatal_sender).await?;
-    founding::keep_identity(&config, &env, &log, &mut known).await?;
+    bootstrap::keep_identity(&config, &env, &log, &mut known).await?;
     let identity = known.identity.clone();
     // Not before it is durable: others count on whoever says that it is a member.
     who.set_identity(&identity);
@@ -212,7 +212,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let registered = view.borrow().member(identity.node_id).map(|member| member.internal_address.clone());
     let loaded = peers.load_history(&log, &internal_address, registered.as_deref());
     loaded.with_context(|| format!("the record of runs in {} cannot be decoded", env.log_dir(&config).display()))?;
-    let mut copy_check = copies::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds.clone());
+    let mut copy_check = copy_check::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds.clone());
     if !known.is_new {
         copy_check.before_start().await?;
     }
@@ -239,7 +239,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     for member in view.borrow().present_members().filter(|member| member.node_id != identity.node_id) {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
-    founding::open_meta_group(&config, &env, &groups, &known, &me, view.clone()).await?;
+    bootstrap::open_meta_group(&config, &env, &groups, &known, &me, view.clone()).await?;
 
     let addresses = (api_address.clone(), internal_address);
     let parts = assemble(&env, &config, memory, dynamic, known, groups, peers, view, addresses, fatal_sender.clone());
@@ -253,7 +253,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     }
     env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
     env.tasks.spawn(copy_check.watch(Arc::clone(&cluster.parts().health), fatal_sender.clone()));
-    keeper::spawn(&cluster, &env, me, seeds, &fatal_sender);
+    reconciler::spawn(&cluster, &env, me, seeds, &fatal_sender);
     let dynamic = Arc::clone(&cluster.parts().dynamic);
     env.tasks.spawn(dynamic.follow(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
@@ -285,7 +285,7 @@ async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
 async fn open_log(
     config: &NodeConfig,
     env: &Env,
-    known: &founding::Known,
+    known: &bootstrap::Known,
     fatal: &mpsc::UnboundedSender<String>,
 ) -> anyhow::Result<Log> {
     let options = match (&env.tuning, &config.data_dir) {
@@ -300,7 +300,7 @@ async fn open_log(
     };
     let dir = env.log_dir(config);
     let expect = match known {
-        founding::Known { is_new: true, .. } => Expect::Nothing,
+        bootstrap::Known { is_new: true, .. } => Expect::Nothing,
         known if known.identity.log_tracked => Expect::LogAndMark,
         _ => Expect::Log,
     };
@@ -320,7 +320,7 @@ fn assemble(
     config: &NodeConfig,
     memory: Arc<Budget>,
     dynamic: Arc<Dynamic>,
-    known: founding::Known,
+    known: bootstrap::Known,
     groups: Groups,
     peers: Peers,
     view: tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>,

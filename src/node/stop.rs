@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Env, Node, failure, keeper};
+use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
 use crate::in_flight::{InFlight, wait_until};
 use crate::routing::Cluster;
@@ -136,7 +136,7 @@ async fn keep_transferring(cluster: &Cluster) -> Infallible {
 /// The groups that this node leads and that another node can take, each with that node.
 fn transfers(cluster: &Cluster) -> Vec<(u64, u64)> {
     let (parts, view) = (cluster.parts(), cluster.meta());
-    let transfer = |group: &Group| Some((group.id(), keeper::successor(parts, &view, group)?));
+    let transfer = |group: &Group| Some((group.id(), reconciler::successor(parts, &view, group)?));
     parts.groups.0.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
 }
 
@@ -169,7 +169,7 @@ async fn close_storage(cluster: &Cluster, deadline: Instant) {
 fn announce(cluster: &Cluster, phase: StopPhase) {
     tracing::info!(?phase, "stopping");
     cluster.parts().health.set_stop_phase(phase);
-    keeper::tell(cluster.parts(), &cluster.meta());
+    reconciler::tell(cluster.parts(), &cluster.meta());
 }
 
 async fn step(name: &str, deadline: Instant, work: impl Future<Output = ()>) {

@@ -182,7 +182,7 @@ impl Cluster {
                 self.inner.meta.await_index(index, deadline.saturating_duration_since(Instant::now())).await;
                 response::Kind::Done(Done {})
             }
-            request::Kind::Join(join) => response::Kind::Join(self.serve_join(from, join, deadline).await),
+            request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Status(_) => response::Kind::Status(self.status_here()),
             request::Kind::DescribeQueue(describe) => {
                 response::Kind::Queue(self.inner.queues.describe(&describe.queue.unwrap_or_default()))
@@ -226,18 +226,20 @@ impl Cluster {
         from: &PeerIdentity,
         join: bristlecone_proto::node::JoinRequest,
         deadline: Instant,
-    ) -> JoinReply {
+    ) -> response::Kind {
         use bristlecone_proto::node::AllocateNode;
         let allocate = AllocateNode { member: join.member, request_key: join.request_key };
         tracing::info!(address = %from.address, "a node asks to join");
         match self.meta_call(meta_call::Kind::AllocateNode(allocate), deadline).await {
-            Ok(reply) => JoinReply {
+            Ok(reply) => response::Kind::Join(JoinReply {
                 cluster: reply.cluster,
                 member: reply.member,
                 members: self.meta().present_members().map(|member| (**member).clone()).collect(),
                 refused: String::new(),
-            },
-            Err(rejection) => JoinReply { refused: rejection.message, ..JoinReply::default() },
+            }),
+            // The joining node retries after `Failed`, and gives up after `refused`.
+            Err(rejection) if rejection.code == reply::code::UNAVAILABLE => response::Kind::Failed(rejection),
+            Err(rejection) => response::Kind::Join(JoinReply { refused: rejection.message, ..JoinReply::default() }),
         }
     }
 

@@ -31,8 +31,8 @@ use prost::Message;
 use tokio::sync::{Notify, OnceCell, oneshot};
 use tokio::time::Instant;
 
-use super::facts::{Attachment, Facts, Process};
-use super::hello::{Identity, Refused};
+use super::handshake::{Identity, Refused};
+use super::peer_state::{Attachment, Facts, Process};
 use super::runs::{self, Break};
 
 /// Runs of this node that are kept, the current one included.

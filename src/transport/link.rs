@@ -30,16 +30,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
-use super::facts::Facts;
 use super::frame::{Frame, Kind};
-use super::hello::{self, Connection, Policy, Wanted};
+use super::handshake::{self, Connection, Policy, Wanted};
 use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
+use super::peer_log::Reports;
+use super::peer_state::Facts;
 use super::peers::Change;
-use super::report::Reports;
 use super::stream::{Broken, FrameReader};
 use crate::memory::Budget;
 
@@ -242,7 +242,7 @@ impl Link {
     async fn dial(&self, address: Option<&Arc<str>>) -> Result<Connection, PeerError> {
         let unknown = || PeerError::Unreachable(format!("no address of node {} is known", self.facts.node_id));
         let address = address.ok_or_else(unknown)?;
-        hello::dial(&self.context, address, Wanted::Node(&self.facts), self.lane).await
+        handshake::dial(&self.context, address, Wanted::Node(&self.facts), self.lane).await
     }
 
     /// Writes and reads until the connection breaks.

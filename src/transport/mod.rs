@@ -27,9 +27,8 @@
 //! The node: shards, task queues, the cluster's own calls, Raft.
 
 mod error;
-mod facts;
 pub mod frame;
-mod hello;
+mod handshake;
 mod history;
 mod lane;
 mod link;
@@ -38,17 +37,18 @@ mod long_polls;
 mod model;
 mod network;
 mod outbox;
+mod peer_log;
+mod peer_state;
 mod peers;
 mod probe;
 mod raft_transport;
-mod report;
 mod resolve;
 mod runs;
 mod serve;
 mod stream;
 
 pub use error::PeerError;
-pub use hello::{Identity, PeerIdentity, Policy};
+pub use handshake::{Identity, PeerIdentity, Policy};
 pub use history::Addresses;
 pub use lane::Lane;
 #[cfg(any(test, feature = "simulation"))]

@@ -26,15 +26,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
-use super::facts::Facts;
 use super::frame::{Frame, Kind};
-use super::hello::{self, Policy, Wanted};
+use super::handshake::{self, Policy, Wanted};
 use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
-use super::report::Reports;
+use super::peer_log::Reports;
+use super::peer_state::Facts;
 use super::stream::Broken;
 use crate::memory::Budget;
 
@@ -301,7 +301,7 @@ async fn call_once(
 ) -> Result<Bytes, PeerError> {
     let outbox = Outbox::new(Lane::Calls.limits(), false);
     let number = outbox.offer(Item::new(Kind::Request, payload)?)?;
-    let mut connection = hello::dial(context, address, Wanted::Anyone, Lane::Calls).await?;
+    let mut connection = handshake::dial(context, address, Wanted::Anyone, Lane::Calls).await?;
     *sent = true;
     let answer = tokio::select! {
         biased;

@@ -11,7 +11,7 @@ use bristlecone_storage::log::Log;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::hello;
+use super::handshake;
 use super::history::{Addresses, Phase};
 use super::network::ByteStream;
 use super::peers::Peers;
@@ -95,7 +95,7 @@ impl Peers {
     /// The name lookup, connecting and the answer are each given `time`. A listener that has not reacted to the end of
     /// the stream two seconds after the connection was made is [`Found::Hung`].
     pub async fn probe(&self, address: &str, time: Duration) -> Found {
-        let mut streams = match hello::connect(&*self.context.network, address, time).await {
+        let mut streams = match handshake::connect(&*self.context.network, address, time).await {
             Ok(streams) => streams,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Found::Resolving,
             Err(_) => return Found::Nothing,
@@ -115,17 +115,17 @@ impl Peers {
     async fn ask_verdict(&self, stream: Box<dyn ByteStream>, time: Duration) -> Found {
         let (history, me) = (&self.context.history, self.context.policy.identity());
         let (mut reader, mut writer) = halves(stream);
-        let mut question = hello::own_hello(&self.context, &me);
+        let mut question = handshake::own_hello(&self.context, &me);
         question.probe = true;
-        if hello::send(&mut writer, &question).await.is_err() {
+        if handshake::send(&mut writer, &question).await.is_err() {
             return Found::Nothing;
         }
-        let answer = match tokio::time::timeout(time, hello::receive(&mut reader)).await {
+        let answer = match tokio::time::timeout(time, handshake::receive(&mut reader)).await {
             Ok(answer) => answer,
             Err(_) => {
                 // A server of another protocol may be waiting for more bytes, but it reacts to the end of the stream.
                 writer.close().await;
-                hello::receive(&mut reader).await
+                handshake::receive(&mut reader).await
             }
         };
         let answer = match answer {
@@ -145,7 +145,7 @@ impl Peers {
         if !answer.refused.is_empty() {
             return Found::Refused { node_id, code: answer.refusal(), message: answer.refused };
         }
-        let is_member = hello::judge(&me, &*self.context.policy, &answer) == Ok(hello::Standing::Member);
+        let is_member = handshake::judge(&me, &*self.context.policy, &answer) == Ok(handshake::Standing::Member);
         match is_member.then(|| self.facts(node_id)) {
             Some(Ok(facts)) if history.judge(&me, &answer, &facts).is_ok() => {
                 if facts.suggest_address(&answer.address) {

@@ -28,13 +28,13 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};
-use super::facts::{Facts, Process, Turn};
 use super::frame::{Frame, Kind};
-use super::hello::{self, Connection, PeerIdentity, Unserved};
+use super::handshake::{self, Connection, PeerIdentity, Unserved};
 use super::lane::{Lane, LaneLimits};
 use super::link::Context;
 use super::network::{ByteStream, Listener};
 use super::outbox::{Item, Outbox, Payload};
+use super::peer_state::{Facts, Process, Turn};
 use super::peers::Peers;
 use super::stream::{Broken, FrameReader};
 use crate::listen::{FileBudget, Pool, State, Usage};
@@ -93,7 +93,7 @@ async fn serve_connection(
     usage: &Usage,
 ) {
     let context = &*peers.context;
-    let connection = match hello::accept(peers, stream, Arc::clone(&address)).await {
+    let connection = match handshake::accept(peers, stream, Arc::clone(&address)).await {
         Ok(connection) => connection,
         Err(Unserved::Because(why)) => return context.reports.connection(&address, &why),
         Err(Unserved::Left) => return,
@@ -194,7 +194,7 @@ impl Serving<'_> {
         let notice = Notice::decode(payload).map_err(|error| Broken::Io(format!("notice not understood: {error}")))?;
         match (&notice.kind, self.facts) {
             (Some(notice::Kind::Runs(report)), Some(facts)) => {
-                if !hello::are_bounded(&report.peers) {
+                if !handshake::are_bounded(&report.peers) {
                     return Err(Broken::Io("notice not understood: too many runs".into()));
                 }
                 if !self.context.history.hear(facts.node_id, self.process, report) {

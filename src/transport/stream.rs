@@ -18,10 +18,10 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 
-use super::facts::Attachment;
 use super::frame::{self, Decoder, Frame, FrameError, HEADER_BYTES, Kind};
 use super::network::ByteStream;
 use super::outbox::{Item, Outbox, Payload};
+use super::peer_state::Attachment;
 
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);

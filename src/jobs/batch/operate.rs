@@ -86,10 +86,6 @@ impl Operator<'_> {
                 code::ALREADY_EXISTS => Ok(true),
                 code::NOT_FOUND => Ok(false),
                 code::INVALID_ARGUMENT => Err(Failed::Finally(rejection.message)),
-                // Nothing else makes this one right.
-                _ if rejection.message.contains("is not present in task queue") => {
-                    Err(Failed::Finally(rejection.message))
-                }
                 _ => Err(Failed::For(rejection)),
             },
             Err(failed) => Err(failed),

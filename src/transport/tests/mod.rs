@@ -4,10 +4,10 @@ mod calls;
 mod chaos;
 mod copies;
 mod dialling;
-mod garbage;
 mod handshake;
 mod lifecycle;
 mod limits;
+mod malformed;
 mod model;
 
 use std::collections::BTreeSet;

@@ -106,7 +106,6 @@ async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow
                         let members = reply.members.into_iter().filter(|m| m.node_id != node_id).collect();
                         return Ok(Known { identity, is_new: true, founds: false, members });
                     }
-                    Some(response::Kind::Join(reply)) if retryable(&reply.refused) => last = reply.refused,
                     Some(response::Kind::Join(reply)) => bail!("{seed} refuses this node: {}", reply.refused),
                     Some(response::Kind::Failed(rejection)) => last = rejection.message,
                     _ => last = format!("{seed} gave an answer that makes no sense"),
@@ -119,11 +118,6 @@ async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
-}
-
-/// Whether another attempt may be answered differently: the cluster has no leader at the moment.
-fn retryable(refused: &str) -> bool {
-    refused.contains("leader") || refused.contains("unknown") || refused.contains("starting")
 }
 
 /// Makes sure that the node has its replica of the meta group, and founds the cluster if that is asked.

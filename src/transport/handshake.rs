@@ -28,13 +28,13 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::error::PeerError;
-use super::facts::{Attachment, Facts, Process};
 use super::frame::Kind;
 use super::history::{OWN_RUNS_MAX, PEER_RUNS_MAX, PEERS_TOLD_MAX};
 use super::lane::Lane;
 use super::link::Context;
 use super::network::{ByteStream, Network};
 use super::outbox::{Item, Payload};
+use super::peer_state::{Attachment, Facts, Process};
 use super::peers::Peers;
 use super::stream::{Broken, FrameReader, FrameWriter, halves};
 
