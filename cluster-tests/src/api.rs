@@ -1,4 +1,4 @@
-//! The API without an SDK: single calls whose request ids are known, and histories byte by byte.
+//! A retrying gRPC client that bypasses the SDK, so that tests control request ids and see raw histories.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,51 +22,52 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
+/// The namespace that the harness uses.
 pub const NAMESPACE: &str = "default";
-const CONNECT_TIME: Duration = Duration::from_millis(500);
-/// Pause before the next node is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before a call is retried on the next node.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Any of the cluster's nodes: a call goes to one, and on to the next when that one does not answer.
+/// A workflow service client that fails over to the next node on a transient error.
 #[derive(Debug, Clone)]
 pub struct Api {
     nodes: Vec<Channel>,
-    /// How long one node may take to answer.
-    attempt_time: Duration,
-    /// How long a call may take with all its attempts.
-    call_time: Duration,
+    /// Timeout of one attempt.
+    attempt_timeout: Duration,
+    /// Time after which a call is no longer retried.
+    call_timeout: Duration,
 }
 
 impl Api {
-    /// Connects when the first call is made; the nodes are tried in this order.
+    /// Creates a client that connects lazily and tries `addresses` in order.
     pub fn new(addresses: &[String]) -> Self {
         let connect = |address: &String| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("host and port");
-            endpoint.connect_timeout(CONNECT_TIME).connect_lazy()
+            let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("address is host:port");
+            endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy()
         };
         let nodes = addresses.iter().map(connect).collect();
-        Self { nodes, attempt_time: Duration::from_secs(5), call_time: Duration::from_secs(60) }
+        Self { nodes, attempt_timeout: Duration::from_secs(5), call_timeout: Duration::from_secs(60) }
     }
 
-    /// One for each node, which tries that node first.
-    pub fn each_first(addresses: &[String]) -> Vec<Self> {
+    /// Creates one client per node. Each tries its own node first.
+    pub fn per_node(addresses: &[String]) -> Vec<Self> {
         (0..addresses.len()).map(|first| Self::new(&[&addresses[first..], &addresses[..first]].concat())).collect()
     }
 
-    /// One node, and no second attempt.
+    /// Creates a client for a single node that never retries.
     pub fn once(address: &str) -> Self {
-        Self { call_time: Duration::ZERO, ..Self::new(&[address.to_string()]) }
+        Self { call_timeout: Duration::ZERO, ..Self::new(&[address.to_string()]) }
     }
 
-    /// How long one node may take to answer, and how long a call with all its attempts.
-    pub fn with_times(self, attempt_time: Duration, call_time: Duration) -> Self {
-        Self { attempt_time, call_time, ..self }
+    /// Sets the timeout of each attempt, and the time after which a call is no longer retried.
+    pub fn with_timeouts(self, attempt_timeout: Duration, call_timeout: Duration) -> Self {
+        Self { attempt_timeout, call_timeout, ..self }
     }
 
-    /// Makes a call again and again until it is answered, with the same request each time.
+    /// Sends `request`, and resends it unchanged to the next node after each transient failure.
     ///
     /// # Errors
-    /// A refusal, or the last failure when the time is up.
+    /// Returns the first non-retryable status, or the last transient one once the call has timed out.
     pub async fn call<Q: Clone, A, W>(
         &self,
         request: Q,
@@ -75,32 +76,40 @@ impl Api {
     where
         W: Future<Output = Result<tonic::Response<A>, Status>>,
     {
-        let end = Instant::now() + self.call_time;
+        let end = Instant::now() + self.call_timeout;
         for channel in self.nodes.iter().cycle() {
             let client = WorkflowServiceClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let mut attempt = Request::new(request.clone());
-            attempt.set_timeout(self.attempt_time);
-            let outcome = tokio::time::timeout(self.attempt_time, rpc(client, attempt)).await;
+            attempt.set_timeout(self.attempt_timeout);
+            let outcome = tokio::time::timeout(self.attempt_timeout, rpc(client, attempt)).await;
             let failure = match outcome {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer"),
+                Err(_) => Status::deadline_exceeded("no response"),
             };
-            if !may_be_repeated(failure.code()) || Instant::now() >= end {
+            if !is_retryable(failure.code()) || Instant::now() >= end {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        Err(Status::unavailable("there is no node"))
+        Err(Status::unavailable("no node addresses were given"))
     }
 
+    /// Returns the id of [`NAMESPACE`].
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn namespace_id(&self) -> Result<String, Status> {
         let request = DescribeNamespaceRequest { namespace: NAMESPACE.to_string(), ..Default::default() };
-        let answer = self.call(request, |mut client, request| async move { client.describe_namespace(request).await });
-        Ok(answer.await?.namespace_info.unwrap_or_default().id)
+        let response =
+            self.call(request, |mut client, request| async move { client.describe_namespace(request).await });
+        Ok(response.await?.namespace_info.unwrap_or_default().id)
     }
 
-    /// Starts a workflow; its run id. Repeated with the same request id, it starts one.
+    /// Starts a workflow and returns its run id. Idempotent for a given `request_id`.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn start(
         &self,
         workflow_id: &str,
@@ -112,10 +121,13 @@ impl Api {
         self.start_with(start_request(workflow_id, workflow_type, queue, input, request_id)).await
     }
 
-    /// Starts a workflow that nobody works on and that times out after so long; its run id.
-    pub async fn start_timed(&self, workflow_id: &str, time: Duration) -> Result<String, Status> {
-        let time = prost_types::Duration::try_from(time).expect("not as long as that");
-        let request = start_request(workflow_id, "W", "nobody-polls-this", &(), workflow_id);
+    /// Starts a workflow on an unpolled task queue with a run timeout of `time`, and returns its run id.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
+    pub async fn start_with_run_timeout(&self, workflow_id: &str, time: Duration) -> Result<String, Status> {
+        let time = prost_types::Duration::try_from(time).expect("timeout fits a protobuf duration");
+        let request = start_request(workflow_id, "W", "unpolled", &(), workflow_id);
         self.start_with(StartWorkflowExecutionRequest { workflow_run_timeout: Some(time), ..request }).await
     }
 
@@ -126,7 +138,10 @@ impl Api {
         Ok(self.call(request, start).await?.run_id)
     }
 
-    /// Signals a workflow; repeated with the same request id, it is one signal.
+    /// Signals a workflow. Idempotent for a given `request_id`.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn signal(
         &self,
         workflow_id: &str,
@@ -149,6 +164,10 @@ impl Api {
         self.call(request, signal).await.map(|_| ())
     }
 
+    /// Describes the current run of a workflow.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn describe(&self, workflow_id: &str) -> Result<WorkflowExecutionInfo, Status> {
         let request = DescribeWorkflowExecutionRequest {
             namespace: NAMESPACE.to_string(),
@@ -160,7 +179,10 @@ impl Api {
         Ok(self.call(request, describe).await?.workflow_execution_info.unwrap_or_default())
     }
 
-    /// All events of a run (of the current one without a run id), page by page.
+    /// Returns all events of a run. An empty `run_id` selects the current run.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn history(&self, workflow_id: &str, run_id: &str) -> Result<Vec<HistoryEvent>, Status> {
         let mut events = Vec::new();
         let mut token = Bytes::new();
@@ -175,9 +197,12 @@ impl Api {
         }
     }
 
-    /// Waits until a run is closed; its last event.
+    /// Waits for a run to close and returns its last event.
+    ///
+    /// # Errors
+    /// Returns `DeadlineExceeded` if the run is still open when the call times out. Otherwise see [`Api::call`].
     pub async fn closed(&self, workflow_id: &str, run_id: &str) -> Result<HistoryEvent, Status> {
-        let end = Instant::now() + self.call_time;
+        let end = Instant::now() + self.call_timeout;
         let mut token = Bytes::new();
         loop {
             let page = self.call(history_request(workflow_id, run_id, token, true), get_history).await?;
@@ -191,7 +216,10 @@ impl Api {
         }
     }
 
-    /// How many executions match a filter.
+    /// Counts the executions that match a visibility query.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn count(&self, query: &str) -> Result<i64, Status> {
         let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.to_string(), query: query.to_string() };
         let count = |mut client: WorkflowServiceClient<Channel>, request| async move {
@@ -200,7 +228,10 @@ impl Api {
         Ok(self.call(request, count).await?.count)
     }
 
-    /// All executions that match a filter.
+    /// Lists all executions that match a visibility query.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
     pub async fn list(&self, query: &str) -> Result<Vec<WorkflowExecutionInfo>, Status> {
         let mut found = Vec::new();
         let mut token = Bytes::new();
@@ -243,39 +274,42 @@ fn start_request(
     }
 }
 
-/// What a run returned, by its closing event.
+/// Decodes a run's result from its last event.
+///
+/// # Errors
+/// Fails if the run did not complete, has no result, or the result is not a JSON-encoded `T`.
 pub fn result<T: DeserializeOwned>(closing: &HistoryEvent) -> anyhow::Result<T> {
     let Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) = &closing.attributes else {
-        anyhow::bail!("the run ended with {:?}", closing.event_type());
+        anyhow::bail!("run closed with {:?}", closing.event_type());
     };
     let payload = completed.result.as_ref().and_then(|result| result.payloads.first()).context("no result")?;
     Ok(serde_json::from_slice(&payload.data)?)
 }
 
-/// Checks what every history must be: events 1 to n without a hole, of which the first starts and only the last closes,
-/// and no task that was completed twice.
+/// Checks the invariants of every history: event ids run from 1 without gaps, only the first event starts the run,
+/// only the last may close it, and no task completes twice.
 ///
 /// # Errors
-/// It is not; says where.
+/// Describes the first violation.
 pub fn check_history(events: &[HistoryEvent]) -> anyhow::Result<()> {
     for (event, expected) in events.iter().zip(1..) {
-        ensure!(event.event_id == expected, "event {} stands where {expected} belongs", event.event_id);
+        ensure!(event.event_id == expected, "found event {} at position {expected}", event.event_id);
     }
     let starts =
         |event: &HistoryEvent| matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)));
-    ensure!(events.iter().filter(|event| starts(event)).count() == 1, "it does not start once");
-    ensure!(events.first().is_some_and(starts), "it begins with something else");
+    ensure!(events.iter().filter(|event| starts(event)).count() == 1, "expected exactly one start event");
+    ensure!(events.first().is_some_and(starts), "the first event is not the start event");
     let closing = events.iter().filter(|event| closes(event)).count();
-    ensure!(closing <= 1, "it closes {closing} times");
-    ensure!(closing == 0 || events.last().is_some_and(closes), "it goes on after its end");
+    ensure!(closing <= 1, "found {closing} close events");
+    ensure!(closing == 0 || events.last().is_some_and(closes), "found events after the close event");
     let mut done = BTreeSet::new();
-    for scheduled in events.iter().filter_map(task_done) {
-        ensure!(done.insert(scheduled), "the task that event {scheduled} scheduled was completed twice");
+    for scheduled in events.iter().filter_map(completed_task) {
+        ensure!(done.insert(scheduled), "the task scheduled by event {scheduled} completed twice");
     }
     Ok(())
 }
 
-/// Whether the event is the last of its run.
+/// Returns whether `event` closes its run.
 pub fn closes(event: &HistoryEvent) -> bool {
     matches!(
         event.event_type(),
@@ -288,8 +322,8 @@ pub fn closes(event: &HistoryEvent) -> bool {
     )
 }
 
-/// The event that scheduled the task whose completion this event is.
-fn task_done(event: &HistoryEvent) -> Option<i64> {
+/// Returns the scheduled event id if `event` completes a workflow task or an activity.
+fn completed_task(event: &HistoryEvent) -> Option<i64> {
     match event.attributes.as_ref()? {
         Attributes::WorkflowTaskCompletedEventAttributes(done) => Some(done.scheduled_event_id),
         Attributes::ActivityTaskCompletedEventAttributes(done) => Some(done.scheduled_event_id),
@@ -328,19 +362,20 @@ fn history_request(
     }
 }
 
+/// Builds a reference to a run. An empty `run_id` selects the current run.
 pub fn execution(workflow_id: &str, run_id: &str) -> WorkflowExecution {
     WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() }
 }
 
-/// A value as the SDKs encode it.
+/// Encodes `value` as a JSON payload, as the SDKs do.
 pub fn payloads(value: &impl Serialize) -> Payloads {
     let metadata = [("encoding".to_string(), Bytes::from_static(b"json/plain"))].into();
-    let data = serde_json::to_vec(value).expect("plain values").into();
+    let data = serde_json::to_vec(value).expect("value serializes to JSON").into();
     Payloads { payloads: vec![Payload { metadata, data, ..Default::default() }] }
 }
 
-/// Whether a failure says nothing about the request itself: it may succeed elsewhere, or later.
-fn may_be_repeated(code: Code) -> bool {
+/// Returns whether the request may still succeed later or on another node.
+fn is_retryable(code: Code) -> bool {
     matches!(
         code,
         Code::Unavailable

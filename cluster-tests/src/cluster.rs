@@ -1,4 +1,4 @@
-//! A cluster of processes: starting, breaking and asking it.
+//! Starts a cluster of server processes, injects faults into it, and reads its status.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -14,24 +14,27 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::disk::Disk;
 use crate::network::Network;
-use crate::node::{Becomes, Node, Place, program};
+use crate::node::{Location, Node, StartMode, server_binary};
 use crate::wait::until;
 
-/// How long a cluster may take to be healthy after whatever happened to it.
-pub const HEAL_TIME: Duration = Duration::from_secs(90);
-/// Nodes that have a machine of their own at one time, at most.
-const MACHINES: usize = 5;
-const CONNECT_TIME: Duration = Duration::from_secs(1);
-const ASK_TIME: Duration = Duration::from_secs(3);
+/// How long a cluster may take to become healthy after any fault.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum number of nodes in a cluster created by [`Cluster::on_machines`].
+const MACHINES_MAX: usize = 5;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Nodes are numbered from 1, in the order in which they were added; node ids of the cluster are its own affair.
+/// A cluster of server processes.
+///
+/// Methods address nodes by *number*, counted from 1 in order of creation. A number need not equal the node id that
+/// the cluster assigns; see [`Cluster::id_of`].
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
     nodes: Vec<Node>,
-    /// Numbers of those that were forgotten.
-    gone: Vec<usize>,
-    /// Where each node has a machine of its own.
+    /// Numbers of the nodes retired by [`Cluster::forget`].
+    forgotten: Vec<usize>,
+    /// Set if each node runs in its own network namespace.
     network: Option<Network>,
 }
 
@@ -44,63 +47,66 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster without nodes.
+    /// Creates a cluster with a temporary directory and no nodes.
     pub fn empty(name: &str) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("temporary files can be written");
-        Self { dir, nodes: Vec::new(), gone: Vec::new(), network: None }
+        std::fs::create_dir_all(&dir).expect("write to the temporary directory");
+        Self { dir, nodes: Vec::new(), forgotten: Vec::new(), network: None }
     }
 
-    /// Nodes that are not started yet, each on a machine of its own: a network namespace and a file system.
+    /// Creates `count` nodes without starting them. Each gets its own network namespace and file system.
     ///
     /// # Errors
-    /// This machine or user does not allow it; says what is missing.
+    /// Fails if the host lacks the required privileges, tools or kernel features.
     pub fn on_machines(name: &str, count: usize) -> anyhow::Result<Self> {
         let mut cluster = Self::empty(name);
-        cluster.network = Some(Network::new(MACHINES)?);
+        cluster.network = Some(Network::new(MACHINES_MAX)?);
         for _ in 0..count {
             cluster.create_next()?;
         }
         Ok(cluster)
     }
 
+    /// Returns the network of a cluster created by [`Cluster::on_machines`]. Panics for any other cluster.
     pub fn network(&self) -> &Network {
-        self.network.as_ref().expect("its nodes have machines of their own")
+        self.network.as_ref().expect("cluster was created by on_machines")
     }
 
-    /// Starts a further node, which joins (the first one founds), in the place of a forgotten one if there is one; its
-    /// number.
+    /// Starts another node and returns its number, reusing that of a forgotten node if possible.
+    ///
+    /// The first node bootstraps the cluster; later ones join it.
     pub fn add(&mut self) -> usize {
-        let forgotten = self.gone.pop().inspect(|number| self.replace(*number));
-        let number = forgotten.unwrap_or_else(|| self.create_next().expect("there are machines"));
-        self.node(number).start().expect("the program starts");
+        let forgotten = self.forgotten.pop().inspect(|number| self.replace(*number));
+        let number = forgotten.unwrap_or_else(|| self.create_next().expect("create a node"));
+        self.node(number).start().expect("start the node");
         number
     }
 
     fn create_next(&mut self) -> anyhow::Result<usize> {
-        let place = self.network.as_ref().map_or_else(Place::local, |network| network.place(self.nodes.len() + 1));
-        let number = self.create(place, self.next_becomes());
+        let location =
+            self.network.as_ref().map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
+        let number = self.create(location, self.next_start_mode());
         if self.network.is_some() {
             self.node(number).mount_disk()?;
         }
         Ok(number)
     }
 
-    /// Starts all nodes; does not wait for them to serve.
+    /// Starts all nodes without waiting for them to become ready.
     pub fn start_all(&mut self) {
         for number in self.numbers() {
-            self.node(number).start().expect("the program starts");
+            self.node(number).start().expect("start the node");
         }
     }
 
-    /// kill -9 of all nodes.
+    /// Kills all nodes with SIGKILL.
     pub fn kill_all(&mut self) {
         self.nodes.iter_mut().for_each(Node::kill);
     }
 
-    /// The power of these machines goes in the same moment, and comes back.
+    /// Cuts the power of the given nodes simultaneously, which drops unsynced writes, and then restarts them.
     pub fn power_cycle(&mut self, numbers: &[usize]) {
         Disk::power_off(numbers.iter().map(|number| self.nodes[number - 1].disk()));
         for number in numbers {
@@ -108,115 +114,127 @@ impl Cluster {
         }
         for number in numbers {
             self.node(*number).disk().power_on();
-            self.node(*number).start().expect("the program starts");
+            self.node(*number).start().expect("start the node");
         }
     }
 
-    pub fn add_at(&mut self, place: Place) -> usize {
-        let becomes = self.next_becomes();
-        let number = self.create(place, becomes);
-        self.node(number).start().expect("the program starts");
+    /// Starts another node at the given addresses and returns its number.
+    pub fn add_at(&mut self, location: Location) -> usize {
+        let start_mode = self.next_start_mode();
+        let number = self.create(location, start_mode);
+        self.node(number).start().expect("start the node");
         number
     }
 
-    /// A node that is not started yet; its number.
-    pub fn create(&mut self, place: Place, becomes: Becomes) -> usize {
+    /// Creates a node without starting it and returns its number.
+    pub fn create(&mut self, location: Location, start_mode: StartMode) -> usize {
         let number = self.nodes.len() + 1;
         let name = format!("n{number}");
-        self.nodes.push(Node::new(self.dir.join(&name), name, place, becomes));
+        self.nodes.push(Node::new(self.dir.join(&name), name, location, start_mode));
         number
     }
 
-    /// Nodes of this machine that are not started yet: the first will found the cluster, the others join.
+    /// Creates `count` local nodes without starting them. The first will bootstrap the cluster and the rest will join.
     pub fn unstarted(name: &str, count: usize) -> Self {
         let mut cluster = Self::empty(name);
         for _ in 0..count {
-            let becomes = cluster.next_becomes();
-            cluster.create(Place::local(), becomes);
+            let start_mode = cluster.next_start_mode();
+            cluster.create(Location::local(), start_mode);
         }
         cluster
     }
 
-    fn next_becomes(&self) -> Becomes {
-        let seeds: Vec<String> = self.nodes.iter().map(|node| node.place.internal.clone()).collect();
-        if seeds.is_empty() { Becomes::Founder } else { Becomes::Member { seeds } }
+    fn next_start_mode(&self) -> StartMode {
+        let seeds: Vec<String> = self.nodes.iter().map(|node| node.location.internal.clone()).collect();
+        if seeds.is_empty() { StartMode::Bootstrap } else { StartMode::Join { seeds } }
     }
 
-    /// The most memory that one of them uses, in MiB.
+    /// Returns the resident memory of the largest node, in MiB.
     pub fn memory(&self) -> u64 {
         self.nodes.iter().filter_map(Node::memory).max().unwrap_or_default()
     }
 
+    /// Returns the node with this number. Panics if there is none.
     pub fn node(&mut self, number: usize) -> &mut Node {
         number.checked_sub(1).and_then(|index| self.nodes.get_mut(index)).expect("nodes are numbered from 1")
     }
 
-    /// The nodes whose process lives.
+    /// Returns the nodes whose process is running.
     pub fn running_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
         self.nodes.iter_mut().filter_map(|node| node.is_running().then_some(node))
     }
 
-    /// Numbers of the nodes that still belong to it.
+    /// Returns the numbers of all nodes except forgotten ones.
     pub fn numbers(&self) -> Vec<usize> {
-        (1..=self.nodes.len()).filter(|number| !self.gone.contains(number)).collect()
+        (1..=self.nodes.len()).filter(|number| !self.forgotten.contains(number)).collect()
     }
 
-    /// Ends a node that does not belong to the cluster any more; nobody is led there again.
+    /// Kills a node that has left the cluster, and excludes it from [`Cluster::numbers`] and [`Cluster::addresses`].
     pub fn forget(&mut self, number: usize) {
         self.node(number).kill();
-        self.gone.push(number);
+        self.forgotten.push(number);
     }
 
-    /// Kills a node and replaces its disk: it comes back as a new node, with the same addresses.
+    /// Kills a node and deletes its data. On its next start it joins as a new member with the same addresses.
     pub fn replace(&mut self, number: usize) {
         let others = self.numbers().into_iter().filter(|other| *other != number);
-        let seeds = others.map(|other| self.nodes[other - 1].place.internal.clone()).collect();
+        let seeds = others.map(|other| self.nodes[other - 1].location.internal.clone()).collect();
         let node = self.node(number);
         node.kill();
         node.wipe();
-        node.set_becomes(Becomes::Member { seeds });
+        node.set_start_mode(StartMode::Join { seeds });
     }
 
-    /// API address of a node.
+    /// Returns a node's API address.
     pub fn address(&self, number: usize) -> String {
-        self.nodes[number - 1].place.api.clone()
+        self.nodes[number - 1].location.api.clone()
     }
 
+    /// Returns the API addresses of all nodes except forgotten ones.
     pub fn addresses(&self) -> Vec<String> {
         self.numbers().into_iter().map(|number| self.address(number)).collect()
     }
 
-    /// The status as one node gives it.
+    /// Returns the cluster status as reported by the given node.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or rejects the call.
     pub async fn status_of(&self, number: usize) -> anyhow::Result<ClusterStatusResponse> {
-        ask_status(&self.address(number)).await
+        fetch_status(&self.address(number)).await
     }
 
-    /// The status, from the first node that answers.
+    /// Returns the cluster status from the first node that responds.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
     pub async fn status(&self) -> anyhow::Result<ClusterStatusResponse> {
         let mut failures = Vec::new();
         for node in &self.nodes {
-            match ask_status(&node.place.api).await {
+            match fetch_status(&node.location.api).await {
                 Ok(status) => return Ok(status),
                 Err(error) => failures.push(format!("{}: {error:#}", node.name)),
             }
         }
-        bail!("no node answers: {}", failures.join("; "))
+        bail!("no node responded: {}", failures.join("; "))
     }
 
-    /// Waits until every node is a member that answers, every shard has its replicas, and leaders are spread.
+    /// Waits until every running node is a ready member, every shard is fully replicated, and leaders are balanced.
+    ///
+    /// # Panics
+    /// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
     pub async fn wait_healthy(&mut self) {
-        let running: Vec<String> = self.running_nodes().map(|node| node.place.api.clone()).collect();
-        self.fail_on_ended_node();
-        until("a healthy cluster", HEAL_TIME, || self.check_health(&running)).await;
+        let running: Vec<String> = self.running_nodes().map(|node| node.location.api.clone()).collect();
+        self.assert_no_node_exited();
+        until("a healthy cluster", RECOVERY_TIMEOUT, || self.check_health(&running)).await;
     }
 
     async fn check_health(&self, running: &[String]) -> anyhow::Result<()> {
         for address in running {
-            let status = ask_status(address).await?;
+            let status = fetch_status(address).await?;
             let present: Vec<_> = status.members.iter().filter(|member| member.state() == State::Active).collect();
             for address in running {
                 let member = present.iter().find(|member| member.api_address == *address);
-                let member = member.ok_or_else(|| anyhow!("{address} is no member yet"))?;
+                let member = member.ok_or_else(|| anyhow!("{address} is not a member yet"))?;
                 let reply = status.nodes.get(&member.node_id).and_then(|reply| reply.node.as_ref());
                 ensure!(reply.is_some_and(|node| node.ready), "{address} is not ready");
             }
@@ -228,27 +246,27 @@ impl Cluster {
                     .ok_or_else(|| anyhow!("shard {} has no leader", shard.group_id))?;
                 let live = group.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
                 ensure!(live >= wanted, "shard {} has {live} of {wanted} replicas", shard.group_id);
-                ensure!(group.voters.len() == live, "shard {} still counts a lost replica", shard.group_id);
+                ensure!(group.voters.len() == live, "shard {} has an unreachable voter", shard.group_id);
                 let address = present.iter().find(|member| member.node_id == leader).map(|member| &member.api_address);
-                if let Some(place) = running.iter().position(|known| Some(known) == address) {
-                    leads[place] += 1;
+                if let Some(index) = running.iter().position(|known| Some(known) == address) {
+                    leads[index] += 1;
                 }
             }
             let (least, most) = (leads.iter().min().copied().unwrap_or(0), leads.iter().max().copied().unwrap_or(0));
-            ensure!(most - least <= 1, "leaders are not spread: {leads:?}");
-            ensure!(leader_of(&status, META_GROUP).is_some(), "the metadata has no leader");
+            ensure!(most - least <= 1, "leaders are unbalanced: {leads:?}");
+            ensure!(leader_of(&status, META_GROUP).is_some(), "the metadata group has no leader");
         }
         Ok(())
     }
 
-    /// A node that ended by itself fails the test with its last words.
-    pub fn fail_on_ended_node(&mut self) {
+    /// Panics with the tail of a node's log if the node has exited unexpectedly.
+    pub fn assert_no_node_exited(&mut self) {
         for node in &mut self.nodes {
-            if let Some(status) = node.ended() {
+            if let Some(status) = node.exit_status() {
                 let log = node.log();
                 let tail: Vec<&str> = log.lines().rev().take(20).collect();
                 panic!(
-                    "{} has ended ({status}):\n{}",
+                    "{} exited unexpectedly ({status}):\n{}",
                     node.name,
                     tail.into_iter().rev().collect::<Vec<_>>().join("\n")
                 );
@@ -256,29 +274,30 @@ impl Cluster {
         }
     }
 
-    /// The cluster's id of a node, by its address.
+    /// Returns the node id that the cluster assigned to a node.
     pub async fn id_of(&self, number: usize) -> u64 {
-        let status = self.status().await.expect("a node answers");
-        self.id_at(&status, number)
+        let status = self.status().await.expect("fetch the cluster status");
+        self.id_in_status(&status, number)
     }
 
-    /// The same as a status has it.
-    pub fn id_at(&self, status: &ClusterStatusResponse, number: usize) -> u64 {
+    /// Looks up a node's id in `status` by its API address.
+    pub fn id_in_status(&self, status: &ClusterStatusResponse, number: usize) -> u64 {
         let address = self.address(number);
         let mut members = status.members.iter().rev().filter(|member| member.state() != State::Removed);
-        members.find(|member| member.api_address == address).expect("a member").node_id
+        members.find(|member| member.api_address == address).expect("node is a member").node_id
     }
 
-    /// The node that leads a group, by its number here; waits for one.
+    /// Waits until a Raft group has a leader and returns the leader's node number.
     pub async fn leader(&self, group_id: u64) -> usize {
-        until("a leader", HEAL_TIME, || async {
+        until("a leader", RECOVERY_TIMEOUT, || async {
             let status = self.status().await?;
             let (leader, _) = leader_of(&status, group_id).ok_or_else(|| anyhow!("group {group_id} has no leader"))?;
             let member = status.members.iter().find(|member| member.node_id == leader);
-            let address =
-                member.map(|member| member.api_address.clone()).ok_or_else(|| anyhow!("an unknown leader"))?;
-            let place = self.nodes.iter().position(|node| node.place.api == address);
-            place.map(|index| index + 1).ok_or_else(|| anyhow!("a leader from elsewhere"))
+            let address = member
+                .map(|member| member.api_address.clone())
+                .ok_or_else(|| anyhow!("the leader is not a known member"))?;
+            let position = self.nodes.iter().position(|node| node.location.api == address);
+            position.map(|index| index + 1).ok_or_else(|| anyhow!("the leader is not a node of this test"))
         })
         .await
     }
@@ -288,38 +307,45 @@ impl Cluster {
         self.command(number, "cluster", arguments)
     }
 
-    /// Runs one of the program's commands against a node.
+    /// Runs `bristlecone <name> …` against a node.
     pub fn command(&self, number: usize, name: &str, arguments: &[&str]) -> Output {
-        self.command_line(number, name, arguments).output().expect("the program runs")
+        self.command_line(number, name, arguments).output().expect("run the CLI")
     }
 
-    /// Begins `bristlecone cluster …` against a node.
+    /// Spawns `bristlecone cluster …` against a node, discarding its standard output.
     pub fn spawn_cli(&self, number: usize, arguments: &[&str]) -> Child {
-        self.command_line(number, "cluster", arguments).stdout(Stdio::null()).spawn().expect("the program runs")
+        self.command_line(number, "cluster", arguments).stdout(Stdio::null()).spawn().expect("run the CLI")
     }
 
     fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program());
+        let mut command = Command::new(server_binary());
         command.arg(name).args(arguments).args(["--address", &self.address(number)]);
         command
     }
 }
 
+/// Id of the Raft group that stores the cluster metadata.
 pub const META_GROUP: u64 = 1;
 
-/// The status as one node gives it.
-pub async fn ask_status(address: &str) -> anyhow::Result<ClusterStatusResponse> {
+/// Returns the cluster status as reported by the node at `address`.
+///
+/// # Errors
+/// Fails if the node is unreachable, times out or rejects the call.
+pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse> {
     let mut admin = AdminServiceClient::new(connect(address).await?);
     Ok(admin.cluster_status(ClusterStatusRequest {}).await?.into_inner())
 }
 
-/// A connection to a node's API port.
+/// Connects to a node's API port. Calls on the channel time out after 3 seconds.
+///
+/// # Errors
+/// Fails if the address is invalid or the connection is not established within a second.
 pub async fn connect(address: &str) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    Ok(endpoint.connect_timeout(CONNECT_TIME).timeout(ASK_TIME).connect().await?)
+    Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await?)
 }
 
-/// Who leads a group, and how it says the group is. The highest term is right.
+/// Returns a group's leader and its view of the group. If several nodes claim to lead, the highest term wins.
 pub fn leader_of(
     status: &ClusterStatusResponse,
     group_id: u64,
@@ -329,11 +355,11 @@ pub fn leader_of(
     leaders.max_by_key(|(_, group)| group.term)
 }
 
-/// The shard that owns a workflow id.
+/// Returns the group id of the shard that owns a workflow id.
 pub fn shard_of(status: &ClusterStatusResponse, namespace_id: &str, workflow_id: &str) -> u64 {
     let slot = u32::from(slot_of(namespace_id, workflow_id));
     let owner = status.shards.iter().find(|shard| (shard.first_slot..shard.end_slot).contains(&slot));
-    owner.expect("every slot has its shard").group_id
+    owner.expect("every slot belongs to a shard").group_id
 }
 
 impl Drop for Cluster {

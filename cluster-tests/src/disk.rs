@@ -1,7 +1,7 @@
-//! A file system of a node's own (ext4 in a file, through a loop device), whose power can go and which can fill up.
+//! A per-node file system (ext4 on a loop device) for simulating power loss and a full disk.
 //!
-//! Shutting one down as ext4 can do for tests drops whatever was not synced, its journal included; kill -9 alone would
-//! leave all that in the page cache.
+//! Power loss uses ext4's shutdown ioctl, which drops all unsynced data, including the journal. SIGKILL alone would
+//! leave that data in the page cache.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,62 +10,66 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// Bytes; the file takes only those that are written.
+/// Size in bytes. The image file is sparse.
 const SIZE: u64 = 4 << 30;
-/// What is left when it is full: far below what a node wants, enough for what it still has to write.
-const LEFT: u64 = 8 << 20;
-/// EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH, for all directories that are named.
-const SHUT_DOWN: &str = "
+/// Bytes left free by [`Disk::fill`]: far below a node's free-space threshold, but enough for its remaining writes.
+const FREE_BYTES_WHEN_FULL: u64 = 8 << 20;
+/// Issues EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH on each directory given as an argument.
+const SHUTDOWN_SCRIPT: &str = "
 import fcntl, os, struct, sys
 for path in sys.argv[1:]:
     directory = os.open(path, os.O_RDONLY)
     fcntl.ioctl(directory, 0x8004587D, struct.pack('I', 2))
 ";
 
+/// A mounted file system. Unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     pub dir: PathBuf,
 }
 
 impl Disk {
+    /// Creates a file system in an image file next to `dir` and mounts it at `dir`.
+    ///
     /// # Errors
-    /// This machine or user does not allow it; says what is missing.
+    /// Fails without root, loop devices or `mkfs.ext4`.
     pub fn new(dir: PathBuf) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         let image = dir.with_extension("image");
         File::create(&image)?.set_len(SIZE)?;
-        // Without a reserve for root: full is full.
+        // Reserve no blocks for root, because the nodes run as root.
         run("mkfs.ext4", &["-qFm0".as_ref(), image.as_ref()])?;
         let disk = Self { image, dir };
         disk.mount()?;
         Ok(disk)
     }
 
-    /// The power of all these goes in the same moment.
+    /// Simulates a simultaneous power loss on all `disks`.
     pub fn power_off<'a>(disks: impl Iterator<Item = &'a Self>) {
-        let mut arguments: Vec<&Path> = vec!["-c".as_ref(), SHUT_DOWN.as_ref()];
+        let mut arguments: Vec<&Path> = vec!["-c".as_ref(), SHUTDOWN_SCRIPT.as_ref()];
         arguments.extend(disks.map(|disk| disk.dir.as_path()));
-        run("python3", &arguments).expect("the power goes");
+        run("python3", &arguments).expect("shut down the file systems");
     }
 
-    /// Mounts it anew, once nobody uses it: its journal brings back what was promised.
+    /// Remounts the file system, which replays its journal. No process may have it open.
     pub fn power_on(&self) {
-        run("umount", &[self.dir.as_ref()]).and_then(|()| self.mount()).expect("the disk comes back");
+        run("umount", &[self.dir.as_ref()]).and_then(|()| self.mount()).expect("remount the disk");
     }
 
-    /// Takes nearly all the room that is left.
+    /// Allocates nearly all free space.
     pub fn fill(&self) {
-        let space = statvfs(&self.dir).expect("mounted");
+        let space = statvfs(&self.dir).expect("disk is mounted");
         let free = space.f_bavail * space.f_frsize;
-        let file = File::create(self.dir.join("filler")).expect("there is room");
-        fallocate(&file, FallocateFlags::empty(), 0, free.saturating_sub(LEFT)).expect("there is room");
+        let file = File::create(self.dir.join("filler")).expect("create the filler file");
+        fallocate(&file, FallocateFlags::empty(), 0, free.saturating_sub(FREE_BYTES_WHEN_FULL))
+            .expect("allocate the free space");
     }
 
     /// Undoes [`Disk::fill`].
-    pub fn make_room(&self) {
-        fs::remove_file(self.dir.join("filler")).expect("it was filled");
+    pub fn free_space(&self) {
+        fs::remove_file(self.dir.join("filler")).expect("remove the filler file");
     }
 
     fn mount(&self) -> anyhow::Result<()> {
@@ -75,7 +79,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Whoever still has a file open keeps it until the end.
+        // Unmount lazily, because a process may still have files open.
         drop(run("umount", &["-l".as_ref(), self.dir.as_ref()]));
     }
 }

@@ -1,4 +1,4 @@
-//! As many writes as a cluster takes, each of which is looked for in the end.
+//! Saturates a cluster with signals, then verifies that none was lost or duplicated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -7,35 +7,35 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use crate::api::Api;
-use crate::probe::Written;
+use crate::probe::SignalTarget;
 use crate::wait::until;
 
 const WRITERS: usize = 192;
-const PROGRESS_TIME: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Writers that signal workflows of their own without a pause.
+/// Concurrent writers that each signal their own workflows as fast as the cluster responds.
 #[derive(Debug)]
 pub struct Flood {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU32>,
-    writers: JoinSet<Vec<Written>>,
+    writers: JoinSet<Vec<SignalTarget>>,
 }
 
 impl Flood {
-    /// One in a cluster's life.
+    /// Starts the writers. Call this at most once per cluster, because the workflow ids are fixed.
     pub fn start(addresses: &[String]) -> Self {
         let mut flood = Self { stop: Arc::default(), acknowledged: Arc::default(), writers: JoinSet::new() };
-        for (writer, api) in (0..WRITERS).zip(Api::each_first(addresses).into_iter().cycle()) {
+        for (writer, api) in (0..WRITERS).zip(Api::per_node(addresses).into_iter().cycle()) {
             let (stop, acknowledged) = (Arc::clone(&flood.stop), Arc::clone(&flood.acknowledged));
             flood.writers.spawn(async move {
                 let mut all = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let mut written = Written::start(&api, format!("flood-{writer}-{}", all.len())).await;
-                    while !written.is_full() && !stop.load(Ordering::Relaxed) {
-                        written.signal(&api).await;
+                    let mut target = SignalTarget::start(&api, format!("flood-{writer}-{}", all.len())).await;
+                    while !target.is_full() && !stop.load(Ordering::Relaxed) {
+                        target.signal(&api).await;
                         acknowledged.fetch_add(1, Ordering::Relaxed);
                     }
-                    all.push(written);
+                    all.push(target);
                 }
                 all
             });
@@ -43,18 +43,18 @@ impl Flood {
         flood
     }
 
-    /// Waits until so many signals were acknowledged since it began.
+    /// Waits until a total of `signals` signals have been acknowledged.
     pub async fn wait_for(&self, signals: usize) {
-        until("progress of the flood", PROGRESS_TIME, || async {
+        until("flood progress", PROGRESS_TIMEOUT, || async {
             let acknowledged = self.acknowledged.load(Ordering::Relaxed);
             if acknowledged as usize >= signals { Ok(()) } else { Err(acknowledged) }
         })
         .await;
     }
 
-    /// Stops, and checks that every signal that was acknowledged stands in its history, once. How many there were.
+    /// Stops the writers and checks that each acknowledged signal was recorded exactly once. Returns the signal count.
     pub async fn finish(self, addresses: &[String]) -> u32 {
         self.stop.store(true, Ordering::Relaxed);
-        Written::check_all(self.writers, addresses).await
+        SignalTarget::check_all(self.writers, addresses).await
     }
 }

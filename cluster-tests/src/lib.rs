@@ -1,23 +1,13 @@
-//! Clusters of real processes, real SDK workers, and the faults that they have to survive.
+//! Test harness that runs real server processes and SDK workers, and injects faults into them.
 //!
-//! ```text
-//! cluster.rs  a cluster: its nodes, its status, conditions to wait for       node.rs     one process, and where it listens
-//! wait.rs     waiting for conditions, with a bound                           network.rs  nodes in network namespaces, to cut
-//! api.rs      the API without an SDK: histories as bytes, single calls       worker.rs   SDK workers and clients
-//! load.rs     work under way, and the record of what was acknowledged        probe.rs    how long shards do not answer
-//! relay.rs    requests that come twice, or late                              preload/    clocks that are off, syncs that fail
-//! limits.rs   processor time and disks that are short                        work/       workflows and activities
-//! disk.rs     file systems whose power goes, and that fill up                flood.rs    as many writes as a cluster takes
-//! ```
+//! Start with [`Cluster`]. [`api`] and [`worker`] call it; [`load`], [`probe`] and [`flood`] generate verified load;
+//! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults.
 //!
 //! # Contract
-//! Nothing sleeps in order to wait for something: it waits for the condition, with a bound. A cluster that is
-//! dropped takes its processes with it, and its directory too unless the test has failed.
-//!
-//! # Used by
-//! The tests beside it: `cluster`, `sdk`, `faults`.
+//! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes
+//! and deletes its directory. The directory is kept if the test has failed.
 
-// Has no unit tests: `cargo test --lib` would build all of it once more, whatever the manifest says.
+// There are no unit tests. Without this, `cargo test --lib` would compile the crate a second time.
 #![cfg(not(test))]
 #![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
 

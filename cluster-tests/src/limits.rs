@@ -1,8 +1,7 @@
-//! Limits of what a process may use of the machine: processor time, and writes to a disk.
+//! Throttles the CPU time or disk writes of a process.
 //!
 //! # Contract
-//! By control groups of version 1, which need root. A limit ends when it is dropped; the processes under it go on
-//! without.
+//! Uses cgroups v1, which requires root. Dropping a limit lifts it, and its processes keep running.
 
 use std::fs;
 use std::os::linux::fs::MetadataExt;
@@ -13,20 +12,20 @@ use anyhow::Context;
 
 const CPU: &str = "/sys/fs/cgroup/cpu";
 const DISK: &str = "/sys/fs/cgroup/blkio";
-/// Microseconds in which a share of the processor is given out.
+/// CFS scheduling period, in microseconds.
 const PERIOD: u32 = 100_000;
 
-/// A group of processes under a limit.
+/// A cgroup with a resource limit.
 #[derive(Debug)]
 pub struct Limit {
     dir: PathBuf,
 }
 
 impl Limit {
-    /// That share of one core.
+    /// Creates a limit of `percent` of one core.
     ///
     /// # Errors
-    /// This machine or user does not allow it.
+    /// Fails without root or the cgroups v1 `cpu` controller.
     pub fn cpu(percent: u32) -> anyhow::Result<Self> {
         let limit = Self::new(CPU)?;
         limit.set("cpu.cfs_period_us", &PERIOD.to_string())?;
@@ -34,10 +33,10 @@ impl Limit {
         Ok(limit)
     }
 
-    /// So many writes and bytes a second, to the disk on which a directory is.
+    /// Creates a limit on write operations and bytes per second for the device that holds `dir`.
     ///
     /// # Errors
-    /// This machine or user does not allow it.
+    /// Fails without root or the cgroups v1 `blkio` controller, or if `dir` does not exist.
     pub fn writes(dir: &Path, per_second: u32, bytes_per_second: u32) -> anyhow::Result<Self> {
         let device = fs::metadata(dir)?.st_dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
@@ -51,43 +50,43 @@ impl Limit {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = Path::new(kind).join(format!("bristlecone-{}-{number}", std::process::id()));
-        fs::create_dir(&dir).with_context(|| format!("no control groups at {kind}"))?;
+        fs::create_dir(&dir).with_context(|| format!("cannot create a cgroup under {kind}"))?;
         Ok(Self { dir })
     }
 
-    /// From now on it holds for this process.
+    /// Applies the limit to a process.
     ///
     /// # Errors
-    /// There is no such process.
-    pub fn hold(&self, pid: u32) -> anyhow::Result<()> {
+    /// Fails if the process does not exist.
+    pub fn apply_to(&self, pid: u32) -> anyhow::Result<()> {
         self.set("cgroup.procs", &pid.to_string())
     }
 
-    /// What those under it felt of it so far.
-    pub fn felt(&self) -> String {
+    /// Returns how often the processes were throttled (CPU) or how many writes they completed (disk), as text.
+    pub fn summary(&self) -> String {
         let sum = |file: &str, word: &str| -> u64 {
             let text = fs::read_to_string(self.dir.join(file)).unwrap_or_default();
             let lines = text.lines().filter(|line| line.contains(word));
             lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
         };
         match self.dir.starts_with(CPU) {
-            true => format!("stopped {} times", sum("cpu.stat", "nr_throttled")),
-            false => format!("{} writes done", sum("blkio.throttle.io_serviced", " Write ")),
+            true => format!("throttled {} times", sum("cpu.stat", "nr_throttled")),
+            false => format!("{} writes completed", sum("blkio.throttle.io_serviced", " Write ")),
         }
     }
 
     fn set(&self, file: &str, value: &str) -> anyhow::Result<()> {
-        fs::write(self.dir.join(file), value).with_context(|| format!("{file} cannot be {value}"))
+        fs::write(self.dir.join(file), value).with_context(|| format!("cannot set {file} to {value}"))
     }
 }
 
 impl Drop for Limit {
     fn drop(&mut self) {
-        let held = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
-        let above = self.dir.parent().map(|parent| parent.join("cgroup.procs"));
-        for (pid, above) in held.lines().zip(above.iter().cycle()) {
-            // It may have ended meanwhile.
-            drop(fs::write(above, pid));
+        let pids = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
+        let parent_procs = self.dir.parent().map(|parent| parent.join("cgroup.procs"));
+        for (pid, parent_procs) in pids.lines().zip(parent_procs.iter().cycle()) {
+            // The process may have exited in the meantime.
+            drop(fs::write(parent_procs, pid));
         }
         drop(fs::remove_dir(&self.dir));
     }

@@ -1,10 +1,11 @@
-//! Work under way while things break, and the record of what was acknowledged.
+//! Background workflow load for fault tests, verified when the test ends.
 //!
 //! # Contract
-//! A writer starts a workflow, signals it a few times, and waits for its result; each call is repeated, with its
-//! request id, until it is answered. In the end every workflow must have completed once with the result that follows
-//! from what was acknowledged, and every node must tell the same history. Writers wait for one workflow before they
-//! start the next; an offer starts them at a rate, however long those before take.
+//! A writer starts a workflow, signals it a few times, and waits for its result. It retries each call with the same
+//! request id until the call succeeds. At the end, every workflow must have completed exactly once with the result
+//! that its acknowledged signals imply, and all nodes must return the same history.
+//!
+//! Writers are closed-loop: each waits for one workflow before starting the next. [`Load::offer`] adds open-loop load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -15,23 +16,23 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::api::{Api, check_history, result};
-use crate::wait::{pass, until};
+use crate::wait::{sleep_for, until};
 
-/// Signals of one workflow.
+/// Signals per workflow.
 const SIGNALS: u32 = 3;
-/// How long one workflow may take while everything breaks.
+/// A workflow that takes longer than this is considered stuck, even during a fault.
 const STUCK_AFTER: Duration = Duration::from_secs(90);
 
-const ATTEMPT_TIME: Duration = Duration::from_secs(3);
-/// About as long as a workflow takes when nothing breaks.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Approximate duration of a workflow on a healthy cluster.
 const WORKFLOW_TIME: Duration = Duration::from_millis(150);
 
-/// By how many times the load is thinner than usual (`BRISTLECONE_THIN`): the usual one takes a whole core.
-pub(crate) fn thinning() -> u32 {
+/// Returns the factor by which load is reduced (`BRISTLECONE_THIN`). The full load uses a whole core.
+pub(crate) fn load_divisor() -> u32 {
     std::env::var("BRISTLECONE_THIN").ok().and_then(|times| times.parse().ok()).unwrap_or(1).max(1)
 }
 
-/// Writers at work.
+/// A set of running writers.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -40,20 +41,20 @@ pub struct Load {
     offers: Vec<JoinHandle<Vec<Run>>>,
     name: String,
     queue: String,
-    /// With another node first in each.
+    /// One client per node, each preferring its own node.
     apis: Vec<Api>,
 }
 
-/// Workflows that are started at a rate.
+/// Open-loop load: workflows started at a fixed rate.
 #[derive(Debug)]
-pub struct Offer {
+pub struct OfferedLoad {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU32>,
     begun: Instant,
 }
 
-impl Offer {
-    /// Starts no more. How many a second were completed so far; the others are waited for by [`Load::finish`].
+impl OfferedLoad {
+    /// Stops starting workflows and returns the completion rate so far, per second. [`Load::finish`] awaits the rest.
     pub fn end(self) -> f64 {
         self.stop.store(true, Ordering::Relaxed);
         f64::from(self.done.load(Ordering::Relaxed)) / self.begun.elapsed().as_secs_f64()
@@ -67,12 +68,11 @@ struct Run {
 }
 
 impl Load {
-    /// Starts writers that call any of `addresses`; one for each of `queues`, which workers must poll. Offers go to the
-    /// first.
+    /// Starts one writer per entry of `queues`, which workers must poll. Open-loop load uses the first queue.
     pub fn start(name: &str, addresses: &[String], queues: &[&str]) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-        let patient = |api: Api| api.with_times(ATTEMPT_TIME, STUCK_AFTER);
-        let apis: Vec<Api> = Api::each_first(addresses).into_iter().map(patient).collect();
+        let with_timeouts = |api: Api| api.with_timeouts(ATTEMPT_TIMEOUT, STUCK_AFTER);
+        let apis: Vec<Api> = Api::per_node(addresses).into_iter().map(with_timeouts).collect();
         let writer = |(number, (queue, api)): (usize, (&str, &Api))| {
             let prefix = format!("load-{name}-{number}");
             tokio::spawn(write(api.clone(), prefix, queue.to_string(), Arc::clone(&stop), Arc::clone(&done)))
@@ -81,48 +81,50 @@ impl Load {
         Self { stop, done, writers, offers: Vec::new(), name: name.to_string(), queue: queues[0].to_string(), apis }
     }
 
-    /// Starts so many workflows a second more, until the offer is ended.
-    pub fn offer(&mut self, per_second: u32) -> Offer {
+    /// Starts an additional `per_second` workflows per second until [`OfferedLoad::end`] is called.
+    pub fn offer(&mut self, per_second: u32) -> OfferedLoad {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
         let prefix = format!("load-{}-offer-{}", self.name, self.offers.len());
-        let offered = offered(self.apis.clone(), prefix, self.queue.clone(), per_second, stop.clone(), done.clone());
-        self.offers.push(tokio::spawn(offered));
-        Offer { stop, done, begun: Instant::now() }
+        let task = run_at_rate(self.apis.clone(), prefix, self.queue.clone(), per_second, stop.clone(), done.clone());
+        self.offers.push(tokio::spawn(task));
+        OfferedLoad { stop, done, begun: Instant::now() }
     }
 
-    /// Workflows that have completed so far.
+    /// Returns the number of workflows that the writers have completed so far.
     pub fn done(&self) -> u32 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Waits until `more` further workflows have completed.
+    /// Waits until another `more` workflows have completed.
     pub async fn wait_for(&self, more: u32) {
         let goal = self.done() + more;
-        until("progress of the load", STUCK_AFTER, || async {
-            if self.done() >= goal { Ok(()) } else { Err(self.done()) }
-        })
-        .await;
-        assert!(self.writers.iter().all(|writer| !writer.is_finished()), "a writer has given up");
+        until("load progress", STUCK_AFTER, || async { if self.done() >= goal { Ok(()) } else { Err(self.done()) } })
+            .await;
+        assert!(self.writers.iter().all(|writer| !writer.is_finished()), "a writer has failed");
     }
 
-    /// Stops the writers, and checks everything that they were told against every node. How many workflows there were.
+    /// Stops the writers and verifies every run against the nodes at `addresses`. Returns the number of runs.
     pub async fn finish(self, addresses: &[String]) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         let mut runs = Vec::new();
         for writer in self.writers.into_iter().chain(self.offers) {
-            runs.extend(writer.await.expect("a writer ends well"));
+            runs.extend(writer.await.expect("writer does not panic"));
         }
         let nodes: Vec<Api> = addresses.iter().map(|address| Api::new(std::slice::from_ref(address))).collect();
         for (number, run) in runs.iter().enumerate() {
-            // One node is asked about each, all nodes about some.
-            let asked = if number % 10 == 0 { nodes.len() } else { 1 };
-            let mut told: Vec<Vec<u8>> = Vec::new();
-            for node in nodes.iter().cycle().skip(number % nodes.len()).take(asked) {
-                told.push(check_run(node, run).await);
+            // Check every tenth run on all nodes, and the others on one node each.
+            let node_count = if number % 10 == 0 { nodes.len() } else { 1 };
+            let mut histories: Vec<Vec<u8>> = Vec::new();
+            for node in nodes.iter().cycle().skip(number % nodes.len()).take(node_count) {
+                histories.push(check_run(node, run).await);
             }
-            assert!(told.windows(2).all(|pair| pair[0] == pair[1]), "nodes differ about {}", run.workflow_id);
+            assert!(
+                histories.windows(2).all(|pair| pair[0] == pair[1]),
+                "nodes return different histories for {}",
+                run.workflow_id
+            );
         }
-        assert!(!runs.is_empty(), "no load was under way");
+        assert!(!runs.is_empty(), "the load ran no workflows");
         runs.len()
     }
 }
@@ -132,12 +134,12 @@ async fn write(api: Api, prefix: String, queue: String, stop: Arc<AtomicBool>, d
     while !stop.load(Ordering::Relaxed) {
         runs.push(run_one(&api, format!("{prefix}-{}", runs.len()), &queue).await);
         done.fetch_add(1, Ordering::Relaxed);
-        pass(WORKFLOW_TIME * (thinning() - 1)).await;
+        sleep_for(WORKFLOW_TIME * (load_divisor() - 1)).await;
     }
     runs
 }
 
-async fn offered(
+async fn run_at_rate(
     apis: Vec<Api>,
     prefix: String,
     queue: String,
@@ -164,7 +166,7 @@ async fn offered(
     runs.join_all().await
 }
 
-/// One workflow from its start to its end.
+/// Runs one workflow to completion and checks its result.
 async fn run_one(api: &Api, workflow_id: String, queue: &str) -> Run {
     let run_id = api.start(&workflow_id, "Doubles", queue, &SIGNALS, &format!("{workflow_id}-start")).await;
     let run_id = run_id.unwrap_or_else(|status| panic!("{workflow_id} was not started: {status}"));
@@ -179,21 +181,21 @@ async fn run_one(api: &Api, workflow_id: String, queue: &str) -> Run {
     Run { workflow_id, run_id }
 }
 
-/// What one node tells of a run, encoded, after checking it.
+/// Checks a run's history on one node and returns it encoded.
 async fn check_run(node: &Api, run: &Run) -> Vec<u8> {
     let Run { workflow_id, run_id } = run;
     let events = node.history(workflow_id, run_id).await;
     let events = events.unwrap_or_else(|status| panic!("{workflow_id} is lost: {status}"));
     check_history(&events).unwrap_or_else(|error| panic!("{workflow_id}: {error:#}"));
     let doubled: Vec<u32> =
-        result(events.last().expect("events")).unwrap_or_else(|error| panic!("{workflow_id}: {error:#}"));
+        result(events.last().expect("history is not empty")).unwrap_or_else(|error| panic!("{workflow_id}: {error:#}"));
     assert_eq!(doubled, expected(), "{workflow_id}");
-    let runs = node.list(&format!("WorkflowId = '{workflow_id}'")).await.expect("listed");
+    let runs = node.list(&format!("WorkflowId = '{workflow_id}'")).await.expect("list workflows");
     assert_eq!(runs.len(), 1, "{workflow_id} ran more than once");
     events.iter().flat_map(Message::encode_to_vec).collect()
 }
 
-/// Signals are acknowledged one after another: their order is known.
+/// Returns the expected result. Signals are sent sequentially, so their order is fixed.
 fn expected() -> Vec<u32> {
     (0..SIGNALS).map(|number| number * 2).collect()
 }

@@ -1,8 +1,8 @@
-//! How the tests run: in the short or the long form, and what happens to one that cannot run here.
+//! Selects the short or full form of the tests, and skips tests that the host cannot run.
 
 use std::fmt::Display;
 
-/// Whether the long form was asked for (`scripts/test --full`).
+/// Returns whether the full form was requested (`scripts/test --full`).
 pub fn is_full() -> bool {
     std::env::var_os("BRISTLECONE_FULL").is_some()
 }

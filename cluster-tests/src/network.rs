@@ -1,23 +1,22 @@
-//! Nodes in network namespaces, so that connections between them can be cut.
+//! Runs nodes in network namespaces, so that tests can partition and degrade the links between them.
 //!
 //! ```text
 //! this test (10.x.y.254) ── bridge ─┬─ namespace of node 1 (10.x.y.1)
 //!                                   ├─ namespace of node 2 (10.x.y.2)
 //!                                   └─ …
 //! ```
-//! A cut is a pair of routes into a black hole: packets vanish, as they do when a cable is pulled, and the test still
-//! reaches both sides. Rough weather is a detour: what nodes send each other goes through a program, which loses some
-//! packets, sends some twice and lets each take another time.
+//! A partition is a pair of blackhole routes: packets are dropped, but the test can still reach both sides. A lossy
+//! network routes traffic between nodes through a helper process that drops, duplicates and delays packets.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::node::Place;
+use crate::node::Location;
 
-/// Reads IP packets from a tunnel in each namespace and writes them to that of their destination.
-const ROUGH: &str = r"
+/// Forwards IP packets between a TUN device in each namespace, dropping, duplicating and delaying some at random.
+const LOSSY_FORWARDER: &str = r"
 import ctypes, fcntl, heapq, os, random, select, socket, struct, sys, time
 
 lost, twice, late = (float(value) for value in sys.argv[1:4])
@@ -25,9 +24,9 @@ own, ends = ctypes.CDLL(None), {}
 for end in sys.argv[4:]:
     namespace, address = end.split('=')
     if own.setns(os.open('/run/netns/' + namespace, os.O_RDONLY), 0x40000000):
-        sys.exit('no way into ' + namespace)
+        sys.exit('cannot enter namespace ' + namespace)
     tunnel = os.open('/dev/net/tun', os.O_RDWR | os.O_NONBLOCK)
-    # TUNSETIFF: a tunnel for IP packets, without a header before each.
+    # TUNSETIFF with IFF_TUN | IFF_NO_PI: raw IP packets, without a packet information header.
     fcntl.ioctl(tunnel, 0x400454CA, struct.pack('16sH22s', b'rough', 0x1001, b''))
     ends[socket.inet_aton(address)] = tunnel
 print('ready', flush=True)
@@ -60,21 +59,24 @@ while True:
             for _ in range(copies):
                 passed += 1
                 heapq.heappush(waiting, (time.monotonic() + random.random() * late, passed, to, packet))
-print(f'{passed} packets passed, {doubled} of them twice, {gone} were lost')
+print(f'{passed} packets forwarded, {doubled} duplicated, {gone} dropped')
 ";
 
+/// A bridge with one network namespace per node. Removed on drop.
 #[derive(Debug)]
 pub struct Network {
-    /// Distinguishes this test's devices from others'.
+    /// Prefix that keeps this process's device and namespace names unique.
     tag: String,
-    /// First three bytes of the addresses.
+    /// First three octets of every address.
     subnet: String,
     count: usize,
 }
 
 impl Network {
+    /// Creates the bridge and `count` namespaces.
+    ///
     /// # Errors
-    /// This machine or user does not allow it; says what is missing.
+    /// Fails without root or iproute2, or if the namespaces cannot reach each other.
     pub fn new(count: usize) -> anyhow::Result<Self> {
         ensure!(rustix::process::geteuid().is_root(), "network namespaces need root");
         let id = std::process::id();
@@ -83,18 +85,18 @@ impl Network {
             subnet: format!("10.{}.{}", 100 + id % 100, id / 100 % 250),
             count,
         };
-        network.build().context("network namespaces do not work here")?;
-        network.try_out()?;
+        network.build().context("cannot set up network namespaces")?;
+        network.check_connectivity()?;
         Ok(network)
     }
 
-    /// Nobody listens there, and says so; behind a firewall that looks into bridges, as container engines set one up,
-    /// there is no answer at all.
-    fn try_out(&self) -> anyhow::Result<()> {
+    /// Connects to a closed port in another namespace and expects a refusal. A firewall that filters bridged traffic,
+    /// as container engines often install, causes a timeout instead.
+    fn check_connectivity(&self) -> anyhow::Result<()> {
         let call = format!("exec 3<>/dev/tcp/{}/9", self.address(2));
-        let answer = ip(&["netns", "exec", &self.namespace(1), "timeout", "5", "bash", "-c", &call]);
-        let refused = answer.is_err_and(|error| error.to_string().contains("refused"));
-        ensure!(refused, "network namespaces do not reach each other: does a firewall filter bridges?");
+        let result = ip(&["netns", "exec", &self.namespace(1), "timeout", "5", "bash", "-c", &call]);
+        let refused = result.is_err_and(|error| error.to_string().contains("refused"));
+        ensure!(refused, "network namespaces cannot reach each other: does a firewall filter bridged traffic?");
         Ok(())
     }
 
@@ -115,56 +117,60 @@ impl Network {
         Ok(())
     }
 
-    /// Where node n lives.
-    pub fn place(&self, node: usize) -> Place {
+    /// Returns the addresses and namespace of a node.
+    pub fn location(&self, node: usize) -> Location {
         let address = self.address(node);
-        Place {
+        Location {
             api: format!("{address}:7233"),
             internal: format!("{address}:7234"),
             namespace: Some(self.namespace(node)),
         }
     }
 
-    /// Cuts a node from all others.
+    /// Partitions a node from all other nodes.
     pub fn cut(&self, node: usize) {
-        self.each_pair(node, "add");
+        self.blackhole_both_ways(node, "add");
     }
 
-    /// Undoes the cut.
+    /// Undoes [`Network::cut`].
     pub fn heal(&self, node: usize) {
-        self.each_pair(node, "del");
+        self.blackhole_both_ways(node, "del");
     }
 
-    /// From now on nothing of a node reaches the others; what they send still reaches it.
+    /// Drops all packets from a node to the other nodes. Packets in the opposite direction still arrive.
     pub fn mute(&self, node: usize) {
-        self.each_from(node, "add");
+        self.blackhole_outbound(node, "add");
     }
 
     /// Undoes [`Network::mute`].
     pub fn unmute(&self, node: usize) {
-        self.each_from(node, "del");
+        self.blackhole_outbound(node, "del");
     }
 
-    /// From now on packets between nodes are lost and doubled with these probabilities, and take up to `late_ms`.
+    /// Drops packets between nodes with probability `drop_rate`, duplicates them with probability `duplicate_rate`, and delays each
+    /// by up to `delay_ms_max`, until the returned guard is dropped.
     ///
     /// # Errors
-    /// There are no tunnels here; says what is missing.
-    pub fn rough(&self, lost: f64, twice: f64, late_ms: u32) -> anyhow::Result<Rough> {
+    /// Fails if Python or TUN devices are unavailable.
+    pub fn make_lossy(&self, drop_rate: f64, duplicate_rate: f64, delay_ms_max: u32) -> anyhow::Result<LossyGuard> {
         let ends = (1..=self.count).map(|node| format!("{}={}", self.namespace(node), self.address(node)));
-        let late = f64::from(late_ms) / 1_000.0;
+        let delay_max = f64::from(delay_ms_max) / 1_000.0;
         let mut command = Command::new("python3");
-        command.args(["-c", ROUGH]).args([lost, twice, late].map(|value| value.to_string())).args(ends);
-        let mut program = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("python3 is missing")?;
-        let mut says = BufReader::new(program.stdout.take().context("it says nothing")?);
+        command
+            .args(["-c", LOSSY_FORWARDER])
+            .args([drop_rate, duplicate_rate, delay_max].map(|value| value.to_string()))
+            .args(ends);
+        let mut helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("python3 is missing")?;
+        let mut stdout = BufReader::new(helper.stdout.take().context("the helper has no stdout")?);
         let mut first = String::new();
-        says.read_line(&mut first)?;
-        let rough = Rough { program, says };
-        ensure!(first.trim() == "ready", "tunnels do not work here");
-        self.detour()?;
-        Ok(rough)
+        stdout.read_line(&mut first)?;
+        let guard = LossyGuard { helper, stdout };
+        ensure!(first.trim() == "ready", "cannot set up TUN devices");
+        self.route_through_forwarder()?;
+        Ok(guard)
     }
 
-    fn detour(&self) -> anyhow::Result<()> {
+    fn route_through_forwarder(&self) -> anyhow::Result<()> {
         for node in 1..=self.count {
             let namespace = self.namespace(node);
             ip(&["-n", &namespace, "link", "set", "rough", "up"])?;
@@ -176,11 +182,11 @@ impl Network {
         Ok(())
     }
 
-    /// From now on no more than so many bits a second reach a node.
+    /// Limits a node's inbound bandwidth to `rate`, given in `tc` syntax.
     ///
     /// # Errors
-    /// The kernel cannot do that.
-    pub fn narrow(&self, node: usize, rate: &str) -> anyhow::Result<()> {
+    /// Fails if `tc` is missing or the kernel lacks the token bucket filter.
+    pub fn limit_bandwidth(&self, node: usize, rate: &str) -> anyhow::Result<()> {
         let device = format!("{}v{node}", self.tag);
         let limits = ["tbf", "rate", rate, "burst", "64kb", "latency", "300ms"];
         let output = Command::new("tc").args(["qdisc", "replace", "dev", &device, "root"]).args(limits).output();
@@ -189,27 +195,27 @@ impl Network {
         Ok(())
     }
 
-    /// Undoes [`Network::narrow`].
-    pub fn widen(&self, node: usize) {
+    /// Undoes [`Network::limit_bandwidth`].
+    pub fn restore_bandwidth(&self, node: usize) {
         let device = format!("{}v{node}", self.tag);
-        // It may not have been narrow.
+        // Fails harmlessly if no limit is set.
         drop(Command::new("tc").args(["qdisc", "del", "dev", &device, "root"]).output());
     }
 
-    fn each_from(&self, node: usize, verb: &str) {
+    fn blackhole_outbound(&self, node: usize, verb: &str) {
         for other in (1..=self.count).filter(|other| *other != node) {
             let route = format!("{}/32", self.address(other));
             let changed = ip(&["-n", &self.namespace(node), "route", verb, "blackhole", &route]);
-            changed.expect("routes of a namespace of ours can be changed");
+            changed.expect("change a route");
         }
     }
 
-    fn each_pair(&self, node: usize, verb: &str) {
+    fn blackhole_both_ways(&self, node: usize, verb: &str) {
         for other in (1..=self.count).filter(|other| *other != node) {
             for (from, to) in [(node, other), (other, node)] {
                 let route = format!("{}/32", self.address(to));
                 let changed = ip(&["-n", &self.namespace(from), "route", verb, "blackhole", &route]);
-                changed.expect("routes of a namespace of ours can be changed");
+                changed.expect("change a route");
             }
         }
     }
@@ -225,9 +231,9 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // What was never built cannot be removed.
+        // Ignore errors: setup may have failed halfway.
         for node in 1..=self.count {
-            // What is left in a namespace goes some time after it, and the next network has the same names.
+            // Delete the device explicitly. A namespace is torn down asynchronously, and the next network reuses the name.
             drop(ip(&["link", "del", &format!("{}v{node}", self.tag)]));
             drop(ip(&["netns", "del", &self.namespace(node)]));
         }
@@ -235,34 +241,34 @@ impl Drop for Network {
     }
 }
 
-/// Rough weather, until it is dropped.
+/// Keeps the network lossy until it is dropped. See [`Network::make_lossy`].
 #[derive(Debug)]
-pub struct Rough {
-    program: Child,
-    says: BufReader<ChildStdout>,
+pub struct LossyGuard {
+    helper: Child,
+    stdout: BufReader<ChildStdout>,
 }
 
-impl Rough {
-    /// Ends it; what it did.
+impl LossyGuard {
+    /// Restores the network and returns a summary of the packets affected.
     pub fn end(mut self) -> String {
-        drop(self.program.stdin.take());
-        let mut said = String::new();
-        self.says.read_to_string(&mut said).expect("it says what it did");
-        said.trim().to_string()
+        drop(self.helper.stdin.take());
+        let mut summary = String::new();
+        self.stdout.read_to_string(&mut summary).expect("read the helper's summary");
+        summary.trim().to_string()
     }
 }
 
-impl Drop for Rough {
+impl Drop for LossyGuard {
     fn drop(&mut self) {
-        // The tunnels and the routes through them go with it.
-        drop(self.program.kill());
-        drop(self.program.wait());
+        // Killing the helper also removes its TUN devices and their routes.
+        drop(self.helper.kill());
+        drop(self.helper.wait());
     }
 }
 
 fn ip(arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new("ip").args(arguments).output().context("ip (iproute2) is missing")?;
-    let refusal = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "ip {}: {}", arguments.join(" "), refusal.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "ip {}: {}", arguments.join(" "), stderr.trim());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! One node: a process, its directory, and where it listens.
+//! A single server process with its directory and addresses.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -13,20 +13,22 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::disk::Disk;
 use crate::wait::until;
 
-/// Ports below those that the system gives to outgoing connections: a node finds its own free again after a restart.
+/// Ports below the ephemeral range, so that no outgoing connection takes a node's port while the node restarts.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// Where a node listens, and from where it is started.
+/// A node's addresses and network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
+    /// Address of the gRPC API.
     pub api: String,
+    /// Address for traffic between nodes.
     pub internal: String,
-    /// The network namespace that it lives in.
+    /// The network namespace to run in, if any.
     pub namespace: Option<String>,
 }
 
-impl Place {
-    /// Two free ports of this machine.
+impl Location {
+    /// Picks two free loopback ports.
     pub fn local() -> Self {
         Self {
             api: format!("127.0.0.1:{}", free_port()),
@@ -36,45 +38,52 @@ impl Place {
     }
 }
 
-/// What a node with an empty directory is to become.
+/// What a node does when it starts with an empty data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Becomes {
-    Founder,
-    Member {
+pub enum StartMode {
+    /// Bootstraps a new cluster.
+    Bootstrap,
+    /// Joins an existing cluster.
+    Join {
+        /// Internal addresses of existing members.
         seeds: Vec<String>,
     },
-    /// Waits to be told.
+    /// Waits for a `cluster join` command.
     Unjoined,
 }
 
+/// A server process, running or not. Killed on drop.
 #[derive(Debug)]
 pub struct Node {
-    pub place: Place,
-    /// Name for people.
+    /// Addresses to use on the next start.
+    pub location: Location,
+    /// The value of `--node-name`.
     pub name: String,
+    /// Directory that holds the log and, by default, the data directory.
     pub dir: PathBuf,
     data_dir: PathBuf,
     disk: Option<Disk>,
-    becomes: Becomes,
-    /// Further flags.
+    start_mode: StartMode,
+    /// Additional command-line flags.
     pub flags: Vec<String>,
-    /// What its environment has beside ours.
+    /// Additional environment variables.
     pub environment: Vec<(String, PathBuf)>,
-    /// Its limit on open files, soft and hard.
+    /// Soft and hard limit on open files.
     pub open_files: Option<usize>,
     process: Option<Child>,
 }
 
 impl Node {
-    pub fn new(dir: PathBuf, name: String, place: Place, becomes: Becomes) -> Self {
+    /// Creates a node without starting it.
+    pub fn new(dir: PathBuf, name: String, location: Location, start_mode: StartMode) -> Self {
         let data_dir = dir.join("data");
         Self {
-            place,
+            location,
             name,
             dir,
             data_dir,
             disk: None,
-            becomes,
+            start_mode,
             flags: Vec::new(),
             environment: Vec::new(),
             open_files: None,
@@ -82,45 +91,49 @@ impl Node {
         }
     }
 
+    /// Returns the path of the data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.data_dir.clone()
     }
 
-    /// The next start uses another directory.
+    /// Sets the data directory for the next start.
     pub fn set_data_dir(&mut self, data_dir: PathBuf) {
         self.data_dir = data_dir;
     }
 
-    /// The next start uses a file system of the node's own.
+    /// Mounts a dedicated file system and places the data directory on it for the next start.
     ///
     /// # Errors
-    /// This machine or user does not allow it.
+    /// See [`Disk::new`].
     pub fn mount_disk(&mut self) -> anyhow::Result<()> {
         self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"))?).dir.join("data");
         Ok(())
     }
 
+    /// Returns the node's file system. Panics unless [`Node::mount_disk`] was called.
     pub fn disk(&self) -> &Disk {
-        self.disk.as_ref().expect("it has a disk of its own")
+        self.disk.as_ref().expect("mount_disk was called")
     }
 
+    /// Returns the file that receives the process's standard output and standard error.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// All that the node has logged so far, in all its lives.
+    /// Returns everything that the node has logged, across restarts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    pub fn set_becomes(&mut self, becomes: Becomes) {
-        self.becomes = becomes;
+    /// Sets the start mode for the next start.
+    pub fn set_start_mode(&mut self, start_mode: StartMode) {
+        self.start_mode = start_mode;
     }
 
-    /// Starts the process; does not wait for it to serve.
+    /// Starts the process without waiting for it to become ready.
     ///
     /// # Errors
-    /// The program is missing, or the process runs already.
+    /// Fails if the node is already running, its log cannot be opened, or the process cannot be spawned.
     pub fn start(&mut self) -> anyhow::Result<()> {
         self.start_command(self.command(), |_| {})
     }
@@ -130,7 +143,7 @@ impl Node {
     /// # Errors
     /// As for [`Node::start`].
     pub fn start_command(&mut self, mut command: Command, adjust: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
-        ensure!(self.process.is_none(), "{} runs already", self.name);
+        ensure!(self.process.is_none(), "{} is already running", self.name);
         fs::create_dir_all(&self.dir)?;
         let log = File::options().create(true).append(true).open(self.log_path())?;
         adjust(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log));
@@ -138,22 +151,22 @@ impl Node {
         Ok(())
     }
 
-    /// `start-dev` on this node's API port, with its data directory and flags.
+    /// Returns a `start-dev` command with this node's API port, data directory and flags.
     pub fn dev_command(&self) -> Command {
-        let mut command = Command::new(program());
-        let port = self.place.api.rsplit(':').next().unwrap_or_default();
+        let mut command = Command::new(server_binary());
+        let port = self.location.api.rsplit(':').next().unwrap_or_default();
         command.args(["start-dev", "--port", port, "-f"]).arg(self.data_dir()).args(&self.flags);
         command
     }
 
-    /// The command that [`Node::start`] runs.
+    /// Returns the command that [`Node::start`] runs.
     pub fn command(&self) -> Command {
-        let mut command = match &self.place.namespace {
-            None => Command::new(program()),
+        let mut command = match &self.location.namespace {
+            None => Command::new(server_binary()),
             Some(namespace) => {
-                // Not `ip netns exec`: its copy of all mounts would keep the disks of the others from going away.
+                // `ip netns exec` would copy the mount table, which would keep other nodes' disks from unmounting.
                 let mut command = Command::new("nsenter");
-                command.arg(format!("--net=/run/netns/{namespace}")).arg(program());
+                command.arg(format!("--net=/run/netns/{namespace}")).arg(server_binary());
                 command
             }
         };
@@ -168,16 +181,16 @@ impl Node {
             "--node-name",
             &self.name,
             "--listen",
-            &self.place.api,
+            &self.location.api,
             "--internal-listen",
-            &self.place.internal,
+            &self.location.internal,
         ]);
-        match &self.becomes {
-            Becomes::Founder => drop(command.arg("--bootstrap")),
-            Becomes::Member { seeds } => drop(command.args(["--join", &seeds.join(",")])),
-            Becomes::Unjoined => {}
+        match &self.start_mode {
+            StartMode::Bootstrap => drop(command.arg("--bootstrap")),
+            StartMode::Join { seeds } => drop(command.args(["--join", &seeds.join(",")])),
+            StartMode::Unjoined => {}
         }
-        if self.place.namespace.is_some() {
+        if self.location.namespace.is_some() {
             command.arg("--insecure");
         }
         command.args(&self.flags);
@@ -193,55 +206,55 @@ impl Node {
         command
     }
 
-    /// Whether the process lives. One that has ended by itself is noticed here.
+    /// Returns whether the process is running. Reaps it if it has exited.
     pub fn is_running(&mut self) -> bool {
-        self.ended().is_none() && self.process.is_some()
+        self.exit_status().is_none() && self.process.is_some()
     }
 
-    /// How the process ended, when it did so by itself.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Reaps the process and returns its exit status if it has exited. Later calls return `None`.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.try_wait().ok()??;
         self.process = None;
         Some(status)
     }
 
-    /// kill -9.
+    /// Kills the process with SIGKILL, if it is running.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It may have ended meanwhile.
+            // It may have exited already.
             drop(process.kill());
             drop(process.wait());
         }
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits up to 30 seconds for the process to exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait_end(Duration::from_secs(30)).await
+        self.wait_for_exit(Duration::from_secs(30)).await
     }
 
-    /// Waits until the process has ended by itself.
-    pub async fn wait_end(&mut self, time: Duration) -> ExitStatus {
+    /// Waits for the process to exit. Panics if that takes longer than `time`.
+    pub async fn wait_for_exit(&mut self, time: Duration) -> ExitStatus {
         let name = self.name.clone();
-        let mut process = self.process.take().expect("it was started");
-        until(&format!("the end of {name}"), time, || {
+        let mut process = self.process.take().expect("node is running");
+        until(&format!("{name} to exit"), time, || {
             let status = process.try_wait();
-            async move { status.expect("a child can be waited for").ok_or("it still runs") }
+            async move { status.expect("poll the process").ok_or("still running") }
         })
         .await
     }
 
-    /// The process, while there is one.
+    /// Returns the process id, or `None` if the node is stopped.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// What the process has in memory, in MiB.
+    /// Returns the resident memory of the process, in MiB.
     pub fn memory(&self) -> Option<u64> {
         self.status_mib("VmRSS:")
     }
 
-    /// The most that the process has had in memory, in MiB.
+    /// Returns the peak resident memory of the process, in MiB.
     pub fn peak_memory(&self) -> Option<u64> {
         self.status_mib("VmHWM:")
     }
@@ -252,51 +265,51 @@ impl Node {
         Some(resident.trim().trim_end_matches(" kB").parse::<u64>().ok()? >> 10)
     }
 
-    /// SIGSTOP: the process hangs, its connections stay.
+    /// Freezes the process with SIGSTOP. Its connections stay open.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
-        let process = self.process.as_ref().expect("it was started");
-        kill_process(Pid::from_child(process), signal).expect("the process is ours");
+        let process = self.process.as_ref().expect("node is running");
+        kill_process(Pid::from_child(process), signal).expect("signal the process");
     }
 
-    /// Deletes the data, as if the disk had been replaced.
+    /// Deletes the data directory, as if the disk had been replaced. The node must be stopped.
     pub fn wipe(&mut self) {
-        assert!(self.process.is_none(), "{} still runs", self.name);
-        fs::remove_dir_all(self.data_dir()).expect("the data is there");
+        assert!(self.process.is_none(), "{} is still running", self.name);
+        fs::remove_dir_all(self.data_dir()).expect("delete the data directory");
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         if self.process.is_some() {
-            // A process that was paused dies of SIGKILL all the same.
+            // SIGKILL also ends a paused process.
             self.kill();
         }
     }
 }
 
-/// The program under test: `BRISTLECONE_BIN`, or the one built beside the tests.
-pub fn program() -> PathBuf {
+/// Returns the server binary under test: `BRISTLECONE_BIN`, or else the one built alongside the tests.
+pub fn server_binary() -> PathBuf {
     if let Some(path) = std::env::var_os("BRISTLECONE_BIN") {
         return path.into();
     }
-    let test = std::env::current_exe().expect("a test is a program");
+    let test = std::env::current_exe().expect("locate the test binary");
     let built = test.parent().and_then(Path::parent).map(|dir| dir.join("bristlecone"));
     built
         .filter(|path| path.exists())
-        .expect("build the program first: scripts/cargo build --workspace --bin bristlecone")
+        .expect("build the server first: scripts/cargo build --workspace --bin bristlecone")
 }
 
-/// A port that nobody listens on. Each is given once by this process; others begin elsewhere.
+/// Returns an unused port. Successive calls return different ports, and each process starts at a different offset.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let count = PORTS.end - PORTS.start;

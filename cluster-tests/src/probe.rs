@@ -1,9 +1,10 @@
-//! How long shards do not answer, and how soon they do: one writer per shard, as fast as it is answered.
+//! Measures the unavailability and write latency of each shard, and checks that reads are never stale.
 //!
 //! # Contract
-//! A probe signals a workflow of its shard again and again; each signal is repeated, with its request id, until it
-//! is acknowledged. At the end every signal must stand in the histories once. All the while a reader asks each node,
-//! also one that hangs or is cut off, about these workflows: an answer must show all that was acknowledged before.
+//! One writer per shard signals a workflow in a loop, retrying each signal with the same request id until it is
+//! acknowledged. At the end, every signal must appear in the history exactly once. Meanwhile one reader per node,
+//! including paused and partitioned nodes, describes these workflows. Each response must reflect every signal that
+//! was acknowledged before the read began.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,42 +19,42 @@ use tonic::Code;
 
 use crate::api::Api;
 use crate::cluster::shard_of;
-use crate::load::thinning;
+use crate::load::load_divisor;
 
-/// Signals of one workflow; then the probe takes another.
+/// Signals per workflow, after which a writer starts a new one.
 const SIGNALS_MAX: u32 = 1_000;
-/// A shard that answers at least as often as this, for so long, is well.
+/// The cluster has recovered once no shard has been silent for longer than this throughout `STEADY_TIME`.
 const STEADY_GAP: Duration = Duration::from_millis(500);
 const STEADY_TIME: Duration = Duration::from_millis(600);
 const PAUSE: Duration = Duration::from_millis(10);
-/// Between two reads through one node.
+/// Delay between two reads on the same node.
 const READ_PAUSE: Duration = Duration::from_millis(50);
-/// Events of a history before its first signal.
+/// Number of history events before the first signal.
 const FIRST_EVENTS: i64 = 2;
-const ATTEMPT_TIME: Duration = Duration::from_millis(400);
-const CALL_TIME: Duration = Duration::from_secs(60);
-/// Times of answers that are kept between two looks.
-const TIMES_MAX: usize = 200_000;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(400);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of latency samples kept per shard between calls to [`Probes::take_latencies`].
+const LATENCIES_MAX: usize = 200_000;
 
-/// Probes of all shards.
+/// A writer for each shard and a reader for each node.
 #[derive(Debug)]
 pub struct Probes {
     stop: Arc<AtomicBool>,
-    gaps: BTreeMap<u64, Arc<Gap>>,
-    writers: JoinSet<Vec<Written>>,
+    monitors: BTreeMap<u64, Arc<ShardMonitor>>,
+    writers: JoinSet<Vec<SignalTarget>>,
     readers: JoinSet<u32>,
 }
 
-/// A workflow that nobody works on, and how many signals to it were acknowledged.
+/// A workflow on an unpolled task queue, with the number of its acknowledged signals.
 #[derive(Debug, Clone)]
-pub(crate) struct Written {
+pub(crate) struct SignalTarget {
     workflow_id: String,
     signals: u32,
 }
 
-impl Written {
+impl SignalTarget {
     pub async fn start(api: &Api, workflow_id: String) -> Self {
-        api.start(&workflow_id, "Probe", "nobody-polls-this", &(), &workflow_id).await.expect("it starts");
+        api.start(&workflow_id, "Probe", "unpolled", &(), &workflow_id).await.expect("start the workflow");
         Self { workflow_id, signals: 0 }
     }
 
@@ -63,20 +64,20 @@ impl Written {
 
     pub async fn signal(&mut self, api: &Api) {
         let request_id = format!("{}-{}", self.workflow_id, self.signals);
-        api.signal(&self.workflow_id, "beat", &self.signals, &request_id).await.expect("the signal arrives");
+        api.signal(&self.workflow_id, "beat", &self.signals, &request_id).await.expect("signal the workflow");
         self.signals += 1;
     }
 
-    /// Waits for the writers, and checks that every signal stands in its history, once. How many there were.
+    /// Joins the writers and checks that each signal was recorded exactly once, in order. Returns the signal count.
     pub async fn check_all(writers: JoinSet<Vec<Self>>, addresses: &[String]) -> u32 {
         let api = Api::new(addresses);
         let mut signals = 0;
-        for written in writers.join_all().await.into_iter().flatten() {
-            let events = api.history(&written.workflow_id, "").await.expect("it is there");
+        for target in writers.join_all().await.into_iter().flatten() {
+            let events = api.history(&target.workflow_id, "").await.expect("read the history");
             let found: Vec<String> = events.iter().filter_map(signal_input).collect();
-            let expected: Vec<String> = (0..written.signals).map(|n| n.to_string()).collect();
-            assert_eq!(found, expected, "signals of {}", written.workflow_id);
-            signals += written.signals;
+            let expected: Vec<String> = (0..target.signals).map(|n| n.to_string()).collect();
+            assert_eq!(found, expected, "signals of {}", target.workflow_id);
+            signals += target.signals;
         }
         assert!(signals > 0, "nothing was written");
         signals
@@ -84,155 +85,167 @@ impl Written {
 }
 
 #[derive(Debug)]
-struct Gap(Mutex<Answers>);
+struct ShardMonitor(Mutex<ResponseStats>);
 
-/// How a shard answers.
+/// Response statistics of one shard.
 #[derive(Debug)]
-struct Answers {
+struct ResponseStats {
     last: Instant,
-    /// What the last answer acknowledged.
-    written: Option<Written>,
-    /// The longest time without an answer.
+    /// The state that the latest response acknowledged.
+    target: Option<SignalTarget>,
+    /// The longest interval between two responses.
     longest: Duration,
-    /// How long each call took.
-    times: Vec<Duration>,
+    /// The latency of each call.
+    latencies: Vec<Duration>,
 }
 
-impl Gap {
+impl ShardMonitor {
     fn new() -> Self {
-        Self(Mutex::new(Answers { last: Instant::now(), written: None, longest: Duration::ZERO, times: Vec::new() }))
+        Self(Mutex::new(ResponseStats {
+            last: Instant::now(),
+            target: None,
+            longest: Duration::ZERO,
+            latencies: Vec::new(),
+        }))
     }
 
-    fn answered(&self, asked: Instant, written: &Written) {
-        let mut gap = self.0.lock().expect("no probe panics here");
+    fn record_response(&self, sent_at: Instant, target: &SignalTarget) {
+        let mut monitor = self.0.lock().expect("lock is not poisoned");
         let now = Instant::now();
-        gap.longest = gap.longest.max(now - gap.last);
-        gap.last = now;
-        gap.written = Some(written.clone());
-        if gap.times.len() < TIMES_MAX {
-            gap.times.push(now - asked);
+        monitor.longest = monitor.longest.max(now - monitor.last);
+        monitor.last = now;
+        monitor.target = Some(target.clone());
+        if monitor.latencies.len() < LATENCIES_MAX {
+            monitor.latencies.push(now - sent_at);
         }
     }
 
-    fn written(&self) -> Option<Written> {
-        self.0.lock().expect("no probe panics here").written.clone()
+    fn target(&self) -> Option<SignalTarget> {
+        self.0.lock().expect("lock is not poisoned").target.clone()
     }
 
     fn silent(&self) -> Duration {
-        self.0.lock().expect("no probe panics here").last.elapsed()
+        self.0.lock().expect("lock is not poisoned").last.elapsed()
     }
 
     fn take(&self) -> Duration {
-        let mut gap = self.0.lock().expect("no probe panics here");
-        let worst = gap.longest.max(gap.last.elapsed());
-        gap.longest = Duration::ZERO;
+        let mut monitor = self.0.lock().expect("lock is not poisoned");
+        let worst = monitor.longest.max(monitor.last.elapsed());
+        monitor.longest = Duration::ZERO;
         worst
     }
 
-    fn take_times(&self) -> Vec<Duration> {
-        std::mem::take(&mut self.0.lock().expect("no probe panics here").times)
+    fn take_latencies(&self) -> Vec<Duration> {
+        std::mem::take(&mut self.0.lock().expect("lock is not poisoned").latencies)
     }
 }
 
 impl Probes {
-    /// Starts a probe of each shard. `name` must be new to the cluster.
+    /// Starts the writers and readers. `name` goes into workflow ids and must be unique within the cluster.
     pub async fn start(name: &str, addresses: &[String], status: &ClusterStatusResponse) -> Self {
-        let api = Api::new(addresses).with_times(ATTEMPT_TIME, CALL_TIME);
+        let api = Api::new(addresses).with_timeouts(ATTEMPT_TIMEOUT, CALL_TIMEOUT);
         let namespace = api.namespace_id().await.expect("the namespace exists");
         let stop = Arc::new(AtomicBool::new(false));
-        let mut probes =
-            Self { stop: Arc::clone(&stop), gaps: BTreeMap::new(), writers: JoinSet::new(), readers: JoinSet::new() };
+        let mut probes = Self {
+            stop: Arc::clone(&stop),
+            monitors: BTreeMap::new(),
+            writers: JoinSet::new(),
+            readers: JoinSet::new(),
+        };
         for shard in &status.shards {
             let group = shard.group_id;
-            let gap = Arc::new(Gap::new());
-            probes.gaps.insert(group, Arc::clone(&gap));
+            let monitor = Arc::new(ShardMonitor::new());
+            probes.monitors.insert(group, Arc::clone(&monitor));
             let (name, status, namespace) = (name.to_string(), status.clone(), namespace.clone());
             let ids = (0u64..).map(move |n| format!("probe-{name}-{n}"));
             let ids = ids.filter(move |id| shard_of(&status, &namespace, id) == group);
-            probes.writers.spawn(probe(api.clone(), ids, gap, Arc::clone(&stop)));
+            probes.writers.spawn(probe(api.clone(), ids, monitor, Arc::clone(&stop)));
         }
         for address in addresses {
-            let node = Api::once(address).with_times(ATTEMPT_TIME, Duration::ZERO);
-            probes.readers.spawn(read(node, probes.gaps.values().cloned().collect(), Arc::clone(&stop)));
+            let node = Api::once(address).with_timeouts(ATTEMPT_TIMEOUT, Duration::ZERO);
+            probes.readers.spawn(read(node, probes.monitors.values().cloned().collect(), Arc::clone(&stop)));
         }
         probes
     }
 
-    /// The longest time without an answer since this was last asked, by shard.
+    /// Returns each shard's longest interval without a response since the previous call, keyed by group id.
     pub fn take(&self) -> BTreeMap<u64, Duration> {
-        self.gaps.iter().map(|(group, gap)| (*group, gap.take())).collect()
+        self.monitors.iter().map(|(group, monitor)| (*group, monitor.take())).collect()
     }
 
-    /// How long the calls took that were answered since this was last asked, the shortest first.
-    pub fn take_times(&self) -> Vec<Duration> {
-        let mut times: Vec<Duration> = self.gaps.values().flat_map(|gap| gap.take_times()).collect();
-        times.sort();
-        times
+    /// Returns the write latencies recorded since the previous call, in ascending order.
+    pub fn take_latencies(&self) -> Vec<Duration> {
+        let mut latencies: Vec<Duration> =
+            self.monitors.values().flat_map(|monitor| monitor.take_latencies()).collect();
+        latencies.sort();
+        latencies
     }
 
-    /// Waits until every shard has answered steadily for a while: the cluster is well again.
-    pub async fn wait_answering(&self, time: Duration) {
+    /// Waits until every shard responds steadily. Panics if that takes longer than `time`.
+    pub async fn wait_until_responsive(&self, time: Duration) {
         let end = Instant::now() + time;
         let mut steady_since = Instant::now();
         while steady_since.elapsed() < STEADY_TIME {
-            if self.gaps.values().any(|gap| gap.silent() > STEADY_GAP) {
+            if self.monitors.values().any(|monitor| monitor.silent() > STEADY_GAP) {
                 steady_since = Instant::now();
             }
-            assert!(Instant::now() < end, "some shard does not answer");
+            assert!(Instant::now() < end, "a shard is not responding");
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Stops, and checks that every signal that was acknowledged stands in its history, once. How many there were, and how
-    /// many reads.
+    /// Stops the probes and checks that each acknowledged signal was recorded exactly once. Returns the number of
+    /// signals and the number of successful reads.
     pub async fn finish(self, addresses: &[String]) -> (u32, u32) {
         self.stop.store(true, Ordering::Relaxed);
         let reads = self.readers.join_all().await.into_iter().sum();
-        (Written::check_all(self.writers, addresses).await, reads)
+        (SignalTarget::check_all(self.writers, addresses).await, reads)
     }
 }
 
-async fn probe(api: Api, ids: impl Iterator<Item = String>, gap: Arc<Gap>, stop: Arc<AtomicBool>) -> Vec<Written> {
+async fn probe(
+    api: Api,
+    ids: impl Iterator<Item = String>,
+    monitor: Arc<ShardMonitor>,
+    stop: Arc<AtomicBool>,
+) -> Vec<SignalTarget> {
     let mut all = Vec::new();
     for workflow_id in ids {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let asked = Instant::now();
-        let mut written = Written::start(&api, workflow_id).await;
-        gap.answered(asked, &written);
-        while !written.is_full() && !stop.load(Ordering::Relaxed) {
-            let asked = Instant::now();
-            written.signal(&api).await;
-            gap.answered(asked, &written);
-            tokio::time::sleep(PAUSE * thinning()).await;
+        let sent_at = Instant::now();
+        let mut target = SignalTarget::start(&api, workflow_id).await;
+        monitor.record_response(sent_at, &target);
+        while !target.is_full() && !stop.load(Ordering::Relaxed) {
+            let sent_at = Instant::now();
+            target.signal(&api).await;
+            monitor.record_response(sent_at, &target);
+            tokio::time::sleep(PAUSE * load_divisor()).await;
         }
-        all.push(written);
+        all.push(target);
     }
     all
 }
 
-/// Asks one node about each shard in turn; how often it answered.
-async fn read(node: Api, gaps: Vec<Arc<Gap>>, stop: Arc<AtomicBool>) -> u32 {
-    let mut answered = 0;
-    for gap in gaps.iter().cycle() {
+/// Reads each shard's workflow in turn through one node, panicking on a stale read. Returns the number of responses.
+async fn read(node: Api, monitors: Vec<Arc<ShardMonitor>>, stop: Arc<AtomicBool>) -> u32 {
+    let mut responses = 0;
+    for monitor in monitors.iter().cycle() {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        tokio::time::sleep(READ_PAUSE * thinning()).await;
-        let Some(written) = gap.written() else { continue };
-        match node.describe(&written.workflow_id).await {
-            Ok(told) => {
-                assert!(
-                    told.history_length >= FIRST_EVENTS + i64::from(written.signals),
-                    "stale: {written:?}, {told:?}"
-                );
-                answered += 1;
+        tokio::time::sleep(READ_PAUSE * load_divisor()).await;
+        let Some(target) = monitor.target() else { continue };
+        match node.describe(&target.workflow_id).await {
+            Ok(info) => {
+                assert!(info.history_length >= FIRST_EVENTS + i64::from(target.signals), "stale: {target:?}, {info:?}");
+                responses += 1;
             }
-            Err(status) => assert_ne!(status.code(), Code::NotFound, "stale: {written:?}, {status}"),
+            Err(status) => assert_ne!(status.code(), Code::NotFound, "stale: {target:?}, {status}"),
         }
     }
-    answered
+    responses
 }
 
 fn signal_input(event: &bristlecone_proto::temporal::api::history::v1::HistoryEvent) -> Option<String> {

@@ -1,4 +1,4 @@
-//! A gRPC codec for requests that are encoded already, so that a test can send what no generated type would produce.
+//! A gRPC codec for pre-encoded messages, so that tests can send bytes that no generated type would produce.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::Status;

@@ -1,9 +1,9 @@
-//! Stands between clients and workers on one side and a node on the other, and does to requests what happens to them
-//! on their way: each arrives several times, in another order and through several nodes, or long after it was sent.
+//! A gRPC proxy in front of the cluster that duplicates, reorders and delays requests.
 //!
 //! # Contract
-//! A request that reached the relay is delivered, whatever becomes of whoever sent it. Of the answers to its copies
-//! the first that is no refusal goes back. Polls go once: a task that a copy of a poll took would reach nobody.
+//! Every request that reaches the relay is delivered, even if its caller has gone away. The caller receives the first
+//! successful response to any copy, or else the last failure. Polls are never duplicated, because a task handed to
+//! the duplicate would not reach a worker.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,17 +28,18 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::wait::pass;
+use crate::wait::sleep_for;
 
-/// Copies of a request beside the first, at most.
+/// Maximum number of duplicates per request.
 const COPIES_MAX: u64 = 2;
 const GRPC_STATUS: &str = "grpc-status";
-/// How long after the first a copy leaves, at most: longer than the next request of its sender takes.
-const COPY_LATE_MS: u64 = 120;
+/// Maximum delay of a duplicate. Long enough for the caller's next request to overtake it.
+const COPY_DELAY_MS_MAX: u64 = 120;
 
-/// A relay to a node.
+/// A running proxy. Stops on drop.
 #[derive(Debug)]
 pub struct Relay {
+    /// The address for clients and workers to connect to.
     pub address: String,
     state: Arc<State>,
     server: JoinHandle<()>,
@@ -46,47 +47,49 @@ pub struct Relay {
 
 #[derive(Debug)]
 struct State {
-    repeats: bool,
+    duplicate: bool,
     held: watch::Sender<bool>,
     copies: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl Relay {
-    /// Requests go to the first of these nodes, and copies of them, if it `repeats`, to the others.
-    pub async fn start(nodes: &[String], repeats: bool) -> Self {
+    /// Starts a proxy that forwards to the first of `nodes`. If `duplicate` is set, it also sends duplicates of mutating
+    /// requests to the following nodes.
+    pub async fn start(nodes: &[String], duplicate: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("bound").to_string();
-        let connect =
-            |node: &String| Endpoint::from_shared(format!("http://{node}")).expect("an address").connect_lazy();
+        let address = listener.local_addr().expect("listener is bound").to_string();
+        let connect = |node: &String| {
+            Endpoint::from_shared(format!("http://{node}")).expect("address is host:port").connect_lazy()
+        };
         let held = watch::Sender::new(false);
-        let state = Arc::new(State { repeats, held, copies: AtomicU64::new(0), refused: AtomicU64::new(0) });
-        let door = Door { nodes: nodes.iter().map(connect).collect(), state: Arc::clone(&state) };
+        let state = Arc::new(State { duplicate, held, copies: AtomicU64::new(0), rejected: AtomicU64::new(0) });
+        let proxy = Proxy { nodes: nodes.iter().map(connect).collect(), state: Arc::clone(&state) };
         let server = tokio::spawn(async move {
-            let served = Server::builder().add_service(door).serve_with_incoming(TcpIncoming::from(listener));
-            served.await.expect("the relay serves");
+            let served = Server::builder().add_service(proxy).serve_with_incoming(TcpIncoming::from(listener));
+            served.await.expect("run the relay");
         });
         Self { address, state, server }
     }
 
-    /// Nothing passes any more, in neither direction, as when those behind it hang.
+    /// Holds back all requests and responses, as if the callers had frozen.
     pub fn hold(&self) {
         self.state.held.send_replace(true);
     }
 
-    /// All that was held goes on.
+    /// Delivers everything that was held back and resumes forwarding.
     pub fn release(&self) {
         self.state.held.send_replace(false);
     }
 
-    /// Copies that were delivered.
+    /// Returns the number of duplicates sent.
     pub fn copies(&self) -> u64 {
         self.state.copies.load(Ordering::Relaxed)
     }
 
-    /// Completions of tasks that were refused because the task was somebody else's by then, or done.
-    pub fn refused(&self) -> u64 {
-        self.state.refused.load(Ordering::Relaxed)
+    /// Returns the number of task completions rejected with `NotFound` because the task was reassigned or finished.
+    pub fn rejected_completions(&self) -> u64 {
+        self.state.rejected.load(Ordering::Relaxed)
     }
 }
 
@@ -97,16 +100,16 @@ impl Drop for Relay {
 }
 
 #[derive(Debug, Clone)]
-struct Door {
+struct Proxy {
     nodes: Vec<Channel>,
     state: Arc<State>,
 }
 
-impl NamedService for Door {
+impl NamedService for Proxy {
     const NAME: &'static str = "temporal.api.workflowservice.v1.WorkflowService";
 }
 
-impl tower::Service<Request<Body>> for Door {
+impl tower::Service<Request<Body>> for Proxy {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -116,49 +119,50 @@ impl tower::Service<Request<Body>> for Door {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let door = self.clone();
-        async move { Ok(door.pass(request).await.unwrap_or_else(Status::into_http)) }.boxed()
+        let proxy = self.clone();
+        async move { Ok(proxy.forward(request).await.unwrap_or_else(Status::into_http)) }.boxed()
     }
 }
 
-impl Door {
-    async fn pass(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+impl Proxy {
+    async fn forward(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let rpc = parts.uri.path().rsplit('/').next().unwrap_or_default().to_string();
-        let further = if self.state.repeats && changes(&rpc) { rand::rng().random_range(1..=COPIES_MAX) } else { 0 };
-        let copies: FuturesUnordered<_> = (0..=further)
+        let extra =
+            if self.state.duplicate && is_mutating(&rpc) { rand::rng().random_range(1..=COPIES_MAX) } else { 0 };
+        let copies: FuturesUnordered<_> = (0..=extra)
             .zip(self.nodes.iter().cycle())
             .map(|(copy, node)| {
-                let late = if copy == 0 { 0 } else { rand::rng().random_range(0..=COPY_LATE_MS) };
+                let late = if copy == 0 { 0 } else { rand::rng().random_range(0..=COPY_DELAY_MS_MAX) };
                 let sent = deliver(Arc::clone(&self.state), node.clone(), parts.clone(), body.clone(), late);
-                // A task of its own: it goes on when nobody waits for it any more.
+                // Spawned, so that delivery continues if the caller goes away.
                 tokio::spawn(sent)
             })
             .collect();
-        self.state.copies.fetch_add(further, Ordering::Relaxed);
-        let answer = first_good(copies).await?;
-        if rpc.starts_with("Respond") && answer.code == Code::NotFound {
-            self.state.refused.fetch_add(1, Ordering::Relaxed);
+        self.state.copies.fetch_add(extra, Ordering::Relaxed);
+        let response = first_success(copies).await?;
+        if rpc.starts_with("Respond") && response.code == Code::NotFound {
+            self.state.rejected.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(answer.into_http())
+        Ok(response.into_http())
     }
 }
 
-/// Whether a request changes anything when it is taken.
-fn changes(rpc: &str) -> bool {
+/// Returns whether an RPC changes state and is not a poll.
+fn is_mutating(rpc: &str) -> bool {
     !["Poll", "Get", "Describe", "List", "Count"].iter().any(|reads| rpc.starts_with(reads))
 }
 
-/// An answer that has come as a whole.
-struct Answer {
+/// A fully buffered response.
+struct BufferedResponse {
     code: Code,
     parts: http::response::Parts,
     body: Bytes,
     trailers: Option<HeaderMap>,
 }
 
-impl Answer {
+impl BufferedResponse {
     fn into_http(self) -> Response<Body> {
         let trailers = self.trailers.map(Ok);
         Response::from_parts(self.parts, Body::new(Full::new(self.body).with_trailers(async move { trailers })))
@@ -171,11 +175,11 @@ async fn deliver(
     parts: http::request::Parts,
     body: Bytes,
     late_ms: u64,
-) -> Result<Answer, Status> {
+) -> Result<BufferedResponse, Status> {
     let mut held = state.held.subscribe();
-    let gone = |_| Status::unavailable("the relay is gone");
+    let gone = |_| Status::unavailable("the relay has stopped");
     held.wait_for(|held| !*held).await.map_err(gone)?;
-    pass(Duration::from_millis(late_ms)).await;
+    sleep_for(Duration::from_millis(late_ms)).await;
     let request = Request::from_parts(parts, Body::new(Full::new(body)));
     let response = node.oneshot(request).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let (parts, body) = response.into_parts();
@@ -185,17 +189,19 @@ async fn deliver(
     let status = status.or_else(|| parts.headers.get(GRPC_STATUS));
     let code = status.map_or(Code::Unknown, |status| Code::from_bytes(status.as_bytes()));
     held.wait_for(|held| !*held).await.map_err(gone)?;
-    Ok(Answer { code, parts, body: body.to_bytes(), trailers })
+    Ok(BufferedResponse { code, parts, body: body.to_bytes(), trailers })
 }
 
-async fn first_good(mut copies: FuturesUnordered<JoinHandle<Result<Answer, Status>>>) -> Result<Answer, Status> {
-    let mut last = Err(Status::unavailable("no answer"));
+async fn first_success(
+    mut copies: FuturesUnordered<JoinHandle<Result<BufferedResponse, Status>>>,
+) -> Result<BufferedResponse, Status> {
+    let mut last = Err(Status::unavailable("no response"));
     while let Some(copy) = copies.next().await {
-        let answer = copy.unwrap_or_else(|_| Err(Status::unavailable("the relay is gone")));
-        if answer.as_ref().is_ok_and(|answer| answer.code == Code::Ok) {
-            return answer;
+        let response = copy.unwrap_or_else(|_| Err(Status::unavailable("the relay has stopped")));
+        if response.as_ref().is_ok_and(|response| response.code == Code::Ok) {
+            return response;
         }
-        last = answer;
+        last = response;
     }
     last
 }

@@ -1,4 +1,4 @@
-//! Comparing the replicas of each shard: first the entries that they applied, then the rows on their disks.
+//! Checks that the replicas of each shard agree, first on their applied entries and then on their stored rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,21 +7,22 @@ use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_storage::state::{RocksOptions, RocksStore, keys, state_hash};
 use futures::future::join_all;
 
-use crate::cluster::HEAL_TIME;
+use crate::cluster::RECOVERY_TIMEOUT;
 use crate::wait::until;
 use crate::{Cluster, Node};
 
-/// A timer that fires while the nodes stop can reach some disks only. A real difference stays through every attempt.
+/// A timer that fires during shutdown may reach only some replicas. A real divergence persists across attempts.
 const ATTEMPTS: usize = 4;
 
 impl Cluster {
     /// Checks that all replicas of each shard applied the same entries and store the same rows. Stops the nodes.
     ///
     /// # Panics
-    /// The replicas differ, or a node does not stop cleanly.
+    /// Panics if the replicas differ or a node does not stop cleanly.
     pub async fn assert_equal_replicas(&mut self) {
         for attempt in 1.. {
-            let status = until("replicas with equal entries", HEAL_TIME, || self.status_if_entries_equal()).await;
+            let status =
+                until("replicas with equal entries", RECOVERY_TIMEOUT, || self.status_if_entries_equal()).await;
             for exit in join_all(self.running_nodes().map(Node::stop)).await {
                 assert!(exit.success(), "a node stopped with {exit}");
             }
@@ -48,15 +49,16 @@ impl Cluster {
         Ok(status)
     }
 
-    /// By shard and node id. The nodes must be stopped.
+    /// Returns the hash of each replica's rows, keyed by group id and node id. The nodes must be stopped.
     fn row_hashes(&mut self, status: &ClusterStatusResponse) -> BTreeMap<u64, BTreeMap<u64, u64>> {
         let mut hashes = BTreeMap::<u64, BTreeMap<u64, u64>>::new();
         for number in self.numbers() {
-            let id = self.id_at(status, number);
+            let id = self.id_in_status(status, number);
             let state = self.node(number).data_dir().join("state");
             let store = RocksStore::open(&state, RocksOptions::small()).expect("the store of a stopped node opens");
             for shard in status.shards.iter().filter(|shard| shard.replicas.contains(&id)) {
-                let [first, end] = [shard.first_slot, shard.end_slot].map(|slot| u16::try_from(slot).expect("a slot"));
+                let [first, end] =
+                    [shard.first_slot, shard.end_slot].map(|slot| u16::try_from(slot).expect("slot fits in u16"));
                 let hash = state_hash(&store, &keys::slot_range(first, end)).expect("the rows are readable");
                 hashes.entry(shard.group_id).or_default().insert(id, hash);
             }

@@ -1,13 +1,13 @@
-//! The metrics port of a node on this machine: probes and metrics.
+//! A minimal HTTP client for a local node's metrics and health endpoints.
 
 use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The body of a successful GET.
+/// Sends a GET request and returns the response body.
 ///
 /// # Errors
-/// The port does not respond, or the status is not 200.
+/// Fails if the connection fails or the status is not 200.
 pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
@@ -18,7 +18,7 @@ pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
     Ok(body.to_owned())
 }
 
-/// The value of a series, given with its labels.
+/// Returns the value of the series `name`, which includes its labels, or `None` if it cannot be read.
 pub async fn metric(port: u16, name: &str) -> Option<f64> {
     get(port, "/metrics").await.ok()?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }

@@ -1,4 +1,4 @@
-//! Waiting for conditions, with a bound.
+//! Waits for conditions, with a timeout.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Tries until it succeeds, and returns the value.
+/// Retries `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// It has not within `time`: with the last error.
+/// Panics with the last error if no attempt succeeds within `time`.
 pub async fn until<T, E, F, W>(what: &str, time: Duration, mut attempt: F) -> T
 where
     E: Debug,
@@ -24,23 +24,23 @@ where
             Ok(value) => return value,
             Err(error) => error,
         };
-        assert!(Instant::now() < end, "{what} has not come about within {time:?}: {error:?}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        assert!(Instant::now() < end, "timed out after {time:?} waiting for {what}: {error:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The outcome of something that must end within `time`.
+/// Awaits `work` and returns its output.
 ///
 /// # Panics
-/// It does not.
+/// Panics if it takes longer than `time`.
 pub async fn within<T>(what: &str, time: Duration, work: impl Future<Output = T>) -> T {
     match tokio::time::timeout(time, work).await {
         Ok(outcome) => outcome,
-        Err(_) => panic!("{what} has not ended within {time:?}"),
+        Err(_) => panic!("{what} did not finish within {time:?}"),
     }
 }
 
-/// Lets time go by because a fault has to last that long.
-pub async fn pass(time: Duration) {
+/// Sleeps for a fixed time, such as the duration of a fault. Use [`until`] to wait for a condition.
+pub async fn sleep_for(time: Duration) {
     tokio::time::sleep(time).await;
 }

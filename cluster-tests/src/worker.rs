@@ -1,4 +1,4 @@
-//! Workers and clients of the Rust SDK, and workers of the Python SDK, as they are published.
+//! Runs workers and clients of the published Rust SDK, and workers of the published Python SDK.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 use crate::wait::{until, within};
 use crate::work;
 
-const READY_TIME: Duration = Duration::from_secs(30);
-const STOP_TIME: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that talks to one node.
+/// Connects an SDK client to one node, retrying for up to 30 seconds.
 pub async fn client(address: &str) -> Client {
-    until("a client", READY_TIME, || try_client(address)).await
+    until("a client connection", START_TIMEOUT, || try_client(address)).await
 }
 
 async fn try_client(address: &str) -> anyhow::Result<Client> {
@@ -28,7 +28,7 @@ async fn try_client(address: &str) -> anyhow::Result<Client> {
     Ok(Client::new(Connection::connect(options).await?, ClientOptions::new("default").build())?)
 }
 
-/// A worker on a thread of its own, with all workflows and activities of `work`.
+/// A Rust SDK worker on a dedicated thread, with all workflows and activities of [`work`] registered.
 #[derive(Debug)]
 pub struct Worker {
     stop: Option<oneshot::Sender<()>>,
@@ -36,50 +36,50 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts a worker that talks to one node, and waits until it has connected.
+    /// Starts a worker for one node and waits until it has connected.
     pub async fn start(address: &str, queue: &str) -> Self {
         Self::with(address, queue, 1_000).await
     }
 
-    /// The same with a cache of that many workflows.
+    /// Like [`Worker::start`], but caches at most `cached` workflows.
     pub async fn with(address: &str, queue: &str, cached: usize) -> Self {
         let (stop, stopped) = oneshot::channel();
         let (ready, started) = oneshot::channel();
         let (address, queue) = (address.to_string(), queue.to_string());
         let thread = std::thread::spawn(move || run(&address, &queue, cached, ready, stopped));
         let worker = Self { stop: Some(stop), thread: Some(thread) };
-        within("the worker's start", READY_TIME, started).await.expect("the worker starts");
+        within("worker startup", START_TIMEOUT, started).await.expect("the worker starts");
         worker
     }
 
-    /// Stops it in order: it finishes what it does.
+    /// Shuts the worker down gracefully, letting its current tasks finish.
     pub async fn stop(mut self) {
         drop(self.stop.take());
-        let thread = self.thread.take().expect("it is stopped once");
+        let thread = self.thread.take().expect("worker is running");
         let ended = tokio::task::spawn_blocking(move || thread.join());
-        let outcome = within("the worker's end", STOP_TIME, ended).await.expect("joined");
-        outcome.expect("the worker does not panic").expect("the worker ends well");
+        let outcome = within("worker shutdown", STOP_TIMEOUT, ended).await.expect("join the worker thread");
+        outcome.expect("the worker does not panic").expect("the worker exits without error");
     }
 }
 
-/// A process with a worker of the Python SDK, for the workflow `Doubles`. It ends when this is dropped.
+/// A Python SDK worker process that runs the `Doubles` workflow. Killed on drop.
 #[derive(Debug)]
 pub struct PythonWorker(Child);
 
 impl PythonWorker {
-    /// Starts one that talks to one node; `None` unless `BRISTLECONE_PYTHON` names an interpreter that has the SDK.
+    /// Starts a worker for one node. Returns `None` unless `BRISTLECONE_PYTHON` names an interpreter with the SDK.
     pub fn start(address: &str, queue: &str, log: &Path) -> Option<Self> {
         let mut command = Command::new(std::env::var_os("BRISTLECONE_PYTHON")?);
         command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/load_worker.py"), address, queue]);
-        let log = File::create(log).expect("temporary files can be written");
-        command.stdin(Stdio::piped()).stdout(log.try_clone().expect("it is open")).stderr(log);
-        Some(Self(command.spawn().expect("the interpreter is there")))
+        let log = File::create(log).expect("write to the temporary directory");
+        command.stdin(Stdio::piped()).stdout(log.try_clone().expect("clone the log handle")).stderr(log);
+        Some(Self(command.spawn().expect("start Python")))
     }
 }
 
 impl Drop for PythonWorker {
     fn drop(&mut self) {
-        // It may have ended by itself: then its workflows were found stuck.
+        // It may have exited already, in which case the load reports its workflows as stuck.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -96,14 +96,15 @@ fn run(
     tokio.block_on(async {
         let runtime = Runtime::from_current_tokio(Default::default())?;
         let options = work::options(queue, cached)?;
-        let mut worker = SdkWorker::new(&runtime, client(address).await, options).context("no worker")?;
+        let mut worker =
+            SdkWorker::new(&runtime, client(address).await, options).context("cannot create the worker")?;
         let shut_down = worker.shutdown_handle();
         tokio::spawn(async move {
-            // A worker that is dropped goes as well.
+            // Also resolves when the `Worker` is dropped.
             drop(stopped.await);
             shut_down();
         });
-        // Whoever waits for it may have given up.
+        // The caller may have timed out.
         let _ = ready.send(());
         Ok(worker.run().await?)
     })

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, check_history};
 use bristlecone_cluster_tests::work::{
-    AwaitsOutside, CancelsActivity, CancelsOther, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox, Leaves,
-    LocalActivities, Parent, Retries, Sleeper, Timeouts, Timers, WAITING, last_end,
+    AwaitsAsyncCompletion, CancelsActivity, CancelsOther, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox,
+    LeavesChildren, LocalActivities, Parent, Retries, Sleeper, Timeouts, Timers, WAITING, hang_outcome,
 };
 use bristlecone_cluster_tests::worker::{Worker, client};
 use bristlecone_cluster_tests::{Cluster, until, within};
@@ -87,10 +87,10 @@ async fn activities() {
     for waits in [false, true] {
         let id = format!("cancels-{waits}");
         assert_eq!(stage.run(CancelsActivity::run, waits, &id).await.expect("done"), "cancelled");
-        until("the activity's end", TIME, || async { last_end(&id).ok_or("it has not heard of it") }).await;
+        until("the activity's end", TIME, || async { hang_outcome(&id).ok_or("it has not heard of it") }).await;
     }
 
-    let handle = stage.start(AwaitsOutside::run, "outside".to_string(), "awaits").await;
+    let handle = stage.start(AwaitsAsyncCompletion::run, "outside".to_string(), "awaits").await;
     until("the activity's start", TIME, || async {
         WAITING.lock().expect("unpoisoned").iter().any(|id| id == "outside").then_some(()).ok_or("not started")
     })
@@ -153,7 +153,7 @@ async fn children_and_other_workflows() {
     let said = stage.run(Parent::run, "p".to_string(), "p").await.expect("done");
     assert_eq!(said, ["Hello, child!", "one done", "cancelled", "child fails", "not found"]);
 
-    stage.run(Leaves::run, "l".to_string(), "l").await.expect("done");
+    stage.run(LeavesChildren::run, "l".to_string(), "l").await.expect("done");
     for (child, expected) in [("l-terminate", "Terminated"), ("l-cancel", "Canceled"), ("l-abandon", "Running")] {
         wait_status(&stage.cluster, child, expected).await;
     }

@@ -70,7 +70,7 @@ class Timeouts:
             caught(activities.hang, False, start_to_close_timeout=SHORT, retry_policy=NO_RETRY),
             caught(activities.hang, False, schedule_to_close_timeout=SHORT),
             caught(
-                activities.greet, "nobody", task_queue="nobody-polls", schedule_to_start_timeout=SHORT, schedule_to_close_timeout=LONG
+                activities.greet, "nobody", task_queue="unpolled", schedule_to_start_timeout=SHORT, schedule_to_close_timeout=LONG
             ),
             caught(
                 activities.hang, False, start_to_close_timeout=LONG, heartbeat_timeout=SHORT, retry_policy=NO_RETRY

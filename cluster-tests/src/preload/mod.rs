@@ -1,4 +1,4 @@
-//! Calls of the system that go wrong on order: a library that is loaded before a node's program, and a file that steers it.
+//! Injects faults into a node's libc calls through `LD_PRELOAD`. The test controls each library through a file.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
@@ -8,94 +8,97 @@ use std::time::Duration;
 
 use crate::node::Node;
 
-/// The wall clock of one node.
+/// Skews one node's wall clock.
 #[derive(Debug)]
-pub struct Skew(File);
+pub struct ClockSkew(File);
 
-impl Skew {
-    /// From the node's next start on. The clock is right until it is told otherwise.
+impl ClockSkew {
+    /// Takes effect on the node's next start. The initial offset is zero.
     pub fn install(node: &mut Node) -> Self {
         let path = preload(node, include_str!("skew.c"), "SKEW_FILE");
-        let skew = Self(File::create(path).expect("temporary files can be written"));
+        let skew = Self(File::create(path).expect("write to the temporary directory"));
         skew.set(0);
         skew
     }
 
-    /// From now on the clock is so many seconds ahead.
+    /// Sets the offset from the real time. Positive values put the clock ahead.
     pub fn set(&self, seconds: i64) {
         let nanos = seconds * 1_000_000_000;
-        self.0.write_all_at(&nanos.to_ne_bytes(), 0).expect("a file of ours");
+        self.0.write_all_at(&nanos.to_ne_bytes(), 0).expect("write the control file");
     }
 }
 
-/// The syncs of one node.
+/// Makes one node's `fdatasync` calls fail.
 #[derive(Debug)]
 pub struct SyncFault(PathBuf);
 
 impl SyncFault {
-    /// What stands in the node's log when it has synced a file again whose sync failed.
+    /// Text that appears in the node's log if it syncs a file again after a failed sync.
     pub const RETRIED: &str = "synced again after a failure";
 
-    /// From the node's next start on.
+    /// Takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("sync.c"), "SYNC_FAULT"))
     }
 
-    /// The next sync of a file whose path contains `part` fails with EIO.
+    /// Makes the next sync of a file whose path contains `part` fail with EIO.
     pub fn fail_next(&self, part: &str) {
-        symlink(part, &self.0).expect("the last one has failed");
+        symlink(part, &self.0).expect("no sync failure is pending");
     }
 
-    /// Whether that sync is still to come.
+    /// Returns whether the requested failure has yet to occur.
     pub fn is_pending(&self) -> bool {
         self.0.is_symlink()
     }
 }
 
-/// The writes of one node to its log.
+/// Tears one node's writes to its Raft log.
 #[derive(Debug)]
 pub struct TornWrite(PathBuf);
 
 impl TornWrite {
-    /// Which sectors of a write can be lost.
+    /// The parts of a write that can be dropped.
     pub const PARTS: [&str; 3] = ["first", "middle", "last"];
 
-    /// From the node's next start on.
+    /// Takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("tear.c"), "TORN_WRITE"))
     }
 
-    /// The next batch of several sectors loses this one of [`TornWrite::PARTS`], and the process dies before its sync.
+    /// Drops `part` (one of [`TornWrite::PARTS`]) of the next multi-sector write, and kills the process before it syncs.
     pub fn tear_next(&self, part: &str) {
-        symlink(part, &self.0).expect("the last one was torn");
+        symlink(part, &self.0).expect("no torn write is pending");
     }
 }
 
-/// The name lookups of one node.
+/// Overrides one node's DNS lookups.
 #[derive(Debug)]
-pub struct Names(PathBuf);
+pub struct FakeDns(PathBuf);
 
-impl Names {
-    /// From the node's next start on.
+impl FakeDns {
+    /// Takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("names.c"), "NAMES_FILE"))
     }
 
-    /// From now on a lookup of each of these names takes so long, and gives this IP address or fails.
+    /// Sets the latency and result of the lookup of each name. An address of `None` makes the lookup fail.
     pub fn set(&self, names: &[(&str, Duration, Option<&str>)]) {
         let lines = names.iter().map(|(name, time, ip)| format!("{name} {} {}\n", time.as_millis(), ip.unwrap_or("-")));
         let new = self.0.with_extension("new");
-        fs::write(&new, lines.collect::<String>()).and_then(|()| fs::rename(new, &self.0)).expect("a file of ours");
+        fs::write(&new, lines.collect::<String>())
+            .and_then(|()| fs::rename(new, &self.0))
+            .expect("write the control file");
     }
 }
 
-/// Builds a library for a node, which has one at a time. Returns the path that the library finds in `variable`.
+/// Compiles `code` and preloads it into `node`, replacing any earlier library. Returns the path of the control file,
+/// which the library reads from the environment variable `variable`.
 fn preload(node: &mut Node, code: &str, variable: &str) -> PathBuf {
-    let [source, library, order] = ["preload.c", "preload.so", "order"].map(|name| node.dir.join(name));
-    fs::create_dir_all(&node.dir).and_then(|()| fs::write(&source, code)).expect("temporary files can be written");
+    let [source, library, control] = ["preload.c", "preload.so", "order"].map(|name| node.dir.join(name));
+    fs::create_dir_all(&node.dir).and_then(|()| fs::write(&source, code)).expect("write to the temporary directory");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&source).output();
-    let built = built.expect("cc is there: the program was linked with it");
+    let built = built.expect("run cc");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    node.environment = vec![("LD_PRELOAD".to_string(), library), (variable.to_string(), order.clone())];
-    order
+    node.environment = vec![("LD_PRELOAD".to_string(), library), (variable.to_string(), control.clone())];
+    control
 }

@@ -1,7 +1,7 @@
 /*
- * getaddrinfo(3) with a name server that is slow or fails, for a program that is started with this in LD_PRELOAD. The
- * file that NAMES_FILE names has a line "NAME MILLISECONDS ADDRESS" for each name: its lookup takes that long, and
- * fails if ADDRESS is "-". All other names are the system's.
+ * LD_PRELOAD replacement for getaddrinfo(3) that simulates a slow or failing name server. The file named by NAMES_FILE
+ * has one line "NAME MILLISECONDS ADDRESS" per name. The lookup takes that long, and fails if ADDRESS is "-". Other
+ * names are resolved normally.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,7 +1,6 @@
 /*
- * clock_gettime(2) with a wall clock that is off, for a program that is started with this in LD_PRELOAD: by as many
- * nanoseconds as stand in the first eight bytes of the file that SKEW_FILE names, from one moment to the next. All
- * other clocks are the system's.
+ * LD_PRELOAD replacement for clock_gettime(2) that skews the wall clock. The first eight bytes of the file named by
+ * SKEW_FILE hold the offset in nanoseconds, and changes take effect immediately. Other clocks are unaffected.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>

@@ -1,7 +1,7 @@
 /*
- * fdatasync(2) that fails once, for a program that is started with this in LD_PRELOAD: as soon as there is a symbolic
- * link at the path that SYNC_FAULT names, for the next file whose path contains the link's target. The link is removed
- * then. A later sync of the same file succeeds, as on Linux, which has forgotten the error; it is told on standard error.
+ * LD_PRELOAD replacement for fdatasync(2) that fails on request. Creating a symbolic link at the path in SYNC_FAULT
+ * makes the next sync of a file whose path contains the link's target fail, which removes the link. A later sync of
+ * the same file succeeds, as it would on Linux, and is reported on standard error.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -24,7 +24,7 @@ int fdatasync(int file) {
   if (strcmp(path, failed) == 0) {
     fprintf(stderr, "synced again after a failure: %s\n", path);
   }
-  /* Of several threads one removes the link. */
+  /* Only one thread can unlink the link, so only one sync fails. */
   if (readlink(order, part, sizeof part - 1) > 0 && strstr(path, part) && unlink(order) == 0) {
     failed = strdup(path);
     errno = EIO;

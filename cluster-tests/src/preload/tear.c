@@ -1,7 +1,7 @@
 /*
- * pwrite(2) that is torn once, for a program that is started with this in LD_PRELOAD: as soon as there is a symbolic
- * link at the path that TORN_WRITE names, the next write of several sectors to a log segment stores only some of them,
- * and the process dies, as in a power cut. The link's target says which sectors are lost: "first", "middle" or "last".
+ * LD_PRELOAD replacement for pwrite(2) that simulates a torn write. Creating a symbolic link at the path in TORN_WRITE
+ * makes the next write of three or more sectors to a log segment store only some of them and kill the process. The
+ * link's target selects the sectors to drop: "first", "middle" or "last".
  */
 #define _GNU_SOURCE
 #include <limits.h>

@@ -1,4 +1,4 @@
-//! Activities whose behaviour their input decides.
+//! Test activities whose behaviour is controlled by their input.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,31 +10,34 @@ use temporalio_sdk::activities::{ActivityContext, ActivityError};
 
 const STEP: Duration = Duration::from_millis(50);
 
-/// Ids of activities that wait to be completed from outside.
+/// Ids of the activities that are awaiting asynchronous completion.
 pub static WAITING: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// How `hang` ended, by workflow id.
-static ENDS: Mutex<Option<HashMap<String, &'static str>>> = Mutex::new(None);
+static HANG_OUTCOMES: Mutex<Option<HashMap<String, &'static str>>> = Mutex::new(None);
 
-/// How the activity `hang` of a workflow ended, when it was asked to.
-pub fn last_end(workflow_id: &str) -> Option<&'static str> {
-    ENDS.lock().expect("no activity panics here").as_ref()?.get(workflow_id).copied()
+/// Returns how a workflow's `hang` activity ended, or `None` if it has not.
+pub fn hang_outcome(workflow_id: &str) -> Option<&'static str> {
+    HANG_OUTCOMES.lock().expect("lock is not poisoned").as_ref()?.get(workflow_id).copied()
 }
 
+/// All test activities.
 pub struct Activities;
 
 #[activities]
 impl Activities {
+    /// Returns twice `number`.
     #[activity]
     pub async fn double(_ctx: ActivityContext, number: u32) -> Result<u32, ActivityError> {
         Ok(number * 2)
     }
 
+    /// Returns a greeting for `name`.
     #[activity]
     pub async fn greet(_ctx: ActivityContext, name: String) -> Result<String, ActivityError> {
         Ok(format!("Hello, {name}!"))
     }
 
-    /// Fails until its n-th attempt, and says which one it was.
+    /// Fails every attempt before number `attempt`, then returns the attempt number.
     #[activity]
     pub async fn fail_until(ctx: ActivityContext, attempt: u32) -> Result<u32, ActivityError> {
         match ctx.info().attempt {
@@ -43,12 +46,14 @@ impl Activities {
         }
     }
 
+    /// Fails with a non-retryable error.
     #[activity]
-    pub async fn fail_for_good(_ctx: ActivityContext, message: String) -> Result<(), ActivityError> {
+    pub async fn fail_permanently(_ctx: ActivityContext, message: String) -> Result<(), ActivityError> {
         Err(ActivityError::application(ApplicationFailure::non_retryable(message)))
     }
 
-    /// Counts, dies once in the middle, and goes on where its heartbeat says; the first step of this attempt.
+    /// Counts to `steps`, failing halfway on the first attempt and resuming from its heartbeat details. Returns the
+    /// step at which the successful attempt began.
     #[activity]
     pub async fn count(ctx: ActivityContext, steps: u32) -> Result<u32, ActivityError> {
         let first: u32 = ctx.heartbeat_details().deserialize()?.unwrap_or(0);
@@ -62,7 +67,7 @@ impl Activities {
         Ok(first)
     }
 
-    /// Ends only when it is cancelled.
+    /// Runs until it is cancelled.
     #[activity]
     pub async fn hang(ctx: ActivityContext, heartbeats: bool) -> Result<(), ActivityError> {
         while !ctx.is_cancelled() {
@@ -72,13 +77,14 @@ impl Activities {
             tokio::time::sleep(STEP).await;
         }
         let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
-        ENDS.lock().expect("no activity panics here").get_or_insert_default().insert(workflow_id, "cancelled");
+        HANG_OUTCOMES.lock().expect("lock is not poisoned").get_or_insert_default().insert(workflow_id, "cancelled");
         Err(ActivityError::cancelled())
     }
 
+    /// Adds its id to [`WAITING`] and leaves completion to the test.
     #[activity]
-    pub async fn wait_for_outside(ctx: ActivityContext) -> Result<String, ActivityError> {
-        WAITING.lock().expect("no activity panics here").push(ctx.info().activity_id.clone());
+    pub async fn complete_async(ctx: ActivityContext) -> Result<String, ActivityError> {
+        WAITING.lock().expect("lock is not poisoned").push(ctx.info().activity_id.clone());
         Err(ActivityError::WillCompleteAsync)
     }
 }

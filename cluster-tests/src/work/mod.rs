@@ -1,4 +1,7 @@
-//! What workers do: activities and workflows that together use all that a worker may ask of the server.
+//! Workflows and activities for the Rust SDK's test workers.
+
+#![allow(clippy::missing_errors_doc, reason = "only the SDK calls these functions, and it reports their errors")]
+#![allow(missing_docs, reason = "the SDK's macros generate undocumented public items")]
 
 mod activities;
 mod parents;
@@ -8,18 +11,21 @@ use std::time::Duration;
 
 use temporalio_sdk::WorkerOptions;
 
-pub use activities::{Activities, WAITING, last_end};
-pub use parents::{CancelsOther, Leaves, Parent};
+pub use activities::{Activities, WAITING, hang_outcome};
+pub use parents::{CancelsOther, LeavesChildren, Parent};
 pub use workflows::{
-    AwaitsOutside, CancelsActivity, CleansUp, CountsDown, Doubles, Fails, FailsOnce, Greeting, Inbox, LocalActivities,
-    Retries, Sleeper, Timeouts, Timers,
+    AwaitsAsyncCompletion, CancelsActivity, CleansUp, CountsDown, Doubles, Fails, FailsOnce, Greeting, Inbox,
+    LocalActivities, Retries, Sleeper, Timeouts, Timers,
 };
 
-/// A worker with all of them.
+/// Returns worker options that register all test workflows and activities and cache up to `cached` workflows.
+///
+/// # Errors
+/// Fails if the SDK rejects a workflow registration.
 pub fn options(queue: &str, cached: usize) -> anyhow::Result<WorkerOptions> {
     let options = WorkerOptions::new(queue)
         .max_cached_workflows(cached)
-        // Otherwise they leave when four fifths of their timeout are over, and only they tell of a cancellation.
+        // Cancellation arrives in heartbeat responses. By default, heartbeats are sent at 80% of their timeout.
         .max_heartbeat_throttle_interval(Duration::from_millis(200))
         .register_activities(Activities)
         .register_workflow::<Doubles>()?
@@ -27,7 +33,7 @@ pub fn options(queue: &str, cached: usize) -> anyhow::Result<WorkerOptions> {
         .register_workflow::<Retries>()?
         .register_workflow::<Timeouts>()?
         .register_workflow::<CancelsActivity>()?
-        .register_workflow::<AwaitsOutside>()?
+        .register_workflow::<AwaitsAsyncCompletion>()?
         .register_workflow::<Timers>()?
         .register_workflow::<Inbox>()?
         .register_workflow::<LocalActivities>()?
@@ -37,7 +43,7 @@ pub fn options(queue: &str, cached: usize) -> anyhow::Result<WorkerOptions> {
         .register_workflow::<FailsOnce>()?
         .register_workflow::<Sleeper>()?
         .register_workflow::<Parent>()?
-        .register_workflow::<Leaves>()?
+        .register_workflow::<LeavesChildren>()?
         .register_workflow::<CancelsOther>()?;
     Ok(options.build())
 }

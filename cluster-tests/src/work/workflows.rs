@@ -1,4 +1,4 @@
-//! Workflows that concern only themselves.
+//! Test workflows that do not involve other workflows.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn plain() -> ActivityOptions {
     ActivityOptions::start_to_close_timeout(LONG)
 }
 
-/// Takes so many numbers by signal, and doubles each in an activity, with a timer between: the load of fault tests.
+/// The load of the fault tests. Receives `expected` numbers by signal and doubles each in an activity.
 #[workflow]
 #[derive(Default)]
 pub struct Doubles {
@@ -59,6 +59,7 @@ impl Doubles {
     }
 }
 
+/// Runs a single activity.
 #[workflow]
 #[derive(Default)]
 pub struct Greeting;
@@ -71,7 +72,8 @@ impl Greeting {
     }
 }
 
-/// Attempt that succeeded, step at which counting went on, and the message of an activity that gave up.
+/// Exercises activity retries. Returns the attempt that succeeded, the step resumed from a heartbeat, and the messages
+/// of two activities that failed permanently.
 #[workflow]
 #[derive(Default)]
 pub struct Retries;
@@ -94,14 +96,14 @@ impl Retries {
         if let Err(error) = ctx.execute_activity(Activities::fail_until, 9u32, twice).await {
             failures.push(describe(&error));
         }
-        if let Err(error) = ctx.execute_activity(Activities::fail_for_good, "broken".to_string(), plain()).await {
+        if let Err(error) = ctx.execute_activity(Activities::fail_permanently, "broken".to_string(), plain()).await {
             failures.push(describe(&error));
         }
         Ok((third, resumed, failures))
     }
 }
 
-/// Why an activity ended: its cause's message, its timeout, or that it was cancelled.
+/// Describes an activity failure by its timeout type, as "cancelled", or by the message of its cause.
 fn describe(error: &ActivityExecutionError) -> String {
     if let Some(timeout) = error.as_timeout() {
         return format!("{:?}", timeout.timeout_type());
@@ -112,7 +114,7 @@ fn describe(error: &ActivityExecutionError) -> String {
     }
 }
 
-/// Runs into each of the four timeouts of activities.
+/// Triggers each of the four activity timeouts and returns their types.
 #[workflow]
 #[derive(Default)]
 pub struct Timeouts;
@@ -127,7 +129,7 @@ impl Timeouts {
             ActivityOptions::with_schedule_to_close_timeout(SHORT).build(),
             close(ActivityCloseTimeouts::ScheduleToClose(LONG))
                 .schedule_to_start_timeout(SHORT)
-                .task_queue("nobody-polls-this".to_string())
+                .task_queue("unpolled".to_string())
                 .build(),
             ActivityOptions::with_start_to_close_timeout(LONG)
                 .heartbeat_timeout(SHORT)
@@ -145,7 +147,7 @@ impl Timeouts {
     }
 }
 
-/// Cancels a running activity itself.
+/// Starts an activity, cancels it, and returns how it ended.
 #[workflow]
 #[derive(Default)]
 pub struct CancelsActivity;
@@ -172,12 +174,13 @@ impl CancelsActivity {
     }
 }
 
+/// Runs an activity that the test completes asynchronously.
 #[workflow]
 #[derive(Default)]
-pub struct AwaitsOutside;
+pub struct AwaitsAsyncCompletion;
 
 #[workflow_methods]
-impl AwaitsOutside {
+impl AwaitsAsyncCompletion {
     #[run]
     pub async fn run(ctx: &mut WorkflowContext<Self>, activity_id: String) -> WorkflowResult<String> {
         let options = ActivityOptions::with_start_to_close_timeout(LONG)
@@ -185,11 +188,11 @@ impl AwaitsOutside {
             .retry_policy(no_retry())
             .activity_id(activity_id)
             .build();
-        Ok(ctx.execute_activity(Activities::wait_for_outside, (), options).await?)
+        Ok(ctx.execute_activity(Activities::complete_async, (), options).await?)
     }
 }
 
-/// Timers one after another, and one that is cancelled.
+/// Awaits three timers in sequence and cancels a fourth. Returns the elapsed workflow time in milliseconds.
 #[workflow]
 #[derive(Default)]
 pub struct Timers;
@@ -212,7 +215,7 @@ impl Timers {
     }
 }
 
-/// Collects signals until "done", and answers queries meanwhile.
+/// Collects signals until it receives "done". A query returns those received so far.
 #[workflow]
 #[derive(Default)]
 pub struct Inbox {
@@ -238,7 +241,7 @@ impl Inbox {
     }
 }
 
-/// Local activities: a plain one, one that is retried, one that fails; and a marker of its own.
+/// Runs local activities that succeed, retry and fail, then records a patch marker.
 #[workflow]
 #[derive(Default)]
 pub struct LocalActivities;
@@ -252,13 +255,13 @@ impl LocalActivities {
             ctx.execute_local_activity(Activities::greet, "local".to_string(), options(fast_retry())).await?;
         let third = ctx.execute_local_activity(Activities::fail_until, 3u32, options(fast_retry())).await?;
         let failed =
-            ctx.execute_local_activity(Activities::fail_for_good, "broken".to_string(), options(no_retry())).await;
+            ctx.execute_local_activity(Activities::fail_permanently, "broken".to_string(), options(no_retry())).await;
         let patched = ctx.patched("a-marker");
         Ok((greeting, third, failed.is_err(), patched))
     }
 }
 
-/// Is cancelled, and still runs an activity before it ends.
+/// Runs a cleanup activity after it is cancelled.
 #[workflow]
 #[derive(Default)]
 pub struct CleansUp;
@@ -277,6 +280,7 @@ impl CleansUp {
     }
 }
 
+/// Continues as new `left` times.
 #[workflow]
 #[derive(Default)]
 pub struct CountsDown;
@@ -292,6 +296,7 @@ impl CountsDown {
     }
 }
 
+/// Fails with a non-retryable error.
 #[workflow]
 #[derive(Default)]
 pub struct Fails;
@@ -304,7 +309,7 @@ impl Fails {
     }
 }
 
-/// Fails in its first run and succeeds in the one that its retry policy starts.
+/// Fails on the first attempt and succeeds when retried.
 #[workflow]
 #[derive(Default)]
 pub struct FailsOnce;
@@ -320,6 +325,7 @@ impl FailsOnce {
     }
 }
 
+/// Blocks until it is cancelled or terminated.
 #[workflow]
 #[derive(Default)]
 pub struct Sleeper;
@@ -328,7 +334,7 @@ pub struct Sleeper;
 impl Sleeper {
     #[run]
     pub async fn run(ctx: &mut WorkflowContext<Self>) -> WorkflowResult<String> {
-        // Cancelled by default together with the workflow.
+        // Cancelling the workflow also cancels this wait.
         ctx.wait_condition(|_| false).await?;
         Ok("woke up".to_string())
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::raw::Raw;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bytes::Bytes;
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
@@ -84,7 +84,7 @@ impl Client {
             request.set_timeout(deadline);
             match grpc.unary(request, path.parse().expect("a valid path"), Raw).await {
                 Err(status) if transient.contains(&status.code()) && attempt < ATTEMPTS => {
-                    pass(RETRY_PAUSE * attempt).await;
+                    sleep_for(RETRY_PAUSE * attempt).await;
                     attempt += 1;
                 }
                 outcome => return outcome.map(tonic::Response::into_inner),

@@ -25,9 +25,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, shard_of};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::API_DESCRIPTORS;
 use futures::{StreamExt, stream};
@@ -96,18 +96,18 @@ async fn no_request_harms_the_cluster() {
         println!("{} accepted nothing; last: {}", report.rpc, report.last_rejection.escape_debug());
     }
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
-    cluster.fail_on_ended_node();
+    cluster.assert_no_node_exited();
     assert!(peak < MEMORY_LIMIT_MIB, "a node took {peak} MiB");
     assert!(rejecting.len() * 100 <= served.len() * (100 - ACCEPTING_PERCENT_MIN), "too few RPCs accepted a request");
 
-    until("the removal of all fuzzed namespaces", 4 * HEAL_TIME, || async {
+    until("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
         let left = fixture::tenants_left(&client).await?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })
     .await;
     for (command, arguments) in [("cluster", ["health"]), ("visibility", ["verify"])] {
-        until(command, HEAL_TIME, || async {
+        until(command, RECOVERY_TIMEOUT, || async {
             let output = cluster.command(1, command, &arguments);
             if output.status.success() { Ok(()) } else { Err(output) }
         })
@@ -225,7 +225,7 @@ fn is_read_only(method: &MethodDescriptor) -> bool {
 /// Signals and describes a workflow on each shard, through each node and without retries, until `done`. Returns the
 /// failures and the longest wait.
 async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Duration) {
-    let once = |address: &String| Api::once(address).with_times(BYSTANDER_DEADLINE, Duration::ZERO);
+    let once = |address: &String| Api::once(address).with_timeouts(BYSTANDER_DEADLINE, Duration::ZERO);
     let nodes: Vec<Api> = cluster.addresses().iter().map(once).collect();
     let status = cluster.status().await.expect("a healthy cluster responds");
     let namespace = nodes[0].namespace_id().await.expect("it exists");
@@ -244,7 +244,7 @@ async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Durati
             failures.push(format!("a bystander's call failed: {status}"));
         }
         slowest = slowest.max(begun.elapsed());
-        pass(BYSTANDER_PAUSE).await;
+        sleep_for(BYSTANDER_PAUSE).await;
     }
     failures.truncate(5);
     (failures, slowest)

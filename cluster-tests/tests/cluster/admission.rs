@@ -197,5 +197,5 @@ async fn delete(cluster: &Cluster, name: &str) -> String {
 }
 
 fn without_retries(address: &str) -> Api {
-    Api::once(address).with_times(Duration::from_secs(70), Duration::ZERO)
+    Api::once(address).with_timeouts(Duration::from_secs(70), Duration::ZERO)
 }

@@ -30,7 +30,7 @@ async fn a_batch_touches_each_workflow_once() {
     cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_times(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
     let workers: Vec<_> = (0..4).map(|_| tokio::spawn(work(api.clone()))).collect();
     resets_that_close_and_a_crash(&mut cluster, &api, workflows).await;
     runs_that_continue_as_new_before_their_turn(&api).await;
@@ -57,7 +57,7 @@ async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflo
     .await;
     cluster.node(1).kill();
     cluster.node(1).start().expect("the program starts");
-    api.start("Reset-late", "Reset", "nobody-polls-this", &(), "late").await.expect("started");
+    api.start("Reset-late", "Reset", "unpolled", &(), "late").await.expect("started");
     assert_eq!(counts(api, "reset").await, (workflows, 0));
     until("the end of the new runs", TIME, || async {
         let open = api.count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'").await.expect("counted");

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use bristlecone_cluster_tests::Cluster;
-use bristlecone_cluster_tests::node::program;
+use bristlecone_cluster_tests::node::server_binary;
 
 use super::json;
 
@@ -34,7 +34,7 @@ async fn every_scenario_comes_out_as_planned() {
     let targets = cluster.addresses().join(",");
     for (scenario, count, options) in SCENARIOS {
         let count = count.to_string();
-        let ran = Command::new(program())
+        let ran = Command::new(server_binary())
             .args(["bench", scenario, "--target", &targets, "--quiet", "--output", "json"])
             .args(["--count", &count, "--warmup", "10"])
             .args(options)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, connect};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
@@ -17,7 +17,7 @@ use super::done;
 
 async fn operator(cluster: &Cluster) -> OperatorServiceClient<Channel> {
     let address = cluster.address(1);
-    OperatorServiceClient::new(until("a connection", HEAL_TIME, || connect(&address)).await)
+    OperatorServiceClient::new(until("a connection", RECOVERY_TIMEOUT, || connect(&address)).await)
 }
 
 async fn delete(cluster: &Cluster, namespace: &str, delay_seconds: i64) {
@@ -42,7 +42,7 @@ async fn default_is_created_once_although_the_first_start_failed() {
     let obstacle = cluster.node(1).data_dir().join("identity.new");
     fs::create_dir_all(&obstacle).expect("created");
     cluster.start_all();
-    assert_eq!(cluster.node(1).wait_end(HEAL_TIME).await.code(), Some(1));
+    assert_eq!(cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
     fs::remove_dir(obstacle).expect("removed");
     cluster.start_all();
     let api = Api::new(&cluster.addresses());

@@ -309,7 +309,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
 async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
     {
-        let client = Client { api: Api::once(&cluster.address(node)).with_times(PATIENCE, PATIENCE), ..client };
+        let client = Client { api: Api::once(&cluster.address(node)).with_timeouts(PATIENCE, PATIENCE), ..client };
         let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
         let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
         let level = Failure { failure_info, ..Default::default() };
@@ -354,7 +354,7 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
 /// Stops all nodes at once while clients write, so that calls race with the shutdown of the Raft groups.
 async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
     let mut writers = tokio::task::JoinSet::new();
-    for (number, api) in Api::each_first(&cluster.addresses()).into_iter().enumerate() {
+    for (number, api) in Api::per_node(&cluster.addresses()).into_iter().enumerate() {
         writers.spawn(async move {
             for round in 0.. {
                 let id = format!("busy-{number}-{round}");
@@ -372,7 +372,7 @@ async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
         kill_process(pid, Signal::TERM).expect("the process is ours");
     }
     for number in cluster.numbers() {
-        assert!(cluster.node(number).wait_end(PATIENCE).await.success());
+        assert!(cluster.node(number).wait_for_exit(PATIENCE).await.success());
         let log = cluster.node(number).log();
         assert!(log.contains("stopped"), "{log}");
         assert_eq!(log.lines().filter(|line| line.contains(" ERROR ")).collect::<Vec<_>>(), Vec::<&str>::new());
@@ -387,7 +387,7 @@ struct Client {
 
 impl Client {
     async fn register(cluster: &Cluster, namespace: &'static str) -> Self {
-        let client = Self { api: Api::new(&cluster.addresses()).with_times(PATIENCE / 3, PATIENCE), namespace };
+        let client = Self { api: Api::new(&cluster.addresses()).with_timeouts(PATIENCE / 3, PATIENCE), namespace };
         call!(
             client,
             register_namespace,

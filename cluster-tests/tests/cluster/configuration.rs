@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::node::program;
+use bristlecone_cluster_tests::node::server_binary;
 
 use super::{done, json, refused, stdout};
 
@@ -19,7 +19,7 @@ matching.priorityLevels: [{value: 3, constraints: {taskQueueName: q}}]
 ";
 
 fn validate(arguments: &[&str]) -> Output {
-    Command::new(program()).args(["config", "validate"]).args(arguments).output().expect("the program runs")
+    Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("the program runs")
 }
 
 /// File name, line and severity of each problem.

@@ -10,11 +10,11 @@ use futures::future::join_all;
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_were_given_up_do_not_end_the_others() {
     let mut cluster = Cluster::start("given-up", 1).await;
-    let patient = Api::once(&cluster.address(1)).with_times(Duration::from_secs(30), Duration::ZERO);
-    let hasty = patient.clone().with_times(Duration::from_millis(200), Duration::ZERO);
+    let patient = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(30), Duration::ZERO);
+    let hasty = patient.clone().with_timeouts(Duration::from_millis(200), Duration::ZERO);
     patient.namespace_id().await.expect("connected");
     cluster.node(1).pause();
-    let (answer, ()) = tokio::join!(patient.start("w", "W", "nobody-polls-this", &(), "once"), async {
+    let (answer, ()) = tokio::join!(patient.start("w", "W", "unpolled", &(), "once"), async {
         // When the second lot is over, the first has surely been taken back.
         for _ in 0..2 {
             join_all((0..100).map(|_| hasty.namespace_id())).await;

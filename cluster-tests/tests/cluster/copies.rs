@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::HEAL_TIME;
-use bristlecone_cluster_tests::node::{Becomes, Place};
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::{Location, StartMode};
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use tokio::sync::oneshot;
 
@@ -20,7 +20,7 @@ const RUN_ON: Duration = Duration::from_secs(3);
 async fn pause_and_copy(original: &Node, copy: &Node) {
     original.pause();
     let threads = format!("/proc/{}/task", original.pid().expect("it runs"));
-    until("the pause of every thread", HEAL_TIME, || async {
+    until("the pause of every thread", RECOVERY_TIMEOUT, || async {
         for thread in fs::read_dir(&threads)? {
             anyhow::ensure!(fs::read_to_string(thread?.path().join("status"))?.contains("T (stopped)"));
         }
@@ -36,7 +36,7 @@ async fn pause_and_copy(original: &Node, copy: &Node) {
 async fn snapshot(originals: &mut Cluster) -> Cluster {
     let mut copies = Cluster::empty("copies");
     for number in NODES {
-        copies.create(Place::local(), Becomes::Unjoined);
+        copies.create(Location::local(), StartMode::Unjoined);
         pause_and_copy(originals.node(number), copies.node(number)).await;
         originals.node(number).resume();
     }
@@ -44,11 +44,11 @@ async fn snapshot(originals: &mut Cluster) -> Cluster {
 }
 
 /// Waits for the end of a copy that was started, whose last words must name both addresses and say this.
-async fn ends(copy: &mut Node, original: &Place, says: &str) {
-    assert!(!copy.wait_end(HEAL_TIME).await.success());
+async fn ends(copy: &mut Node, original: &Location, says: &str) {
+    assert!(!copy.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = copy.log();
     let last = log.lines().rfind(|line| line.contains("cannot run as node")).unwrap_or_else(|| panic!("{log}"));
-    assert!([&copy.place.internal, &original.internal, says].iter().all(|part| last.contains(part)), "{last}");
+    assert!([&copy.location.internal, &original.internal, says].iter().all(|part| last.contains(part)), "{last}");
 }
 
 /// Starts workflows until told to stop; their ids. Every start must succeed.
@@ -56,9 +56,9 @@ async fn write(api: Api, mut stop: oneshot::Receiver<()>) -> Vec<String> {
     let mut ids = Vec::new();
     while stop.try_recv().is_err() {
         let id = format!("kept-{}", ids.len());
-        api.start(&id, "Kept", "nobody-polls-this", &(), &id).await.expect("the cluster serves");
+        api.start(&id, "Kept", "unpolled", &(), &id).await.expect("the cluster serves");
         ids.push(id);
-        pass(Duration::from_millis(50)).await;
+        sleep_for(Duration::from_millis(50)).await;
     }
     ids
 }
@@ -75,18 +75,18 @@ async fn assert_kept(cluster: &mut Cluster, ids: &[String]) {
 
 /// Tells each node the addresses of the others.
 fn seed_each_other(cluster: &mut Cluster) {
-    let seeds = NODES.map(|number| cluster.node(number).place.internal.clone()).to_vec();
+    let seeds = NODES.map(|number| cluster.node(number).location.internal.clone()).to_vec();
     for number in NODES {
-        cluster.node(number).set_becomes(Becomes::Member { seeds: seeds.clone() });
+        cluster.node(number).set_start_mode(StartMode::Join { seeds: seeds.clone() });
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_end_and_the_originals_lose_nothing() {
     let mut originals = Cluster::start("originals", 3).await;
-    let places = NODES.map(|number| originals.node(number).place.clone());
+    let places = NODES.map(|number| originals.node(number).location.clone());
     let api = Api::new(&originals.addresses());
-    api.start("before", "Kept", "nobody-polls-this", &(), "before").await.expect("started");
+    api.start("before", "Kept", "unpolled", &(), "before").await.expect("started");
     let (stop, stopped) = oneshot::channel();
     let writer = tokio::spawn(write(api, stopped));
     let mut copies = snapshot(&mut originals).await;
@@ -101,7 +101,7 @@ async fn copies_end_and_the_originals_lose_nothing() {
     }
 
     // One, while its original is down. Its start count is the higher one by now.
-    pass(RUN_ON).await;
+    sleep_for(RUN_ON).await;
     originals.node(2).kill();
     copies.node(2).start().expect("the program starts");
     ends(copies.node(2), &places[1], "is an older copy").await;
@@ -119,23 +119,23 @@ async fn copies_end_and_the_originals_lose_nothing() {
 async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     let mut cluster = Cluster::start("moves", 3).await;
     let ids = ["before".to_string()];
-    Api::new(&cluster.addresses()).start(&ids[0], "Kept", "nobody-polls-this", &(), &ids[0]).await.expect("started");
+    Api::new(&cluster.addresses()).start(&ids[0], "Kept", "unpolled", &(), &ids[0]).await.expect("started");
 
     // This copy lacks nothing. Only the listener at the former address shows that the node has not moved.
     let mut copies = Cluster::empty("exact");
-    copies.create(Place::local(), Becomes::Unjoined);
+    copies.create(Location::local(), StartMode::Unjoined);
     pause_and_copy(cluster.node(3), copies.node(1)).await;
     copies.node(1).start().expect("the program starts");
-    ends(copies.node(1), &cluster.node(3).place, "may be paused").await;
+    ends(copies.node(1), &cluster.node(3).location, "may be paused").await;
     cluster.node(3).resume();
     assert_kept(&mut cluster, &ids).await;
 
     // One node moves, and something that never answers takes its port.
     for number in NODES {
-        cluster.node(number).set_becomes(Becomes::Unjoined);
+        cluster.node(number).set_start_mode(StartMode::Unjoined);
     }
     cluster.node(2).kill();
-    let former = std::mem::replace(&mut cluster.node(2).place, Place::local());
+    let former = std::mem::replace(&mut cluster.node(2).location, Location::local());
     let squatter = TcpListener::bind(&former.internal).expect("the port is free");
     cluster.node(2).start().expect("the program starts");
     assert_kept(&mut cluster, &ids).await;
@@ -143,9 +143,9 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
 
     // All at once, each to the address of another.
     cluster.kill_all();
-    let places = NODES.map(|number| cluster.node(number).place.clone());
+    let places = NODES.map(|number| cluster.node(number).location.clone());
     for number in NODES {
-        cluster.node(number).place = places[number % 3].clone();
+        cluster.node(number).location = places[number % 3].clone();
     }
     cluster.start_all();
     assert_kept(&mut cluster, &ids).await;

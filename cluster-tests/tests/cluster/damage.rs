@@ -53,7 +53,7 @@ async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
     let mut told = Vec::new();
     for number in 0..60 {
         let id = format!("kept-{number}");
-        api.start(&id, "Kept", "nobody-polls-this", &format!("{number:02000}"), &id).await.expect("started");
+        api.start(&id, "Kept", "unpolled", &format!("{number:02000}"), &id).await.expect("started");
         told.push((id.clone(), history(&api, &id).await));
     }
     told
@@ -68,7 +68,7 @@ async fn history(api: &Api, id: &str) -> Vec<u8> {
 async fn refuses(cluster: &mut Cluster, file: &Path) {
     let node = cluster.node(3);
     node.start().expect("the program starts");
-    let ended = node.wait_end(TIME).await;
+    let ended = node.wait_for_exit(TIME).await;
     assert!(!ended.success());
     let name = file.file_name().expect("a file").to_string_lossy().into_owned();
     let log = node.log();

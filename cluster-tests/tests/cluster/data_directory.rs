@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, ask_status};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, fetch_status};
 use bristlecone_cluster_tests::mode::skip;
-use bristlecone_cluster_tests::node::{Becomes, program};
+use bristlecone_cluster_tests::node::{StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use tonic::Code;
 
@@ -19,13 +19,13 @@ const FOREIGN: &str = "not the node's";
 /// Runs the node as `start-dev -f`, and waits until it serves.
 pub(super) async fn start_dev(node: &mut Node) -> Api {
     node.start_command(node.dev_command(), |_| {}).expect("the program starts");
-    until("the API", HEAL_TIME, || {
+    until("the API", RECOVERY_TIMEOUT, || {
         assert!(node.is_running(), "{}", node.log());
-        let address = node.place.api.clone();
-        async move { ask_status(&address).await }
+        let address = node.location.api.clone();
+        async move { fetch_status(&address).await }
     })
     .await;
-    Api::new(std::slice::from_ref(&node.place.api))
+    Api::new(std::slice::from_ref(&node.location.api))
 }
 
 fn plant(dir: &Path, names: &[&str]) -> Vec<PathBuf> {
@@ -48,7 +48,7 @@ fn assert_intact(paths: &[PathBuf]) {
 /// Runs a start that must fail, and checks that its last line has the path and the cause, and no false cause.
 async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
     node.start_command(command, |_| {}).expect("the program starts");
-    let status = node.wait_end(HEAL_TIME).await;
+    let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
     let case = format!("{}: {last}", path.display());
@@ -163,7 +163,7 @@ async fn a_missing_permission_is_reported_as_that() {
     start_dev(node).await;
     assert!(node.stop().await.success());
     // Without --bootstrap, a node that overlooked its identity would wait to be joined.
-    node.set_becomes(Becomes::Unjoined);
+    node.set_start_mode(StartMode::Unjoined);
     let in_state = |part: &str| {
         let mut paths = fs::read_dir(data.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
         paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(part))).expect(part)
@@ -196,7 +196,7 @@ async fn a_read_only_file_system_is_reported_as_that() {
 #[tokio::test(flavor = "multi_thread")]
 async fn counting_rows_changes_no_file() {
     let rows = |dir: &Path| {
-        Command::new(program()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("the program runs")
+        Command::new(server_binary()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("the program runs")
     };
     let files = |dir: &Path| {
         let entries = fs::read_dir(dir.join("state")).expect("listed").map(|entry| entry.expect("listed").path());

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, META_GROUP, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::node::{Becomes, Place};
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::node::{Location, StartMode};
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_storage::vfs::RealVfs;
 use bristlecone_storage::vfs::damage::{Damage, Image};
@@ -58,7 +58,7 @@ impl Scene {
         }
         // The spare segment is created in the background, under another name.
         let earlier_log =
-            until("a copy of the log", HEAL_TIME, || async { Image::capture(&RealVfs, &data.join("log")) });
+            until("a copy of the log", RECOVERY_TIMEOUT, || async { Image::capture(&RealVfs, &data.join("log")) });
         let earlier_log = earlier_log.await;
         cluster.node(LAGGING).kill();
         let majority = [cluster.address(INTACT), cluster.address(DAMAGED)];
@@ -119,10 +119,10 @@ impl Scene {
     async fn serves_or_names(&mut self, path: &Path, case: &str) -> bool {
         let api = Api::once(&self.cluster.address(DAMAGED));
         let node = self.cluster.node(DAMAGED);
-        let deadline = Instant::now() + HEAL_TIME;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         for id in &self.started {
             loop {
-                if let Some(status) = node.ended() {
+                if let Some(status) = node.exit_status() {
                     let log = node.log();
                     let is_named = log.lines().rev().take(5).any(|line| line.contains(&*path.to_string_lossy()));
                     assert!(!status.success() && is_named, "{case}: the node ended ({status}) without naming it");
@@ -133,7 +133,7 @@ impl Scene {
                     Err(status) => {
                         assert_ne!(status.code(), Code::NotFound, "{case}: {id} is lost: {status}");
                         assert!(Instant::now() < deadline, "{case}: the node neither serves nor exits: {status}");
-                        pass(Duration::from_millis(50)).await;
+                        sleep_for(Duration::from_millis(50)).await;
                     }
                 }
             }
@@ -154,7 +154,7 @@ async fn start_workflows(addresses: &[String], prefix: &str, count: usize, input
     let api = Api::new(addresses);
     let ids: Vec<String> = (0..count).map(|number| format!("{prefix}-{number}")).collect();
     for id in &ids {
-        api.start(id, "Kept", "nobody-polls-this", &"x".repeat(input_bytes), id).await.expect("started");
+        api.start(id, "Kept", "unpolled", &"x".repeat(input_bytes), id).await.expect("started");
     }
     ids
 }
@@ -193,7 +193,7 @@ async fn a_removal_that_would_break_a_quorum_is_refused() {
     let mut cluster = Cluster::start("quorum", 5).await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;
     // Two replicas of one shard, once the placement has come to rest.
-    let (shard, down) = until("five voters of the metadata and spread replicas", HEAL_TIME, || async {
+    let (shard, down) = until("five voters of the metadata and spread replicas", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let voters = |group| leader_of(&status, group).map(|(_, group)| group.voters.clone()).unwrap_or_default();
         let held = |node: &u64| status.shards.iter().filter(|shard| shard.replicas.contains(node)).count();
@@ -204,8 +204,10 @@ async fn a_removal_that_would_break_a_quorum_is_refused() {
             status.shards.iter().all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
         );
         let shard = &status.shards[0];
-        let holders =
-            cluster.numbers().into_iter().filter(|number| shard.replicas.contains(&cluster.id_at(&status, *number)));
+        let holders = cluster
+            .numbers()
+            .into_iter()
+            .filter(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)));
         Ok((shard.group_id, holders.take(2).collect::<Vec<_>>()))
     })
     .await;
@@ -228,7 +230,7 @@ async fn a_removal_that_would_break_a_quorum_is_refused() {
         api.describe(id).await.expect("the shard is back with two of its three replicas");
     }
     cluster.node(down[0]).kill();
-    until("the removal", HEAL_TIME, || async {
+    until("the removal", RECOVERY_TIMEOUT, || async {
         // The metadata group may be electing a leader.
         let output = cluster.cli(up, &["remove", &names[1], "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
@@ -240,12 +242,12 @@ async fn a_removal_that_would_break_a_quorum_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_that_never_came_up_does_not_keep_a_quorum_from_leading() {
     let mut cluster = Cluster::start("ghost", 3).await;
-    let seeds = vec![cluster.node(1).place.internal.clone()];
-    let ghost = cluster.create(Place::local(), Becomes::Member { seeds });
+    let seeds = vec![cluster.node(1).location.internal.clone()];
+    let ghost = cluster.create(Location::local(), StartMode::Join { seeds });
     // It gets its node id, and then fails to store it.
     fs::create_dir_all(cluster.node(ghost).data_dir().join("identity.new")).expect("created");
     cluster.node(ghost).start().expect("the program starts");
-    assert!(!cluster.node(ghost).wait_end(HEAL_TIME).await.success());
+    assert!(!cluster.node(ghost).wait_for_exit(RECOVERY_TIMEOUT).await.success());
     assert!(done(&cluster.cli(1, &["members"])).contains("n4"));
 
     cluster.kill_all();

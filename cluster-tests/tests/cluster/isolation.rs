@@ -103,7 +103,7 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
     let leader = cluster.leader(META_GROUP).await;
     let behind = leader % 3 + 1;
     let api = Api::new(&[cluster.address(leader)]);
-    let stale = Api::once(&cluster.address(behind)).with_times(Duration::from_secs(30), Duration::ZERO);
+    let stale = Api::once(&cluster.address(behind)).with_timeouts(Duration::from_secs(30), Duration::ZERO);
     register(&api, "old").await;
     register(&api, "reused").await;
     stale.namespace_id().await.expect("connected");
@@ -164,7 +164,7 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
     };
     // The requests are in the node's socket when it resumes, so they race its replica.
     let resume = async {
-        bristlecone_cluster_tests::wait::pass(Duration::from_millis(200)).await;
+        bristlecone_cluster_tests::wait::sleep_for(Duration::from_millis(200)).await;
         cluster.node(behind).resume();
     };
     let (errors, ()) = tokio::join!(calls, resume);
@@ -642,7 +642,7 @@ pub fn queue(name: &str) -> Option<TaskQueue> {
 }
 
 pub fn patient(api: &Api) -> Api {
-    api.clone().with_times(Duration::from_secs(60), Duration::from_secs(60))
+    api.clone().with_timeouts(Duration::from_secs(60), Duration::from_secs(60))
 }
 
 fn request_id() -> String {

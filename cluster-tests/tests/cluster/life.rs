@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, payloads};
 use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
-use bristlecone_cluster_tests::node::{Becomes, Place};
+use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{done, json, refused};
@@ -47,7 +47,7 @@ async fn tables_json_and_exit_codes() {
     // What is removed stays removed, and its place is free for another.
     done(&cluster.cli(2, &["remove", "n3"]));
     cluster.node(3).start().expect("the program starts");
-    let ended = cluster.node(3).wait_end(TIME).await;
+    let ended = cluster.node(3).wait_for_exit(TIME).await;
     assert!(!ended.success());
     assert!(cluster.node(3).log().contains("was removed"), "{}", cluster.node(3).log());
     cluster.replace(3);
@@ -90,7 +90,7 @@ async fn the_dynamic_configuration_is_followed() {
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     cluster.node(1).start().expect("the program starts");
-    assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(1));
+    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(1));
     assert!(
         cluster.node(1).log().contains("line 1: limit.blobSize.error: expected a list"),
         "{}",
@@ -134,7 +134,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
     let mut cluster = Cluster::start("join", 3).await;
     let written = write(&cluster, 20).await;
 
-    let fourth = cluster.create(Place::local(), Becomes::Unjoined);
+    let fourth = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.node(fourth).start().expect("the program starts");
     until("a node that waits", TIME, || async {
         let output = cluster.cli(fourth, &["status"]);
@@ -143,7 +143,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
     })
     .await;
     refused(&cluster.cli(fourth, &["join", "nonsense"]), "not HOST:PORT");
-    let seed = cluster.node(2).place.internal.clone();
+    let seed = cluster.node(2).location.internal.clone();
     let joined = json(&cluster.cli(fourth, &["join", &seed, "-o", "json"]), 0);
     assert_eq!(joined["node_id"].as_u64(), Some(cluster.id_of(fourth).await));
     // Shards have three replicas: the fourth node gets its share.
@@ -152,7 +152,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
 
     let node = cluster.id_of(1).await;
     done(&cluster.cli(2, &["leave", "n1"]));
-    let ended = cluster.node(1).wait_end(TIME).await;
+    let ended = cluster.node(1).wait_for_exit(TIME).await;
     assert!(ended.success(), "{ended}");
     let members = json(&cluster.cli(2, &["members", "-o", "json"]), 0);
     let gone = members.as_array().and_then(|all| all.iter().find(|member| member["id"] == node)).expect("listed");
@@ -168,7 +168,7 @@ async fn write(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
     let mut written = Vec::new();
     for number in 0..count {
         let id = format!("kept-{number}");
-        let run = api.start(&id, "Kept", "nobody-polls-this", &number, &id).await.expect("started");
+        let run = api.start(&id, "Kept", "unpolled", &number, &id).await.expect("started");
         written.push((id, run));
     }
     written

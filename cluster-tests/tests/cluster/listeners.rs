@@ -6,9 +6,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::node::{Becomes, free_port, program};
+use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until, within};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollActivityTaskQueueRequest;
@@ -37,12 +37,12 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     node.flags.push(format!("--metrics-port={port}"));
     node.open_files = Some(100);
     node.start().expect("the program starts");
-    assert_eq!(node.wait_end(TIME).await.code(), Some(1));
+    assert_eq!(node.wait_for_exit(TIME).await.code(), Some(1));
     assert!(node.log().contains("the limit on open files is 100, but a node needs at least 256"), "{}", node.log());
     node.open_files = Some(OPEN_FILES);
     node.start().expect("the program starts");
     let (pid, started) = (node.pid().expect("it runs"), Instant::now());
-    let ports = [node.place.api.clone(), node.place.internal.clone(), format!("127.0.0.1:{port}")];
+    let ports = [node.location.api.clone(), node.location.internal.clone(), format!("127.0.0.1:{port}")];
     until("readiness", TIME, || get(port, "/readyz")).await;
     let mut established = Http2::connect(&ports[0]).await;
     assert!(established.is_served(1).await);
@@ -54,7 +54,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
         flood.spawn(async move {
             loop {
                 hold(&address, opening, false).await;
-                pass(Duration::from_millis(500)).await;
+                sleep_for(Duration::from_millis(500)).await;
             }
         });
     }
@@ -99,7 +99,7 @@ async fn operators_are_served_while_every_connection_is_busy() {
     let address = cluster.address(1);
     let mut pollers = JoinSet::new();
     let rejected = until("a full port", TIME, || {
-        let api = Api::once(&address).with_times(Duration::from_secs(70), Duration::ZERO);
+        let api = Api::once(&address).with_timeouts(Duration::from_secs(70), Duration::ZERO);
         pollers.spawn(async move {
             api.call(poll(), |mut client, request| async move { client.poll_activity_task_queue(request).await }).await
         });
@@ -117,13 +117,13 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     // The second node has no cluster to join, and waits for an operator on its API port.
     let (mut cluster, port) = (Cluster::unstarted("handshakes", 2), free_port());
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
-    cluster.node(2).set_becomes(Becomes::Unjoined);
+    cluster.node(2).set_start_mode(StartMode::Unjoined);
     cluster.start_all();
     let (api, unjoined) = (cluster.address(1), cluster.address(2));
     until("readiness", TIME, || get(port, "/readyz")).await;
     until("the waiting node", TIME, || TcpStream::connect(&unjoined)).await;
     let mut quiet = Http2::connect(&api).await;
-    let (internal, metrics) = (cluster.node(1).place.internal.clone(), format!("127.0.0.1:{port}"));
+    let (internal, metrics) = (cluster.node(1).location.internal.clone(), format!("127.0.0.1:{port}"));
 
     let settings = [PREFACE, b"\0\x17\x70\x04\0\0\0\0\0"].concat();
     let mut cases = Vec::new();
@@ -158,7 +158,7 @@ async fn accept_errors_neither_spin_nor_end_the_node() {
     set_limit(Some(3)).expect("the process is ours");
     let (mut client, probe, ()) = within("recovery", TIME, async {
         tokio::join!(Http2::connect(&server.address), get(server.metrics_port, "/healthz"), async {
-            pass(Duration::from_secs(1)).await;
+            sleep_for(Duration::from_secs(1)).await;
             set_limit(limit).expect("the process is ours");
         })
     })
@@ -263,7 +263,7 @@ async fn finishes_calls_after_goaway(mut client: Http2) {
     client.await_goaway().await;
     assert!(client.is_served(5).await, "a call that crossed the GOAWAY");
     client.acknowledge_pings().await;
-    pass(Duration::from_secs(2)).await;
+    sleep_for(Duration::from_secs(2)).await;
     client.finish(1, &()).await;
     assert!(client.succeeds(1).await, "the late call");
     client.await_close().await;
@@ -278,7 +278,7 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
         // The server may have closed it already.
         drop(writer.write_all(opening).await);
         while drips && writer.write_all(b"a").await.is_ok() {
-            pass(Duration::from_millis(200)).await;
+            sleep_for(Duration::from_millis(200)).await;
         }
         std::future::pending::<()>().await;
     };
@@ -310,7 +310,7 @@ struct DevServer {
 impl DevServer {
     async fn start(settings: &[&str]) -> Self {
         let (port, metrics_port) = (free_port(), free_port());
-        let mut command = Command::new(program());
+        let mut command = Command::new(server_binary());
         command.args(["start-dev", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
         command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
         let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the program starts");

@@ -15,7 +15,7 @@ async fn what_listings_show_is_verified_and_rebuilt() {
     let mut cluster = Cluster::start("listings", 1).await;
     let api = Api::new(&cluster.addresses());
     for number in 0..RUNS {
-        api.start(&format!("w-{number}"), "Listed", "nobody-polls-this", &number, "once").await.expect("started");
+        api.start(&format!("w-{number}"), "Listed", "unpolled", &number, "once").await.expect("started");
     }
     let verified = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 0);
     assert!(verified["checked"].as_i64() >= Some(RUNS), "{verified}");

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::cluster::ask_status;
-use bristlecone_cluster_tests::node::{free_port, program};
+use bristlecone_cluster_tests::cluster::fetch_status;
+use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
 use futures::FutureExt;
@@ -29,7 +29,7 @@ const HONEST_PAUSE: Duration = Duration::from_millis(50);
 #[test]
 fn a_limit_that_is_too_small_is_refused() {
     let arguments = ["start", "--data-dir", "unused", "--bootstrap", "--memory-limit", "100MiB"];
-    let output = Command::new(program()).args(arguments).output().expect("the program runs");
+    let output = Command::new(server_binary()).args(arguments).output().expect("the program runs");
     refused(&output, "a memory limit of 100 MiB is too small: a node needs at least 256 MiB");
 }
 
@@ -66,7 +66,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     for (name, attack) in attacks {
         let begun = Instant::now();
         let slowest = honest.work_during(attack).await;
-        cluster.fail_on_ended_node();
+        cluster.assert_no_node_exited();
         let peaks: Vec<u64> = cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
         println!("{name}: {:.1?}; peaks {peaks:?} MiB; slowest honest round {slowest:.1?}", begun.elapsed());
         assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < LIMIT_MIB), "{name}: peaks of {peaks:?} MiB");
@@ -98,7 +98,7 @@ struct Honest {
 
 impl Honest {
     fn new(addresses: Vec<String>) -> Self {
-        let connect = |address: String| (address.clone(), Api::once(&address).with_times(PATIENCE, Duration::ZERO));
+        let connect = |address: String| (address.clone(), Api::once(&address).with_timeouts(PATIENCE, Duration::ZERO));
         Self { nodes: addresses.into_iter().map(connect).collect(), rounds: AtomicU32::new(0) }
     }
 
@@ -111,7 +111,7 @@ impl Honest {
                 let begun = Instant::now();
                 until("an honest round", PATIENCE, || self.round()).await;
                 slowest = slowest.max(begun.elapsed());
-                pass(HONEST_PAUSE).await;
+                sleep_for(HONEST_PAUSE).await;
             }
             slowest
         };
@@ -127,7 +127,7 @@ impl Honest {
             println!("    an honest round is repeated: {status}");
             return Err(status.into());
         }
-        ask_status(address).await.map(drop)
+        fetch_status(address).await.map(drop)
     }
 }
 

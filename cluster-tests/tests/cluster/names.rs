@@ -4,9 +4,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::HEAL_TIME;
-use bristlecone_cluster_tests::node::{Becomes, program};
-use bristlecone_cluster_tests::preload::Names;
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::{StartMode, server_binary};
+use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{done, refused};
@@ -26,20 +26,20 @@ async fn nodes_connect_whatever_the_name_server_does() {
     let mut cluster = Cluster::unstarted("names", 2);
     let [first, second] = [1, 2].map(|number| {
         let node = cluster.node(number);
-        node.flags = vec!["--internal-advertise".into(), on(&format!("n{number}.test"), &node.place.internal)];
-        let names = Names::install(node);
+        node.flags = vec!["--internal-advertise".into(), on(&format!("n{number}.test"), &node.location.internal)];
+        let names = FakeDns::install(node);
         names.set(&[("n1.test", SLOW, HERE), ("n2.test", SLOW, HERE)]);
         names
     });
-    let seeds = vec![on("n1.test", &cluster.node(1).place.internal)];
-    cluster.node(2).set_becomes(Becomes::Member { seeds });
+    let seeds = vec![on("n1.test", &cluster.node(1).location.internal)];
+    cluster.node(2).set_start_mode(StartMode::Join { seeds });
     cluster.start_all();
     cluster.wait_healthy().await;
     assert!(cluster.node(1).log().contains("name lookup was slow"), "{}", cluster.node(1).log());
 
     let environment = cluster.node(2).environment.clone();
     let run = |arguments: &[&str]| {
-        Command::new(program()).args(arguments).envs(environment.clone()).output().expect("the program runs")
+        Command::new(server_binary()).args(arguments).envs(environment.clone()).output().expect("the program runs")
     };
     done(&run(&["cluster", "members", "--address", &on("n1.test", &cluster.address(1))]));
     second.set(&[("n1.test", Duration::ZERO, HERE), ("failing.test", Duration::ZERO, None)]);
@@ -49,16 +49,16 @@ async fn nodes_connect_whatever_the_name_server_does() {
 
     // The second node moves, and its name follows. Then the first node's lookups fail, and it keeps that answer.
     cluster.node(2).kill();
-    cluster.node(2).place.internal = on("127.0.0.2", &cluster.node(2).place.internal);
+    cluster.node(2).location.internal = on("127.0.0.2", &cluster.node(2).location.internal);
     first.set(&[("n2.test", Duration::ZERO, Some("127.0.0.2"))]);
     for round in ["moved", "failing", "silent"] {
         cluster.node(2).start().expect("the program starts");
         // With two nodes, each needs the other. Calls through both need connections in both directions.
         for number in [1, 2] {
             let (api, id) = (Api::once(&cluster.address(number)), format!("{round}-{number}"));
-            until(&id, HEAL_TIME, || api.start(&id, "W", "q", &(), &id)).await;
+            until(&id, RECOVERY_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;
         }
-        until("a status of both nodes", HEAL_TIME, || async {
+        until("a status of both nodes", RECOVERY_TIMEOUT, || async {
             anyhow::ensure!(cluster.status_of(1).await?.nodes.len() == 2);
             Ok(())
         })

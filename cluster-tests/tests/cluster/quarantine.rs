@@ -260,7 +260,7 @@ async fn a_corrupt_file_met_by_a_history_read_ends_the_node() {
     file.write_all_at(&[0; 64], size(&blob) / 2).expect("written");
 
     Api::once(&cluster.address(1)).history("large", "").await.expect_err("a blob is corrupt");
-    assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(3));
+    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(3));
     assert!(cluster.node(1).log().contains("is corrupt"));
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::node::{Becomes, Place};
+use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::{Cluster, until};
 use rand::{Rng, SeedableRng};
 
@@ -18,7 +18,7 @@ const TIME: Duration = Duration::from_secs(30);
 async fn a_node_of_another_cluster() {
     let mut ours = Cluster::start("ours", 1).await;
     let mut other = Cluster::start("other", 1).await;
-    let seed = ours.node(1).place.internal.clone();
+    let seed = ours.node(1).location.internal.clone();
 
     // A member of one cluster cannot join another.
     let output = other.cli(1, &["join", &seed]);
@@ -27,9 +27,9 @@ async fn a_node_of_another_cluster() {
 
     // Its data directory does not help either.
     other.node(1).stop().await;
-    other.node(1).set_becomes(Becomes::Member { seeds: vec![seed] });
+    other.node(1).set_start_mode(StartMode::Join { seeds: vec![seed] });
     other.node(1).start().expect("the program starts");
-    let ended = other.node(1).wait_end(TIME).await;
+    let ended = other.node(1).wait_for_exit(TIME).await;
     assert_eq!(ended.code(), Some(1), "{ended}");
     assert!(other.node(1).log().contains("is another cluster than"), "{}", other.node(1).log());
     ours.wait_healthy().await;
@@ -38,19 +38,19 @@ async fn a_node_of_another_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_another_cluster_took_over() {
     let mut ours = Cluster::start("two", 3).await;
-    let place = ours.node(3).place.clone();
+    let location = ours.node(3).location.clone();
     ours.node(3).kill();
     // An empty directory founds nothing there: the disk of ours may not be mounted.
     let mut other = Cluster::empty("taken");
-    other.add_at(place.clone());
-    assert_eq!(other.node(1).wait_end(TIME).await.code(), Some(1));
+    other.add_at(location.clone());
+    assert_eq!(other.node(1).wait_for_exit(TIME).await.code(), Some(1));
     assert!(other.node(1).log().contains("is looked for at this address"), "{}", other.node(1).log());
     // One that was founded elsewhere may move there.
-    other.node(1).place = Place::local();
+    other.node(1).location = Location::local();
     other.node(1).start().expect("the program starts");
     other.wait_healthy().await;
     other.node(1).stop().await;
-    other.node(1).place = place;
+    other.node(1).location = location;
     other.node(1).start().expect("the program starts");
     // Nodes of the one dial the other, and both say why nothing comes of it.
     for (cluster, number) in [(&mut ours, 1), (&mut other, 1)] {
@@ -72,11 +72,11 @@ async fn data_directories_of_others() {
     let mut cluster = Cluster::start("dirs", 3).await;
 
     // In use.
-    let twin = cluster.create(Place::local(), Becomes::Unjoined);
+    let twin = cluster.create(Location::local(), StartMode::Unjoined);
     let taken = cluster.node(2).data_dir();
     cluster.node(twin).set_data_dir(taken.clone());
     cluster.node(twin).start().expect("the program starts");
-    assert_eq!(cluster.node(twin).wait_end(TIME).await.code(), Some(1));
+    assert_eq!(cluster.node(twin).wait_for_exit(TIME).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("another process uses"), "{}", cluster.node(twin).log());
 
     // A copy of it, brought to life beside the original: the cluster talks to one of them only.
@@ -103,9 +103,9 @@ async fn data_directories_of_others() {
     fs::create_dir_all(stranger.join("log")).expect("made");
     fs::write(stranger.join("log").join("notes.txt"), "mine").expect("written");
     cluster.node(twin).set_data_dir(stranger.clone());
-    cluster.node(twin).set_becomes(Becomes::Founder);
+    cluster.node(twin).set_start_mode(StartMode::Bootstrap);
     cluster.node(twin).start().expect("the program starts");
-    assert_eq!(cluster.node(twin).wait_end(TIME).await.code(), Some(1));
+    assert_eq!(cluster.node(twin).wait_for_exit(TIME).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("no identity file"), "{}", cluster.node(twin).log());
     assert!(stranger.join("log").join("notes.txt").exists());
     cluster.forget(twin);
@@ -116,8 +116,8 @@ async fn bytes_that_mean_nothing() {
     let mut cluster = Cluster::start("garbage", 3).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     for number in cluster.numbers() {
-        let place = cluster.node(number).place.clone();
-        for port in [place.internal, place.api] {
+        let location = cluster.node(number).location.clone();
+        for port in [location.internal, location.api] {
             for length in [1, 9, 1_000, 100_000] {
                 let mut bytes = vec![0; length];
                 random.fill_bytes(&mut bytes);
@@ -132,7 +132,7 @@ async fn bytes_that_mean_nothing() {
             drop(sent);
         }
     }
-    cluster.fail_on_ended_node();
+    cluster.assert_no_node_exited();
     cluster.wait_healthy().await;
     for number in cluster.numbers() {
         let id = format!("after-garbage-{number}");
@@ -158,7 +158,7 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn a_reader_that_is_gone() {
     // `bristlecone … | head` ends quietly.
-    let mut command = std::process::Command::new(bristlecone_cluster_tests::node::program());
+    let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());
     let command = command.args(["debug", "rpcs"]).stdout(std::process::Stdio::piped());
     let mut process = command.stderr(std::process::Stdio::piped()).spawn().expect("it starts");
     drop(process.stdout.take());

@@ -16,7 +16,7 @@ use super::{done, refused};
 async fn a_workflow_that_is_out_of_service_is_released() {
     let mut cluster = Cluster::start("release", 1).await;
     let api = Api::new(&cluster.addresses());
-    api.start("w", "W", "nobody-polls-this", &(), "once").await.expect("started");
+    api.start("w", "W", "unpolled", &(), "once").await.expect("started");
     let namespace_id = api.namespace_id().await.expect("it exists");
     assert!(cluster.node(1).stop().await.success());
     quarantine(&cluster.node(1).data_dir().join("state"), &namespace_id, "w", "a step failed");

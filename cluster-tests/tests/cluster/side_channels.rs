@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::HEAL_TIME;
-use bristlecone_cluster_tests::node::{free_port, program};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
 use futures::future::join_all;
@@ -28,11 +28,11 @@ fn single(name: &str) -> (Cluster, u16) {
 }
 
 async fn assert_serves(node: &Node, id: &str) {
-    Api::new(std::slice::from_ref(&node.place.api)).start(id, "W", "q", &(), id).await.expect("the node serves");
+    Api::new(std::slice::from_ref(&node.location.api)).start(id, "W", "q", &(), id).await.expect("the node serves");
 }
 
 async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
-    until(name, HEAL_TIME, || async {
+    until(name, RECOVERY_TIMEOUT, || async {
         let value = metric(port, name).await;
         if value.is_some_and(holds) { Ok(()) } else { Err(value) }
     })
@@ -44,7 +44,7 @@ async fn wait_dropped(port: u16, reason: &str) {
 }
 
 async fn wait_logged(node: &Node, text: &str) {
-    until(text, HEAL_TIME, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
+    until(text, RECOVERY_TIMEOUT, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
 }
 
 /// A pipe in which the next write blocks, as on a stopped terminal.
@@ -91,7 +91,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
 
         node.flags = vec!["--config=missing.toml".to_string()];
         node.start_command(node.command(), redirect).expect("the program starts");
-        assert_eq!(node.wait_end(HEAL_TIME).await.code(), Some(1));
+        assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
     }))
     .await;
 }
@@ -115,7 +115,7 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
         let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).expect("whole lines"));
         lines.find(|line| line["message"] == "log lines were dropped")
     });
-    let report = within("the report", HEAL_TIME, report).await.expect("read").expect("logged");
+    let report = within("the report", RECOVERY_TIMEOUT, report).await.expect("read").expect("logged");
     assert!(report["buffer_full"].as_u64() > Some(1_000), "{report}");
     assert_serves(node, "after the reader has gone").await;
     assert!(node.stop().await.success());
@@ -128,12 +128,12 @@ async fn a_stranger_cannot_flood_the_log_and_the_last_line_is_written() {
     node.start().expect("the program starts");
     assert_serves(node, "w").await;
     let before = node.log().lines().count();
-    for address in [node.place.internal.clone(), node.place.api.clone(), format!("127.0.0.1:{port}")] {
+    for address in [node.location.internal.clone(), node.location.api.clone(), format!("127.0.0.1:{port}")] {
         for _ in 0..300 {
             let mut stream = TcpStream::connect(&address).await.expect("connected");
             // The node may close the connection at any point.
             drop(stream.write_all(b"GET /nothing HTTP/1.0\r\nPadding: longer than any preface\r\n\r\n").await);
-            drop(within("the connection", HEAL_TIME, stream.read_to_end(&mut Vec::new())).await);
+            drop(within("the connection", RECOVERY_TIMEOUT, stream.read_to_end(&mut Vec::new())).await);
         }
     }
     assert!(node.stop().await.success());
@@ -165,7 +165,7 @@ async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
         write(90);
         node.flags.push(format!("--dynamic-config={}", path.display()));
         node.start().expect("the program starts");
-        let (api, id) = (Api::new(std::slice::from_ref(&node.place.api)), "x".repeat(50));
+        let (api, id) = (Api::new(std::slice::from_ref(&node.location.api)), "x".repeat(50));
         assert_serves(node, &id).await;
         write(40);
         wait_logged(node, "the dynamic configuration has changed").await;
@@ -191,7 +191,7 @@ async fn a_configuration_file_that_hangs_or_never_ends_does_not_hold_a_start() {
     node.start().expect("the program starts");
     // Succeeds once the node has it open, and keeps its read waiting.
     let open = || async { rustix::fs::open(&path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) };
-    let _writer = until("a reader", HEAL_TIME, open).await;
+    let _writer = until("a reader", RECOVERY_TIMEOUT, open).await;
     assert!(node.stop().await.success());
 
     for flag in ["--config", "--dynamic-config"] {
@@ -231,7 +231,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
     for words in
         [["cluster", "status", "--address", &address], ["config", "validate", "--config", &file.to_string_lossy()]]
     {
-        let mut command = Command::new(program());
+        let mut command = Command::new(server_binary());
         set(command.args(words));
         done(&command.output().expect("the program runs"));
     }
@@ -254,7 +254,7 @@ fn an_invalid_variable_is_named() {
         ("cluster status", "TEMPORAL_API_KEY", b"two\nlines"),
     ];
     for (words, name, value) in cases {
-        let mut command = Command::new(program());
+        let mut command = Command::new(server_binary());
         command.args(words.split(' ')).env_clear().env(name, OsStr::from_bytes(value));
         // A start that overlooks the variable fails on this directory.
         command.env("BRISTLECONE_DATA_DIR", "/dev/null/data").env("BRISTLECONE_BOOTSTRAP", "true");

@@ -52,7 +52,7 @@ async fn expensive_and_waiting_requests() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_times(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
     // The queries take 30 s by definition, so everything else runs meanwhile.
     tokio::join!(unanswered_queries(&cluster, &api), query_without_poller(&api), async {
         scheduled_starts_keep_to_the_rate(&api).await;
@@ -72,7 +72,7 @@ async fn queues_beyond_the_limit_are_served() {
     cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_times(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
     for workflow in 0..WORKFLOWS {
         let names = (0..ACTIVITIES).map(|number| format!("{workflow}-{number}"));
         start_and_complete(&api, &format!("w{workflow}"), names.map(|name| schedule_activity(&name, &name)).collect())
@@ -106,7 +106,7 @@ async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Ap
         done.set(true);
     };
     let signals = bystanders.iter().map(async |workflow_id| {
-        let (api, mut slowest) = (Api::once(&cluster.address(1)).with_times(TIME, Duration::ZERO), Duration::ZERO);
+        let (api, mut slowest) = (Api::once(&cluster.address(1)).with_timeouts(TIME, Duration::ZERO), Duration::ZERO);
         while !done.get() {
             let request = SignalWorkflowExecutionRequest {
                 namespace: BYSTANDER.into(),
@@ -118,7 +118,7 @@ async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Ap
             let signal = api.call(request, |mut c, r| async move { c.signal_workflow_execution(r).await });
             signal.await.expect("the other namespace is served at the first attempt");
             slowest = slowest.max(begun.elapsed());
-            wait::pass(Duration::from_millis(50)).await;
+            wait::sleep_for(Duration::from_millis(50)).await;
         }
         slowest
     });
@@ -229,7 +229,7 @@ async fn unanswered_queries(cluster: &Cluster, api: &Api) {
 /// The caller would wait for 125 s.
 async fn query_without_poller(api: &Api) {
     start_and_complete(api, "deserted", Vec::new()).await;
-    let api = api.clone().with_times(Duration::from_secs(125), Duration::ZERO);
+    let api = api.clone().with_timeouts(Duration::from_secs(125), Duration::ZERO);
     let asking = api.call(query("deserted"), |mut c, r| async move { c.query_workflow(r).await });
     let error = within("the query", Duration::from_secs(100), asking).await.expect_err("no worker polls");
     assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");

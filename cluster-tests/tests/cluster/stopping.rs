@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, leader_of};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::node::{Becomes, Place, free_port};
+use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::scrape::get;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
@@ -65,7 +65,7 @@ async fn wait_for_log(node: &Node, text: &str) {
 
 /// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested.
 async fn assert_clean_exit(node: &mut Node) {
-    let status = node.wait_end(TIME).await;
+    let status = node.wait_for_exit(TIME).await;
     let log = node.log();
     assert!(status.success(), "{status}: {log}");
     let (_, stop) = log.rsplit_once("stop requested").expect("the stop is logged");
@@ -102,10 +102,10 @@ impl Backlog {
         let underway = self.started + BACKLOG / 10;
         self.started += BACKLOG;
 
-        let apis = Api::each_first(&self.addresses);
+        let apis = Api::per_node(&self.addresses);
         let reached = Arc::new(Semaphore::new(0));
         for poller in 0..POLLERS {
-            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_times(TIME, TIME);
+            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_timeouts(TIME, TIME);
             let (received, reached) = (Arc::clone(&self.received), Arc::clone(&reached));
             self.pollers.spawn(async move {
                 let task_queue = queue(&format!("q{}", poller % QUEUES));
@@ -158,7 +158,7 @@ async fn no_kind_of_stop_strands_an_activity() {
     cluster.node(2).pause();
     cluster.node(3).pause();
     cluster.node(1).signal(Signal::TERM);
-    pass(Duration::from_millis(300)).await;
+    sleep_for(Duration::from_millis(300)).await;
     cluster.node(2).resume();
     cluster.node(3).resume();
     backlog.finish(&cluster).await;
@@ -187,7 +187,7 @@ async fn no_kind_of_stop_strands_an_activity() {
         for number in 1..=3 {
             cluster.node(number).signal(if at_once { Signal::INT } else { Signal::TERM });
             if !at_once {
-                assert!(cluster.node(number).wait_end(TIME).await.success());
+                assert!(cluster.node(number).wait_for_exit(TIME).await.success());
             }
         }
         for number in (1..=3).filter(|_| at_once) {
@@ -202,7 +202,7 @@ async fn no_kind_of_stop_strands_an_activity() {
     for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2"])] {
         backlog.begin(&[victim]).await;
         done(&tokio::task::block_in_place(|| cluster.cli(through, command)));
-        assert!(cluster.node(victim).wait_end(TIME).await.success());
+        assert!(cluster.node(victim).wait_for_exit(TIME).await.success());
         backlog.finish(&cluster).await;
         cluster.forget(victim);
         cluster.wait_healthy().await;
@@ -220,8 +220,8 @@ async fn raw(channel: &Channel) -> Grpc<Channel> {
 async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "5s"]).await;
     let address = cluster.address(1);
-    let api = Api::once(&address).with_times(TIME, Duration::ZERO);
-    api.start("w", "W", "nobody-polls-this", &(), "w").await.expect("started");
+    let api = Api::once(&address).with_timeouts(TIME, Duration::ZERO);
+    api.start("w", "W", "unpolled", &(), "w").await.expect("started");
     let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
 
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Watch");
@@ -313,14 +313,14 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     let input = "x".repeat(1 << 20);
     for number in 0..if is_full() { 450 } else { 120 } {
         let name = format!("missed-{number}");
-        api.start(&name, "W", "nobody-polls-this", &input, &name).await.expect("started");
+        api.start(&name, "W", "unpolled", &input, &name).await.expect("started");
     }
     let before = cluster.status_of(1).await.expect("answered");
     let applied = |group| leader_of(&before, group).expect("a leader").1.applied_index;
 
     cluster.node(3).start().expect("the program starts");
     // Whichever says so first.
-    until("readiness or health", HEAL_TIME, || async {
+    until("readiness or health", RECOVERY_TIMEOUT, || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
         if is_ready || stdout(&cluster.cli(1, &["health"])) == "healthy\n" { Ok(()) } else { Err("neither") }
     })
@@ -363,8 +363,8 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
     std::fs::write(&file, "").expect("written");
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
-    let joining = cluster.create(Place::local(), Becomes::Member { seeds: vec![Place::local().internal] });
-    let unjoined = cluster.create(Place::local(), Becomes::Unjoined);
+    let joining = cluster.create(Location::local(), StartMode::Join { seeds: vec![Location::local().internal] });
+    let unjoined = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.start_all();
 
     // While starting: one node cannot reach its seed, and one waits to be told a seed.
@@ -375,7 +375,7 @@ async fn signals_neither_kill_nor_suspend_a_node() {
             cluster.node(number).signal(signal);
         }
         cluster.node(number).signal(if number == joining { Signal::TERM } else { Signal::QUIT });
-        assert!(cluster.node(number).wait_end(TIME).await.success());
+        assert!(cluster.node(number).wait_for_exit(TIME).await.success());
         cluster.forget(number);
     }
 
@@ -397,5 +397,5 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     })
     .await;
     cluster.node(1).signal(Signal::INT);
-    assert_eq!(cluster.node(1).wait_end(TIME).await.code(), Some(130));
+    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(130));
 }

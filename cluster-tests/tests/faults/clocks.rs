@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::preload::Skew;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::preload::ClockSkew;
+use bristlecone_cluster_tests::wait::sleep_for;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
         under_way.spawn(async move {
             let id = format!("timer-{round}-{number}");
             let begun = Instant::now();
-            let run_id = api.start_timed(&id, TIMER).await.expect("started");
+            let run_id = api.start_with_run_timeout(&id, TIMER).await.expect("started");
             let started = Instant::now();
             api.closed(&id, &run_id).await.expect("it times out");
             assert!(begun.elapsed() >= TIMER, "{id} timed out after {:?} of {TIMER:?}", begun.elapsed());
@@ -41,7 +41,7 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f13_a_clock_is_wrong() {
-    let (mut stage, skews) = Stage::preloaded("clocks", Skew::install).await;
+    let (mut stage, skews) = Stage::preloaded("clocks", ClockSkew::install).await;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
@@ -56,7 +56,7 @@ async fn f13_a_clock_is_wrong() {
         skew.set(ahead);
         stage.wait_leads_nothing(victim).await;
         stage.times.add("it leads nothing after", begun.elapsed());
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         let elected = stage.terms().await - terms;
@@ -65,7 +65,7 @@ async fn f13_a_clock_is_wrong() {
         assert!(stage.cluster.node(victim).log().matches(SAYS).count() > said, "the node says why");
         for strobe in 0..STROBES {
             skew.set(if strobe % 2 == 0 { 0 } else { -ahead });
-            pass(STROBE).await;
+            sleep_for(STROBE).await;
         }
         skew.set(0);
         for late in timers.await.expect("timers keep time") {

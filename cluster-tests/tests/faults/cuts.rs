@@ -7,7 +7,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::skip;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{until, within};
 use rand::RngExt;
 use tokio::time::Instant;
@@ -50,16 +50,16 @@ async fn f6_a_leader_is_cut_off() {
         let mut ids =
             (0..).map(|n| format!("cut-off-{round}-{n}")).filter(|id| shard_of(&status, &namespace, id) == group);
         let id = ids.next().expect("endless");
-        api.start(&id, "W", "nobody-polls-this", &(), &id).await.expect("started");
+        api.start(&id, "W", "unpolled", &(), &id).await.expect("started");
 
         stage.measure();
         stage.cluster.network().cut(victim);
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         api.signal(&id, "s", &1, "after-the-cut").await.expect("the majority takes it");
         // The minority serves nothing that may be stale, and says so instead of hanging.
-        let minority = Api::once(&stage.cluster.address(victim)).with_times(REFUSED_WITHIN, Duration::ZERO);
+        let minority = Api::once(&stage.cluster.address(victim)).with_timeouts(REFUSED_WITHIN, Duration::ZERO);
         for writes in [false, true] {
             let begun = Instant::now();
             let stale = if writes {
@@ -99,11 +99,11 @@ async fn f5_a_leader_is_heard_by_nobody() {
         let before = stage.terms_by_group().await;
         stage.measure();
         stage.cluster.network().mute(victim);
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         let elected = stage.terms_by_group().await;
         // The length of the fault: a node that hears others and is not heard must not disturb them.
-        pass(MUTE).await;
+        sleep_for(MUTE).await;
         stage.load.wait_for(PROGRESS).await;
         let muted = stage.terms_by_group().await;
         stage.cluster.network().unmute(victim);
@@ -147,10 +147,10 @@ async fn f7_a_connection_flaps() {
             (rng.random_range(FLAP_MS), rng.random_range(FLAP_MS))
         };
         stage.cluster.network().cut(victim);
-        pass(Duration::from_millis(apart)).await;
+        sleep_for(Duration::from_millis(apart)).await;
         stage.cluster.network().heal(victim);
         let connected = stage.load.done();
-        pass(Duration::from_millis(together)).await;
+        sleep_for(Duration::from_millis(together)).await;
         idle += usize::from(stage.load.done() == connected);
     }
     let during = f64::from(stage.load.done() - done) / begun.elapsed().as_secs_f64();
@@ -180,7 +180,7 @@ async fn f14_packets_are_lost_doubled_and_late() {
     let before = stage.flow(BASELINE).await;
     let offered_before = offer.end();
     let terms = stage.terms().await;
-    let rough = stage.cluster.network().rough(LOST, DOUBLED, LATE_MS).unwrap_or_else(|error| skip(error));
+    let rough = stage.cluster.network().make_lossy(LOST, DOUBLED, LATE_MS).unwrap_or_else(|error| skip(error));
     stage.measure();
     let offer = stage.load.offer(OFFERED);
     let during = stage.flow(ROUGH_FOR * rounds as u32).await;

@@ -42,7 +42,7 @@ async fn f11_the_end_of_the_log_is_torn() {
         let discarded = node.log().matches(DISCARDED).count();
         // Each node meets each part in turn.
         faults[victim - 1].tear_next(TornWrite::PARTS[(round + round / 3) % 3]);
-        assert!(!node.wait_end(TIME).await.success());
+        assert!(!node.wait_for_exit(TIME).await.success());
         node.start().expect("the program starts");
         stage.recover().await;
         let now = stage.cluster.node(victim).log().matches(DISCARDED).count();
@@ -73,7 +73,7 @@ async fn f12_a_bit_flips() {
         let at = flip_a_bit(&file, end);
         let node = stage.cluster.node(victim);
         node.start().expect("the program starts");
-        let ended = node.wait_end(TIME).await;
+        let ended = node.wait_for_exit(TIME).await;
         assert!(!ended.success(), "bit {at} of {} was not noticed", file.display());
         stage.replace(victim, id).await;
     }

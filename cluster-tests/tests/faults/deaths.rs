@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 
 use super::{FAILOVER_TARGET, PROGRESS, Stage, WELL_AGAIN, rounds};
 
@@ -29,7 +29,7 @@ async fn f1_each_node_is_killed_in_turn() {
         assert!(!led.is_empty(), "leaders are spread: node {victim} leads something");
         stage.measure();
         stage.cluster.node(victim).kill();
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         // Two nodes are enough to go on.
         stage.load.wait_for(1).await;
@@ -52,7 +52,7 @@ async fn f2_all_nodes_are_killed_at_once() {
         stage.measure();
         stage.cluster.kill_all();
         stage.cluster.start_all();
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&shards);
         stage.recover().await;
     }
@@ -71,12 +71,12 @@ async fn f4_a_leader_hangs() {
         stage.measure();
         stage.cluster.node(victim).pause();
         // The length of the fault, not a wait for something: others have to take over meanwhile.
-        pass(length).await;
+        sleep_for(length).await;
         if length >= Duration::from_secs(5) {
             stage.note(&led);
             stage.load.wait_for(PROGRESS).await;
             let status = stage.cluster.status_of(victim % 3 + 1).await.expect("it lives");
-            let hung = stage.cluster.id_at(&status, victim);
+            let hung = stage.cluster.id_in_status(&status, victim);
             for group in led {
                 let (leader, _) = bristlecone_cluster_tests::cluster::leader_of(&status, group).expect("a new leader");
                 assert_ne!(leader, hung, "shard {group}");

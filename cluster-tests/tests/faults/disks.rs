@@ -44,10 +44,10 @@ async fn f9_disks_fill_up() {
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
         api.signal("before", "s", &1, &id).await.expect("known workflows go on");
         assert_eq!(api.history("before", "").await.expect("readable").len(), 3 + round);
-        stage.cluster.fail_on_ended_node();
+        stage.cluster.assert_no_node_exited();
 
         for number in &full {
-            stage.cluster.node(*number).disk().make_room();
+            stage.cluster.node(*number).disk().free_space();
         }
         let begun = Instant::now();
         until("a start", BACK_WITHIN, || api.start(&id, "W", "q", &(), &id)).await;

@@ -30,10 +30,10 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::mode::{is_full, skip};
-use bristlecone_cluster_tests::node::{Node, program};
+use bristlecone_cluster_tests::node::{Node, server_binary};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::worker::{PythonWorker, Worker};
 use bristlecone_proto::admin::ClusterStatusResponse;
 use tokio::time::Instant;
@@ -131,7 +131,7 @@ impl Stage {
     /// The cluster is healthy again, and work goes on.
     async fn recover(&mut self) {
         self.cluster.wait_healthy().await;
-        self.probes.wait_answering(WELL_AGAIN).await;
+        self.probes.wait_until_responsive(WELL_AGAIN).await;
         self.load.wait_for(PROGRESS).await;
     }
 
@@ -162,10 +162,10 @@ impl Stage {
 
     /// What goes through while that time passes.
     async fn flow(&self, time: Duration) -> Flow {
-        drop(self.probes.take_times());
+        drop(self.probes.take_latencies());
         let (done, begun) = (self.load.done(), Instant::now());
-        pass(time).await;
-        let times = self.probes.take_times();
+        sleep_for(time).await;
+        let times = self.probes.take_latencies();
         let seconds = begun.elapsed().as_secs_f64();
         Flow {
             workflows: f64::from(self.load.done() - done) / seconds,
@@ -235,7 +235,7 @@ impl Stage {
 
     /// Leaves so many workflows open, each with a timer that is due in a day.
     async fn open_workflows(&self, count: usize) {
-        let mut bench = Command::new(program());
+        let mut bench = Command::new(server_binary());
         bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
         bench.args(["--count", &count.to_string(), "--target", &self.cluster.addresses().join(",")]);
         let filled = tokio::task::spawn_blocking(move || bench.stdout(Stdio::null()).status());

@@ -19,7 +19,7 @@ async fn f16_a_node_is_replaced_with_an_empty_disk() {
         let led = stage.led_by(victim).await;
         stage.measure();
         stage.cluster.node(victim).kill();
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(1).await;
         let begun = Instant::now();
@@ -108,7 +108,7 @@ async fn call(api: Api, stop: Arc<AtomicBool>, answered: Arc<AtomicU32>) -> Vec<
     while !stop.load(Ordering::Relaxed) {
         let id = uuid::Uuid::new_v4().to_string();
         let outcome = async {
-            api.start(&id, "W", "nobody-polls-this", &(), &id).await?;
+            api.start(&id, "W", "unpolled", &(), &id).await?;
             api.signal(&id, "s", &1, &id).await?;
             api.describe(&id).await
         };

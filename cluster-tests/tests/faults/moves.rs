@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_cluster_tests::cluster::{HEAL_TIME, META_GROUP, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::until;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::member::State;
@@ -29,7 +29,7 @@ async fn f18_two_nodes_join_and_two_leave() {
         third = heir;
         stage.note(&shards);
     }
-    let p99 = percentile(&stage.probes.take_times(), 99);
+    let p99 = percentile(&stage.probes.take_latencies(), 99);
     stage.remarks.push(format!("before: {before}; p99 all the while {p99:.1?}"));
     stage.target("p99 under three times that before", p99 < 3 * before.p99);
     stage.clear("F-18 from three nodes to five, and back", rounds).await;
@@ -56,7 +56,7 @@ async fn f26_leaders_die_while_shards_move() {
         kill_in_a_move(&mut stage, round % 2 == 1).await;
         leave(&mut stage, guest, id).await;
     }
-    until("the removal of former replicas", HEAL_TIME, || async {
+    until("the removal of former replicas", RECOVERY_TIMEOUT, || async {
         let status = stage.status().await;
         if replicas_follow_map(&status) { Ok(()) } else { Err(status) }
     })
@@ -70,7 +70,7 @@ async fn kill_in_a_move(stage: &mut Stage, of_metadata: bool) {
     let led = stage.led_by(victim).await;
     stage.measure();
     stage.cluster.node(victim).kill();
-    stage.probes.wait_answering(WELL_AGAIN).await;
+    stage.probes.wait_until_responsive(WELL_AGAIN).await;
     stage.note(&led);
     stage.cluster.node(victim).start().expect("the program starts");
     until("its return", WELL_AGAIN, || stage.cluster.status_of(victim)).await;

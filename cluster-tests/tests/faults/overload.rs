@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -51,7 +51,7 @@ impl Outcomes {
     async fn start(&self, api: &Api, prefix: &str) {
         let id = format!("{prefix}-{}", self.number.fetch_add(1, Ordering::Relaxed));
         let begun = Instant::now();
-        let answer = api.start(&id, "W", "nobody-polls-this", &(), &id).await;
+        let answer = api.start(&id, "W", "unpolled", &(), &id).await;
         match answer.as_ref().map_err(Status::code) {
             Ok(_) => {
                 self.done.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl Outcomes {
 }
 
 fn connections(addresses: &[String]) -> Vec<Api> {
-    let connect = |address: &String| Api::once(address).with_times(PATIENCE, Duration::ZERO);
+    let connect = |address: &String| Api::once(address).with_timeouts(PATIENCE, Duration::ZERO);
     (0..CONNECTIONS).flat_map(|_| addresses.iter().map(connect)).collect()
 }
 
@@ -96,7 +96,7 @@ async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
         })
         .collect();
     let begun = Instant::now();
-    pass(SPELL).await;
+    sleep_for(SPELL).await;
     let most = outcomes.done() / begun.elapsed().as_secs_f64();
     stop.store(true, Ordering::Relaxed);
     for starter in starters {
@@ -150,7 +150,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     let (kept_back, done) = at_rate(&apis, &storm, most * TIMES, SPELL * rounds as u32).await;
     let memory_then = stage.memory();
     let begun = Instant::now();
-    stage.probes.wait_answering(WELL_AGAIN).await;
+    stage.probes.wait_until_responsive(WELL_AGAIN).await;
     let back = begun.elapsed();
     let shards = stage.shards().await;
     stage.note(&shards);

@@ -17,7 +17,7 @@ async fn f3_the_power_of_all_nodes_goes() {
         let shards = stage.shards().await;
         stage.measure();
         stage.cluster.power_cycle(&[1, 2, 3]);
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&shards);
         stage.recover().await;
     }
@@ -37,7 +37,7 @@ async fn f27_a_leader_loses_its_power_and_is_back_at_once() {
         let before = stage.terms_by_group().await;
         stage.measure();
         stage.cluster.power_cycle(&[victim]);
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         let after = stage.terms_by_group().await;
         assert!(led.iter().all(|group| after[group] > before[group]), "a term of {led:?} goes on: {after:?}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::flood::Flood;
 use bristlecone_cluster_tests::relay::Relay;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{PROGRESS, Stage, rounds, three_nodes};
@@ -52,21 +52,21 @@ async fn f21_a_worker_hangs_beyond_its_timeouts() {
     let clients = cluster.addresses();
     let mut stage = Stage::at_work_through("late", cluster, &workers, &clients).await;
     for _ in 0..rounds {
-        let refused = relay.refused();
+        let refused = relay.rejected_completions();
         relay.hold();
         // The length of the fault: its tasks time out, and go to the other worker.
-        pass(PAUSE).await;
+        sleep_for(PAUSE).await;
         stage.load.wait_for(PROGRESS).await;
         relay.release();
         until("a late completion", PAUSE, || async {
-            if relay.refused() > refused { Ok(()) } else { Err("none was refused yet") }
+            if relay.rejected_completions() > refused { Ok(()) } else { Err("none was refused yet") }
         })
         .await;
         stage.load.wait_for(PROGRESS).await;
     }
     stage.remarks.push(format!(
         "one of two workers hung for {PAUSE:?} each time; {} of its late completions were refused, none counted twice",
-        relay.refused()
+        relay.rejected_completions()
     ));
     stage.clear("F-21 a worker that completes too late", rounds).await;
 }

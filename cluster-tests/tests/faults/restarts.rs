@@ -32,7 +32,7 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
         starters.spawn(async move {
             for number in (starter..DUE).step_by(STARTERS) {
                 let time = (due - Instant::now()).max(Duration::from_secs(1));
-                api.start_timed(&format!("due-{round}-{number}"), time).await.expect("started");
+                api.start_with_run_timeout(&format!("due-{round}-{number}"), time).await.expect("started");
             }
         });
     }

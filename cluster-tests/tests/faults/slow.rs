@@ -5,7 +5,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::Node;
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::skip;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 
 use super::{Stage, rounds};
 
@@ -42,8 +42,8 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
         let before = stage.flow(SPELL).await;
         stage.times.add("p99 of signals before", before.p99);
         stage.measure();
-        limit.hold(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
-        pass(settles).await;
+        limit.apply_to(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
+        sleep_for(settles).await;
         stage.note(&led);
         let during = stage.flow(SPELL).await;
         // The probes talk to node 1.
@@ -51,7 +51,7 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
         stage.times.add(what, during.p99);
         assert!(during.signals > 0.0, "nothing goes through");
         stage.wait_leads_nothing(victim).await;
-        stage.remarks.push(format!("the limit of node {victim}: {}", limit.felt()));
+        stage.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
         drop(limit);
         // It is spared for a minute, and for twice as long each further time: that is waited for once, in the second
         // round. A new process forgets it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use rand::RngExt;
 
 use super::damage::flip_a_bit;
@@ -45,7 +45,7 @@ async fn set(name: &str) -> Stage {
     for number in 0..WORKFLOWS {
         let bytes: Vec<u8> = (0..BYTES).map(|_| rand::rng().random_range(b'!'..=b'~')).collect();
         let id = format!("large-{number}");
-        api.start(&id, "W", "nobody-polls-this", &String::from_utf8_lossy(&bytes), &id).await.expect("started");
+        api.start(&id, "W", "unpolled", &String::from_utf8_lossy(&bytes), &id).await.expect("started");
     }
     stage
 }
@@ -54,14 +54,14 @@ async fn set(name: &str) -> Stage {
 async fn begin_snapshots(stage: &mut Stage, victim: usize) -> PathBuf {
     let lost = stage.cluster.id_of(victim).await;
     stage.cluster.node(victim).kill();
-    stage.cluster.network().narrow(victim, RATE).expect("links can be narrow");
+    stage.cluster.network().limit_bandwidth(victim, RATE).expect("links can be narrow");
     stage.swap(victim, lost);
     wait_for_part(&stage.cluster.node(victim).data_dir(), &[]).await
 }
 
 /// The node gets the rest, and tells what was acknowledged.
 async fn end_snapshots(stage: &mut Stage, victim: usize) {
-    stage.cluster.network().widen(victim);
+    stage.cluster.network().restore_bandwidth(victim);
     stage.recover().await;
     let api = Api::new(&[stage.cluster.address(victim)]);
     for number in 0..WORKFLOWS {
@@ -84,7 +84,7 @@ async fn f20_a_snapshot_is_cut_off_twice() {
         // Once the cable is pulled, once the receiver dies.
         begin_snapshots(&mut stage, victim).await;
         stage.cluster.network().cut(victim);
-        pass(CUT).await;
+        sleep_for(CUT).await;
         let data_dir = stage.cluster.node(victim).data_dir();
         let cut_off = received(&data_dir);
         stage.cluster.network().heal(victim);
@@ -111,9 +111,9 @@ async fn f12_a_bit_of_a_snapshot_flips() {
         let victim = 3 - round % 3;
         let file = begin_snapshots(&mut stage, victim).await;
         let at = flip_a_bit(&file, CHUNK);
-        stage.cluster.network().widen(victim);
+        stage.cluster.network().restore_bandwidth(victim);
         let node = stage.cluster.node(victim);
-        assert!(!node.wait_end(WELL_AGAIN).await.success(), "bit {at} of {} was not noticed", file.display());
+        assert!(!node.wait_for_exit(WELL_AGAIN).await.success(), "bit {at} of {} was not noticed", file.display());
         assert!(node.log().contains(&*file.to_string_lossy()), "the node names the file");
         node.start().expect("the program starts");
         end_snapshots(&mut stage, victim).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::skip;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use rand::RngExt;
 
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
@@ -60,7 +60,7 @@ async fn f25_one_fault_after_another() {
         match FAULTS[kind] {
             Fault::Kill => {
                 stage.cluster.node(victim).kill();
-                stage.probes.wait_answering(WELL_AGAIN).await;
+                stage.probes.wait_until_responsive(WELL_AGAIN).await;
                 stage.cluster.node(victim).start().expect("the program starts");
             }
             Fault::KillAll => {
@@ -75,23 +75,23 @@ async fn f25_one_fault_after_another() {
             }
             Fault::Hang => {
                 stage.cluster.node(victim).pause();
-                pass(length).await;
+                sleep_for(length).await;
                 stage.cluster.node(victim).resume();
             }
             Fault::CutOff => {
                 stage.cluster.network().cut(victim);
-                pass(length).await;
+                sleep_for(length).await;
                 stage.cluster.network().heal(victim);
             }
             Fault::Mute => {
                 stage.cluster.network().mute(victim);
-                pass(length).await;
+                sleep_for(length).await;
                 stage.cluster.network().unmute(victim);
             }
             Fault::Starve => {
                 let limit = Limit::cpu(CPU_PERCENT).unwrap_or_else(|error| skip(error));
-                limit.hold(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
-                pass(length).await;
+                limit.apply_to(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
+                sleep_for(length).await;
                 // Or it may lead nothing for a minute, and for two the next time: F-24 waits for that.
                 stage.cluster.node(victim).kill();
                 stage.cluster.node(victim).start().expect("the program starts");

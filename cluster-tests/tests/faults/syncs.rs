@@ -25,13 +25,13 @@ async fn f10_a_sync_fails_once() {
         fault.fail_next(file);
         until("a sync", SYNCED_WITHIN, || async { if fault.is_pending() { Err(file) } else { Ok(()) } }).await;
         let failed = Instant::now();
-        assert!(!node.wait_end(WELL_AGAIN).await.success(), "the node ends as if all were well");
+        assert!(!node.wait_for_exit(WELL_AGAIN).await.success(), "the node ends as if all were well");
         stage.times.add("gone after", failed.elapsed());
         let log = node.log();
         let why = log.lines().rfind(|line| line.contains("it stops")).expect("the node says that it stops");
         assert!(why.contains(file) && why.contains("Input/output error"), "the node does not say why: {why}");
         assert!(!log.contains(SyncFault::RETRIED), "a failed sync was tried again");
-        stage.probes.wait_answering(WELL_AGAIN).await;
+        stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         stage.cluster.node(victim).start().expect("the program starts");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{NAMESPACE, execution};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{until, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Memo, Payload, Payloads, WorkflowType};
@@ -174,7 +174,7 @@ pub async fn activity_heartbeats(hostile: &Hostile) {
         usize::from(response.history.is_some_and(|history| !history.events.is_empty()))
     };
     let terminate = async {
-        pass(HOLD).await;
+        sleep_for(HOLD).await;
         each(ids.len(), 16, |n| async move {
             let workflow_execution = Some(execution(&ids[n], ""));
             let request =
@@ -245,7 +245,7 @@ pub async fn unread_responses(hostile: &Hostile) {
     let code = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers()).map(|it| it.code());
     let codes: Vec<_> = responses.iter().map(|response| code(response.as_ref().expect("answered"))).collect();
     assert!(codes.contains(&None) && codes.contains(&Some(ResourceExhausted)), "{codes:?}");
-    pass(HOLD).await;
+    sleep_for(HOLD).await;
 }
 
 /// Bodies that lack their last byte, on many connections to each node.
@@ -407,8 +407,8 @@ pub async fn idle_connections(hostile: &Hostile) {
         drop(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await);
         connections.push(stream);
     }
-    bristlecone_cluster_tests::cluster::ask_status(&hostile.addresses[0]).await.expect("a new connection is served");
-    pass(HOLD).await;
+    bristlecone_cluster_tests::cluster::fetch_status(&hostile.addresses[0]).await.expect("a new connection is served");
+    sleep_for(HOLD).await;
 }
 
 /// What nodes would remember after the call has ended.

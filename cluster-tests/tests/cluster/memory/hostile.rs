@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::raw::Raw;
-use bristlecone_cluster_tests::wait::pass;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -105,7 +105,7 @@ impl Hostile {
                     assert!(is_transient && Instant::now() < end, "{}: {status}", Q::NAME);
                 }
             }
-            pass(RETRY_PAUSE).await;
+            sleep_for(RETRY_PAUSE).await;
         }
     }
 }
