@@ -33,7 +33,6 @@
 pub mod bench;
 pub mod cli;
 pub mod config;
-pub mod config_file;
 pub mod frontend;
 pub mod health;
 pub mod in_flight;
@@ -45,6 +44,7 @@ pub mod metadata;
 pub mod node;
 pub mod process;
 pub mod query;
+pub mod rate_limit;
 pub mod routing;
 pub mod shard;
 pub mod stdio;

@@ -54,7 +54,7 @@ const TECHNOLOGIES: [(&str, &[&str]); 3] = [
 ];
 
 /// All that the pure core may depend on: nothing here has a clock, a file, a thread or randomness.
-const MACHINE: [&str; 5] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types"];
+const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a member of the workspace").to_path_buf()
@@ -172,6 +172,16 @@ fn the_core_is_pure() {
         name.starts_with("src/machine/") && !name.contains("/tests/") && text.contains("extern crate std")
     });
     none(std.map(|(name, _)| name).collect());
+}
+
+/// Cargo only warns if openraft starts to require a version that `raft/histogram` does not provide.
+#[test]
+fn histogram_patch_is_in_use() {
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock is readable");
+    assert!(!lock.contains("[[patch.unused]]"), "a patch in Cargo.toml is unused");
+    let packages: Vec<_> =
+        lock.split("[[package]]").filter(|entry| entry.contains("name = \"base2histogram\"")).collect();
+    assert!(matches!(packages[..], [ours] if !ours.contains("source = ")), "not only the local crate: {packages:?}");
 }
 
 #[test]

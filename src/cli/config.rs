@@ -129,7 +129,7 @@ fn check(args: Args) -> Report {
 /// The problems in a node's file, and the dynamic configuration that it names.
 fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathBuf>) {
     let error = |line, key: &str, message: &str| Problem::new(Severity::Error, line, key, message.trim());
-    let text = match crate::config_file::read(path) {
+    let text = match config::read_file(path) {
         Ok(text) => text,
         Err(cause) => return (vec![error(None, "", &format!("cannot read the file: {cause}"))], None),
     };

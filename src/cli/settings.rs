@@ -93,7 +93,7 @@ pub(super) struct Settings {
 impl Settings {
     /// What a file says.
     pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
-        let text = crate::config_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         toml::from_str(&text).with_context(|| format!("{} is not a configuration", path.display()))
     }
 

@@ -18,6 +18,7 @@ mod file;
 mod keys;
 mod names;
 mod problem;
+mod read;
 mod reload;
 mod value;
 mod yaml;
@@ -38,6 +39,7 @@ use self::file::{Entry, File};
 pub use self::keys::{Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
+pub use self::read::read_file;
 
 /// All that can be set.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -301,7 +303,7 @@ impl Dynamic {
 
 /// All problems with a file of dynamic configuration, by line. A node rejects the file if one is an error.
 pub fn check_file(path: &Path) -> Vec<Problem> {
-    match crate::config_file::read(path) {
+    match read_file(path) {
         Ok(text) => file::parse(&text).problems,
         Err(error) => vec![Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"))],
     }

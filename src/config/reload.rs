@@ -17,7 +17,6 @@ use tokio::time::timeout;
 
 use super::file::{self, File};
 use super::{Dynamic, Settings, Severity, loaded, problem};
-use crate::config_file;
 
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// Consecutive reads that must return the same new content before it is applied: two seconds.
@@ -56,7 +55,7 @@ impl Dynamic {
     /// # Errors
     /// The file cannot be read or is invalid; the message names every error with its line.
     pub fn of_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
-        let text = config_file::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = super::read_file(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let now = RwLock::new(Arc::new(loaded(&base, &parse(&path, &text)?)));
         // A pipe, such as a shell's `<(command)`, can be read only once.
         let file = (!is_special(&path)).then(|| Source { path, first: Ok(text.into()) });
@@ -154,7 +153,7 @@ fn read_regular(path: &Path) -> Content {
     if is_special(path) {
         return Err("not a regular file".to_string());
     }
-    config_file::read(path).map(Arc::from).map_err(|error| error.to_string())
+    super::read_file(path).map(Arc::from).map_err(|error| error.to_string())
 }
 
 /// Whether it is a pipe, a socket or a device.

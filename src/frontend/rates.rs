@@ -17,13 +17,13 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::{Result, errors};
 use crate::config::FrontendSettings;
+use crate::rate_limit::{Rate, TokenBucket};
 
 /// Levels of urgency, 0 the most urgent.
 const LEVELS: usize = 6;
@@ -121,14 +121,14 @@ pub(super) struct Rates {
 pub(super) struct Tokens([Option<Taken>; 2]);
 
 #[derive(Debug, Default)]
-struct Buckets([Bucket; BUCKETS]);
+struct Buckets([TokenBucket; BUCKETS]);
 
 #[derive(Debug)]
 struct Taken {
     buckets: Arc<Buckets>,
     /// Which of them had a token.
     from: [bool; BUCKETS],
-    token_nanos: u64,
+    rate: Rate,
 }
 
 impl Default for Rates {
@@ -173,18 +173,17 @@ impl Rates {
     /// `rate` is per second; `burst` is what a bucket holds, in seconds of the rate, and one token at least.
     fn take(&self, buckets: Arc<Buckets>, quota: Quota, rate: f64, burst: f64) -> Option<Taken> {
         let now = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let token_nanos = (1e9 / rate) as u64;
-        let holds = ((burst * 1e9) as u64).max(token_nanos);
+        let rate = Rate::new(rate, burst);
         let mut from = [false; BUCKETS];
         for index in quota.buckets() {
-            let took = buckets.0.get(index)?.take(now, token_nanos, holds);
+            let took = buckets.0.get(index)?.try_take(now, rate);
             // That less urgent levels have nothing left is no reason to reject this call.
             if !took && index == quota.buckets().start {
                 return None;
             }
             *from.get_mut(index)? = took;
         }
-        Some(Taken { buckets, from, token_nanos })
+        Some(Taken { buckets, from, rate })
     }
 
     fn buckets(&self, namespace: &str) -> Arc<Buckets> {
@@ -202,27 +201,11 @@ impl Rates {
 impl Tokens {
     /// Puts the tokens back, for a call that another limit has rejected.
     pub fn refund(self) {
-        for Taken { buckets, from, token_nanos } in self.0.into_iter().flatten() {
+        for Taken { buckets, from, rate } in self.0.into_iter().flatten() {
             for (bucket, _) in buckets.0.iter().zip(from).filter(|(_, took)| *took) {
-                bucket.0.fetch_sub(token_nanos, Ordering::Relaxed);
+                bucket.refund(rate);
             }
         }
-    }
-}
-
-/// A token bucket as one number: when it will be full again, in nanoseconds since the rates began (the generic cell
-/// rate algorithm). A change of the rate holds from the next request on.
-#[derive(Debug, Default)]
-struct Bucket(AtomicU64);
-
-impl Bucket {
-    /// Takes one token if there is one. All arguments are in nanoseconds.
-    fn take(&self, now: u64, token: u64, holds: u64) -> bool {
-        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
-            let full_at = full_at.max(now).saturating_add(token);
-            (full_at - now <= holds).then_some(full_at)
-        });
-        taken.is_ok()
     }
 }
 

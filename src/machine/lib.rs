@@ -36,6 +36,7 @@ pub mod entity;
 mod payload;
 pub mod reply;
 pub mod schedule;
+pub mod time;
 pub mod validate;
 pub mod workflow;
 

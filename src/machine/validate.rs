@@ -6,6 +6,7 @@
 //! completed value and leave their argument alone.
 
 pub(crate) mod activity;
+pub(crate) mod callback_url;
 pub(crate) mod failure;
 pub(crate) mod json;
 pub(crate) mod retry_policy;

@@ -29,9 +29,10 @@ use tokio::time::Instant;
 
 use super::OFFERED_IN_ALL_MAX;
 use super::fair::{Fair, Next, WEIGHT_MIN};
-use super::pace::{Meter, Rate, Scaling};
+use super::pace::{Meter, Scaling};
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
+use crate::rate_limit::RateLimiter;
 use advice::Recall;
 use capacity::Capacity;
 use line::{Line, Waiting};
@@ -105,9 +106,9 @@ struct Queue {
     /// The limit that a worker asked for last.
     asked_rate: Option<f64>,
     /// How fast tasks may go: as operators say, else as a worker asked for.
-    rate: Option<Rate>,
+    rate: Option<RateLimiter>,
     /// How fast tasks of a fairness key may go, by key.
-    key_rates: HashMap<String, Rate>,
+    key_rates: HashMap<String, RateLimiter>,
     /// By priority: how many tasks come and go.
     flows: BTreeMap<u32, Box<Flow>>,
     /// When a rate held a task back last.
@@ -352,7 +353,7 @@ impl Brokers {
         let claims = claims + 1;
         if outcome != Outcome::Started {
             let of_key = queue.key_rates.get_mut(&task.fairness_key);
-            queue.rate.iter_mut().chain(of_key).for_each(Rate::give_back);
+            queue.rate.iter_mut().chain(of_key).for_each(|limiter| limiter.refund());
         }
         match (outcome, again) {
             // The poll was gone when its task came, and the shard's word of that was faster than its answer; or the offer
@@ -486,8 +487,8 @@ impl Queue {
 
     fn set_rate(&mut self, now: Instant) {
         match (self.effective_rate().0, &mut self.rate) {
-            (Some(per_second), Some(rate)) => rate.set(per_second, now),
-            (Some(per_second), None) => self.rate = Some(Rate::new(per_second, now)),
+            (Some(per_second), Some(rate)) => rate.set_rate(per_second, now),
+            (Some(per_second), None) => self.rate = Some(RateLimiter::new(per_second, now)),
             (None, _) => self.rate = None,
         }
     }
@@ -504,10 +505,10 @@ impl Queue {
         let rates = &mut self.key_rates;
         let next = self.tasks.next(weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
-            let rate = rates.entry(key.to_owned()).or_insert_with(|| Rate::new(per_second, now));
+            let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
             // The tasks of a key need not agree about its weight.
-            rate.set(per_second, now);
-            rate.pause(now)
+            rate.set_rate(per_second, now);
+            rate.delay(now)
         });
         if let Next::Task(_, offered) = &next
             && let Some(rate) = rates.get_mut(&offered.task.fairness_key)
@@ -529,7 +530,7 @@ impl Queue {
             if waiting.until <= now {
                 continue;
             }
-            let next = match self.rate.as_mut().and_then(|rate| rate.pause(now)) {
+            let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
                 Some(pause) => Next::Held(pause),
                 None => self.next(now),
             };

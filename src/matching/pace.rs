@@ -1,69 +1,8 @@
-//! How fast the tasks of a queue may go, and whether its worker should poll more or less.
+//! Measures a task queue's throughput, and advises its workers to scale their pollers up or down.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-/// A token bucket: so many tasks a second, and at most one second's worth at once.
-#[derive(Debug)]
-pub struct Rate {
-    per_second: f64,
-    tokens: f64,
-    at: Instant,
-}
-
-impl Rate {
-    pub fn new(per_second: f64, now: Instant) -> Self {
-        Self { per_second, tokens: burst(per_second), at: now }
-    }
-
-    /// The rate that was asked for last holds.
-    pub fn set(&mut self, per_second: f64, now: Instant) {
-        self.refill(now);
-        self.per_second = per_second;
-        self.tokens = self.tokens.min(burst(per_second));
-    }
-
-    /// Lets a task go.
-    ///
-    /// # Errors
-    /// How long to wait for that.
-    pub fn take(&mut self, now: Instant) -> Result<(), Duration> {
-        /// Looked at again after so long at the latest: the rate may change.
-        const PAUSE_MAX: f64 = 10.0;
-        self.refill(now);
-        if self.tokens >= 1.0 {
-            self.tokens -= 1.0;
-            return Ok(());
-        }
-        let pause = if self.per_second > 0.0 { (1.0 - self.tokens) / self.per_second } else { PAUSE_MAX };
-        Err(Duration::from_secs_f64(pause.clamp(0.001, PAUSE_MAX)))
-    }
-
-    /// What was let go did not start.
-    pub fn give_back(&mut self) {
-        self.tokens = (self.tokens + 1.0).min(burst(self.per_second));
-    }
-
-    /// How long the next task has to wait, if it has.
-    pub fn pause(&mut self, now: Instant) -> Option<Duration> {
-        let pause = self.take(now).err();
-        if pause.is_none() {
-            self.give_back();
-        }
-        pause
-    }
-
-    fn refill(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.at).as_secs_f64();
-        self.tokens = (self.tokens + passed * self.per_second).min(burst(self.per_second));
-        self.at = now;
-    }
-}
-
-fn burst(per_second: f64) -> f64 {
-    if per_second > 0.0 { per_second.max(1.0) } else { 0.0 }
-}
 
 /// How many times something happened lately, by the second.
 #[derive(Debug)]
@@ -184,21 +123,6 @@ impl Scaling {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_rate_lets_so_many_go_and_says_when_the_next_may() {
-        let start = Instant::now();
-        let mut rate = Rate::new(2.0, start);
-        assert_eq!(rate.take(start), Ok(()));
-        assert_eq!(rate.take(start), Ok(()));
-        assert_eq!(rate.take(start), Err(Duration::from_millis(500)));
-        assert_eq!(rate.take(start + Duration::from_millis(500)), Ok(()));
-        let later = start + Duration::from_secs(60);
-        assert_eq!((rate.take(later), rate.take(later)), (Ok(()), Ok(())), "a second's worth is kept, not more");
-        assert!(rate.take(later).is_err());
-        rate.set(0.0, later);
-        assert_eq!(rate.take(later + Duration::from_secs(60)), Err(Duration::from_secs(10)), "nothing goes");
-    }
 
     #[test]
     fn a_meter_forgets_what_is_long_ago() {

@@ -2,13 +2,14 @@
 
 use std::cmp::Ordering;
 
+use bristlecone_machine::time::parse_datetime;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
 use super::FilterError;
 use super::attribute::Attribute;
 use super::syntax::Literal;
-use super::time::{parse_duration, parse_exact_datetime};
+use super::time::parse_duration;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
@@ -68,7 +69,7 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
         (Kind::Int | Kind::Double, Literal::Float(float)) => Ok(Value::Double(*float)),
         (Kind::Bool, Literal::Bool(bool)) => Ok(Value::Bool(*bool)),
         (Kind::Datetime, Literal::Int(nanos)) => Ok(Value::Time((*nanos).into())),
-        (Kind::Datetime, Literal::Text(text)) => parse_exact_datetime(text)
+        (Kind::Datetime, Literal::Text(text)) => parse_datetime(text)
             .or_else(|| printed_time(text))
             .map(Value::Time)
             .ok_or_else(|| FilterError::Invalid(format!("unable to parse datetime '{text}'"))),
@@ -185,7 +186,7 @@ fn decode_one(item: &serde_json::Value, kind: Kind) -> Option<Value> {
         Kind::Int => item.as_i64().map(Value::Int),
         Kind::Double => item.as_f64().map(Value::Double),
         Kind::Bool => item.as_bool().map(Value::Bool),
-        Kind::Datetime => item.as_str().and_then(parse_exact_datetime).map(Value::Time),
+        Kind::Datetime => item.as_str().and_then(parse_datetime).map(Value::Time),
         Kind::Unspecified => None,
     }
 }

@@ -104,7 +104,7 @@ impl Target {
 
 /// The address in a profile of the official CLI's configuration file.
 fn profile_address(path: &Path, profile: &str) -> anyhow::Result<Option<String>> {
-    let text = crate::config_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = crate::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
     let file: toml::Table = text.parse().with_context(|| format!("{} is not TOML", path.display()))?;
     let value = file.get("profile").and_then(|profiles| profiles.get(profile)).and_then(|known| known.get("address"));
     Ok(value.and_then(toml::Value::as_str).map(str::to_string))

@@ -4,7 +4,7 @@
 //! request.rs   what a job may ask for                 worker.rs    the nodes' polls of the jobs' queue
 //! job.rs       a job as a workflow, and what it says  run.rs       the job's activity: pages, progress, retries
 //! progress.rs  how far a job has come                 operate.rs   the operation on one execution
-//! pace.rs      operations per second                  reset.rs     where an execution is reset to
+//! reset.rs     where an execution is reset to
 //! targets.rs   the executions of a job
 //! ```
 //!
@@ -31,7 +31,6 @@
 
 mod job;
 mod operate;
-mod pace;
 mod progress;
 mod request;
 mod reset;

@@ -13,7 +13,6 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::operate::{Failed, Operator};
-use super::pace::Pace;
 use super::progress::{Progress, Target, json, payloads, read};
 use super::targets::Targets;
 use super::{job, request};
@@ -21,6 +20,7 @@ use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend};
 use crate::memory::{Tenant, weigh};
 use crate::query::Filter;
+use crate::rate_limit::RateLimiter;
 
 /// How often progress is noted.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         task,
         targets: &targets,
         operator: Operator { frontend: &of_job, namespace, job_run_id, request: &request, targets: &targets },
-        pace: Pace::new(if asked > 0.0 { asked.min(most) } else { most }),
+        rate_limiter: rate_limiter(if asked > 0.0 { asked.min(most) } else { most }),
         at_once: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
     };
     match run.all().await {
@@ -77,13 +77,18 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
     }
 }
 
+/// Returns a limiter for `per_second` operations per second, with a burst of one second's worth, rounded up.
+fn rate_limiter(per_second: f64) -> RateLimiter {
+    RateLimiter::new(per_second.clamp(0.001, 1e6), Instant::now()).with_burst(per_second.ceil() as u64)
+}
+
 struct Run<'a> {
     frontend: &'a Frontend,
     namespace: &'a str,
     task: &'a PollActivityTaskQueueResponse,
     targets: &'a Targets<'a>,
     operator: Operator<'a>,
-    pace: Pace,
+    rate_limiter: RateLimiter,
     at_once: usize,
 }
 
@@ -153,7 +158,7 @@ impl Run<'_> {
     async fn one(&self, target: Target) -> (Target, bool) {
         let mut attempt = 0;
         let reason = loop {
-            self.pace.wait().await;
+            self.rate_limiter.acquire().await;
             let rejection = match self.operator.operate(&target).await {
                 Ok(()) => return (target, true),
                 Err(Failed::Finally(reason)) => break reason,

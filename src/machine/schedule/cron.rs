@@ -13,6 +13,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::context::UnixNanos;
+use crate::time::{Units, parse_duration};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -196,7 +197,8 @@ fn descriptor(text: &str) -> Option<Spec> {
         "@daily" | "@midnight" => fields_of("0 0 * * *"),
         "@hourly" => fields_of("0 * * * *"),
         _ => {
-            let interval = go_duration(text.strip_prefix("@every ")?)?;
+            let text = text.strip_prefix("@every ").filter(|text| !text.starts_with('-'))?;
+            let interval = parse_duration(text, Units::Go)?;
             let whole = interval.max(SECOND);
             Some(Spec::Every(whole - whole % SECOND))
         }
@@ -274,53 +276,6 @@ fn value(text: &str, names: &[(&str, u32)]) -> Option<u32> {
     names.iter().find(|(name, _)| *name == lower).map(|(_, value)| *value).or_else(|| text.parse().ok())
 }
 
-/// A duration as Go writes it: `1h30m`, `1.5s`, `250ms`.
-fn go_duration(text: &str) -> Option<i64> {
-    duration_in(text, &UNITS)
-}
-
-/// A duration in these units, in nanoseconds.
-pub(crate) fn duration_in(text: &str, units: &[(&str, i64)]) -> Option<i64> {
-    if text == "0" {
-        return Some(0);
-    }
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
-    let mut total: i64 = 0;
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(digits);
-        let (unit, after) = units.iter().find_map(|(name, unit)| after.strip_prefix(name).map(|rest| (*unit, rest)))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() {
-            return None;
-        }
-        let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        total = total.checked_add(whole.checked_mul(unit)?)?;
-        let mut scale = unit;
-        for digit in fraction.bytes() {
-            scale /= 10;
-            total = total.checked_add(scale.checked_mul(i64::from(digit.checked_sub(b'0')?))?)?;
-        }
-        rest = after;
-    }
-    Some(total)
-}
-
-/// Longer names first where one begins with another.
-pub(crate) const UNITS: [(&str, i64); 8] = [
-    ("ns", 1),
-    ("us", 1_000),
-    ("µs", 1_000),
-    ("μs", 1_000),
-    ("ms", 1_000_000),
-    ("s", SECOND),
-    ("m", 60 * SECOND),
-    ("h", 3_600 * SECOND),
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -369,8 +324,8 @@ mod tests {
         let every = Cron::parse("@every 1m30s").expect("a schedule");
         assert_eq!(every.next(500), Some(90 * SECOND));
         assert_eq!(Cron::parse("@every 10ms").expect("a schedule").next(0), Some(SECOND));
-        assert_eq!(go_duration("1h2m3.5s"), Some(3_723_500_000_000));
-        assert_eq!(go_duration("1d"), None);
+        assert_eq!(Cron::parse("@every 1h2m3.5s").expect("a schedule").next(0), Some(3_723 * SECOND));
+        assert!(Cron::parse("@every 1d").is_err() && Cron::parse("@every -1s").is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 
 use super::calendar::YEARS;
 use crate::context::{duration, duration_nanos};
-use crate::schedule::cron;
+use crate::time::{Units, parse_duration};
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;
@@ -353,11 +353,10 @@ fn every(text: &str) -> Result<IntervalSpec, String> {
 }
 
 fn span(text: &str) -> Result<i64, String> {
-    let mut units = vec![("d", 86_400 * SECOND)];
-    units.extend(cron::UNITS);
-    let (text, sign) = text.strip_prefix('-').map_or((text, 1), |text| (text, -1));
-    let nanos = cron::duration_in(text, &units).ok_or_else(|| format!("time: invalid duration {text:?}"))?;
-    Ok(nanos.saturating_mul(sign))
+    parse_duration(text, Units::GoAndDays).ok_or_else(|| {
+        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        format!("time: invalid duration {unsigned:?}")
+    })
 }
 
 #[cfg(test)]

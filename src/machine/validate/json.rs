@@ -1,30 +1,46 @@
-//! A reader of JSON values: just enough for search attributes.
+//! Reads the JSON of search attribute values, using `serde_json` to validate and decode it.
 //!
 //! # Contract
-//! Accepts exactly the grammar of RFC 8259, nested up to [`DEPTH_MAX`]. Objects are recognised, their
-//! content is not kept.
+//! Accepts exactly the grammar of RFC 8259, with arrays nested up to [`DEPTH_MAX`]. Time and memory are linear in the
+//! length of the text.
+//!
+//! `serde_json::Value` is not used, for three reasons:
+//! - It rejects unpaired surrogates such as `"\ud83d"`. Temporal accepts them, so stored values may contain them.
+//! - It converts numbers, but the type check and the error messages need them as written (`-0` is a valid `Int`).
+//! - It builds a map for every object, which can take many times the memory of the text. No attribute type is an
+//!   object, so objects are only validated here.
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::fmt::{Display, Formatter, Result};
+use core::fmt::{self, Display, Formatter};
 
-const DEPTH_MAX: usize = 32;
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, Visitor};
+use serde_json::Deserializer;
 
+/// Maximum nesting of values; a scalar has depth 1. A valid attribute has depth 1 or 2, and deeper values are read only
+/// for error messages. Each level scans its text once more, so this limit also bounds CPU time.
+const DEPTH_MAX: usize = 4;
+
+const WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
+
+/// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value<'a> {
     Null,
     Bool(bool),
-    /// As it is written.
+    /// A number, exactly as written.
     Number(&'a str),
-    /// What stands between the quotes, with escapes resolved.
+    /// A string with its escapes decoded. An unpaired surrogate becomes U+FFFD.
     String(String),
     Array(Vec<Value<'a>>),
+    /// An object. Its members are not kept.
     Object,
 }
 
-/// As error messages repeat values: texts without quotes, lists without commas.
+/// Formats the value for Temporal's error messages, in the style of Go's `%v`: no quotes and no commas.
 impl Display for Value<'_> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Null => f.write_str("<nil>"),
             Self::Bool(value) => value.fmt(f),
@@ -32,8 +48,8 @@ impl Display for Value<'_> {
             Self::String(text) => f.write_str(text),
             Self::Array(items) => {
                 f.write_str("[")?;
-                for (at, item) in items.iter().enumerate() {
-                    f.write_str(if at == 0 { "" } else { " " })?;
+                for (index, item) in items.iter().enumerate() {
+                    f.write_str(if index == 0 { "" } else { " " })?;
                     item.fmt(f)?;
                 }
                 f.write_str("]")
@@ -43,188 +59,122 @@ impl Display for Value<'_> {
     }
 }
 
-/// The one value that the text consists of.
+/// Parses `text` as a single JSON value. Returns `None` if it is invalid or nested too deeply.
 pub(crate) fn parse(text: &str) -> Option<Value<'_>> {
-    let mut reader = Reader { rest: text };
-    let value = reader.value(DEPTH_MAX)?;
-    reader.skip_space();
-    reader.rest.is_empty().then_some(value)
+    let (value, rest) = split_first_value(text)?;
+    if rest.is_empty() { decode(value, DEPTH_MAX) } else { None }
 }
 
-struct Reader<'a> {
-    rest: &'a str,
+/// Validates the first value in `text`, and returns its text and the remainder, both without leading whitespace.
+fn split_first_value(text: &str) -> Option<(&str, &str)> {
+    let text = text.trim_start_matches(WHITESPACE);
+    let mut values = Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    let (value, rest) = text.split_at_checked(values.byte_offset())?;
+    Some((value, rest.trim_start_matches(WHITESPACE)))
 }
 
-impl<'a> Reader<'a> {
-    fn value(&mut self, depth: usize) -> Option<Value<'a>> {
-        let depth = depth.checked_sub(1)?;
-        self.skip_space();
-        match self.rest.as_bytes().first()? {
-            b'n' => self.take("null").then_some(Value::Null),
-            b't' => self.take("true").then_some(Value::Bool(true)),
-            b'f' => self.take("false").then_some(Value::Bool(false)),
-            b'"' => self.string().map(Value::String),
-            b'[' => self.array(depth),
-            b'{' => self.object(depth),
-            _ => self.number().map(Value::Number),
+/// Decodes a value that [`split_first_value`] has validated.
+fn decode(text: &str, depth_max: usize) -> Option<Value<'_>> {
+    let item_depth_max = depth_max.checked_sub(1)?;
+    Some(match text.as_bytes().first()? {
+        b'n' => Value::Null,
+        b't' => Value::Bool(true),
+        b'f' => Value::Bool(false),
+        b'{' => Value::Object,
+        b'"' => Value::String(Deserializer::from_str(text).deserialize_bytes(LossyString).ok()?),
+        b'[' => {
+            let mut items = Vec::new();
+            let mut rest = text.strip_prefix('[')?.strip_suffix(']')?.trim_start_matches(WHITESPACE);
+            while !rest.is_empty() {
+                let (item, after) = split_first_value(rest)?;
+                items.push(decode(item, item_depth_max)?);
+                rest = after.strip_prefix(',').unwrap_or(after);
+            }
+            Value::Array(items)
         }
+        _ => Value::Number(text),
+    })
+}
+
+/// Builds a string from the bytes of a JSON string, replacing each unpaired surrogate with U+FFFD as Go does.
+struct LossyString;
+
+impl Visitor<'_> for LossyString {
+    type Value = String;
+
+    fn expecting(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
     }
 
-    fn array(&mut self, depth: usize) -> Option<Value<'a>> {
-        let mut items = Vec::new();
-        self.take("[");
-        self.skip_space();
-        if self.take("]") {
-            return Some(Value::Array(items));
-        }
-        loop {
-            items.push(self.value(depth)?);
-            self.skip_space();
-            if self.take("]") {
-                return Some(Value::Array(items));
-            }
-            if !self.take(",") {
-                return None;
-            }
-        }
-    }
-
-    fn object(&mut self, depth: usize) -> Option<Value<'a>> {
-        self.take("{");
-        self.skip_space();
-        if self.take("}") {
-            return Some(Value::Object);
-        }
-        loop {
-            self.skip_space();
-            self.string()?;
-            self.skip_space();
-            if !self.take(":") {
-                return None;
-            }
-            self.value(depth)?;
-            self.skip_space();
-            if self.take("}") {
-                return Some(Value::Object);
-            }
-            if !self.take(",") {
-                return None;
+    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<String, E> {
+        /// `serde_json` encodes an unpaired surrogate as three bytes (WTF-8), of which this is the first.
+        const SURROGATE_START: u8 = 0xed;
+        let mut text = String::with_capacity(bytes.len());
+        for chunk in bytes.utf8_chunks() {
+            text.push_str(chunk.valid());
+            if chunk.invalid().first() == Some(&SURROGATE_START) {
+                text.push(char::REPLACEMENT_CHARACTER);
             }
         }
-    }
-
-    fn number(&mut self) -> Option<&'a str> {
-        let start = self.rest;
-        self.take("-");
-        if !self.take("0") && self.digits() == 0 {
-            return None;
-        }
-        if self.take(".") && self.digits() == 0 {
-            return None;
-        }
-        if self.take("e") || self.take("E") {
-            let _signed = self.take("+") || self.take("-");
-            if self.digits() == 0 {
-                return None;
-            }
-        }
-        start.get(..start.len() - self.rest.len())
-    }
-
-    fn string(&mut self) -> Option<String> {
-        if !self.take("\"") {
-            return None;
-        }
-        let mut text = String::new();
-        loop {
-            let next = self.rest.chars().next()?;
-            self.rest = self.rest.get(next.len_utf8()..)?;
-            match next {
-                '"' => return Some(text),
-                '\\' => text.push(self.escape()?),
-                control if control < ' ' => return None,
-                other => text.push(other),
-            }
-        }
-    }
-
-    fn escape(&mut self) -> Option<char> {
-        let kind = self.rest.chars().next()?;
-        self.rest = self.rest.get(kind.len_utf8()..)?;
-        match kind {
-            '"' | '\\' | '/' => Some(kind),
-            'b' => Some('\u{8}'),
-            'f' => Some('\u{c}'),
-            'n' => Some('\n'),
-            'r' => Some('\r'),
-            't' => Some('\t'),
-            'u' => self.unicode(),
-            _ => None,
-        }
-    }
-
-    /// Four hexadecimal digits, or two such escapes that are a surrogate pair; half a pair is replaced.
-    fn unicode(&mut self) -> Option<char> {
-        let first = self.hex4()?;
-        if (0xd800..0xdc00).contains(&first) && self.rest.starts_with("\\u") {
-            let here = self.rest;
-            self.take("\\u");
-            let second = self.hex4()?;
-            if (0xdc00..0xe000).contains(&second) {
-                return char::from_u32(0x10000 + ((first - 0xd800) << 10) + (second - 0xdc00));
-            }
-            self.rest = here;
-        }
-        Some(char::from_u32(first).unwrap_or(char::REPLACEMENT_CHARACTER))
-    }
-
-    fn hex4(&mut self) -> Option<u32> {
-        let digits = self.rest.get(..4).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-        self.rest = self.rest.get(4..)?;
-        u32::from_str_radix(digits, 16).ok()
-    }
-
-    fn digits(&mut self) -> usize {
-        let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
-        self.rest = self.rest.get(count..).unwrap_or_default();
-        count
-    }
-
-    fn take(&mut self, prefix: &str) -> bool {
-        let rest = self.rest.strip_prefix(prefix);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
-    }
-
-    fn skip_space(&mut self) {
-        self.rest = self.rest.trim_start_matches([' ', '\t', '\n', '\r']);
+        Ok(text)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloc::format;
     use alloc::string::ToString;
     use alloc::vec;
 
     #[test]
-    fn values_are_read() {
+    fn parses_every_type() {
         assert_eq!(parse(" null "), Some(Value::Null));
-        assert_eq!(parse("-0.5e+10"), Some(Value::Number("-0.5e+10")));
         assert_eq!(parse(r#""a\"\u00e4\ud83d\ude00\ud83dx""#), Some(Value::String("a\"ä😀\u{fffd}x".to_string())));
         assert_eq!(
             parse("[1, true,\"x\"]"),
             Some(Value::Array(vec![Value::Number("1"), Value::Bool(true), Value::String("x".to_string())]))
         );
+        assert_eq!(parse("[ ]"), Some(Value::Array(Vec::new())));
         assert_eq!(parse(r#"{"a": {"b": []}, "c": 1}"#), Some(Value::Object));
+        assert_eq!(parse(r#"{"a": 1, "a": 2}"#), Some(Value::Object), "duplicate keys are valid");
     }
 
     #[test]
-    fn what_is_no_json_is_refused() {
+    fn keeps_numbers_as_written() {
+        for text in ["-0.5e+10", "-0", "1.50", "1e999", "123456789012345678901234567890"] {
+            assert_eq!(parse(text), Some(Value::Number(text)));
+        }
+    }
+
+    #[test]
+    fn replaces_unpaired_surrogates() {
+        for (text, expected) in [
+            (r#""\ud83d""#, "\u{fffd}"),
+            (r#""\ude00\ud83d\n""#, "\u{fffd}\u{fffd}\n"),
+            (r#""\ud83d\ud83d\ude00""#, "\u{fffd}😀"),
+            (r#""\ud83d\ud7ff""#, "\u{fffd}\u{d7ff}"),
+        ] {
+            assert_eq!(parse(text), Some(Value::String(expected.to_string())), "{text}");
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_json() {
         for text in ["", "nul", "01", "1.", "+1", ".5", "\"a", "\"\\x\"", "[1,]", "[1 2]", "{\"a\"}", "{a:1}", "1 2"] {
             assert_eq!(parse(text), None, "{text}");
         }
+        assert_eq!(parse("\"\n\""), None, "control characters must be escaped");
+    }
+
+    #[test]
+    fn deep_nesting_does_not_overflow_the_stack() {
+        let nested = |open: &str, close: &str, depth| format!("{}0{}", open.repeat(depth), close.repeat(depth));
+        assert_eq!(parse(&nested("[", "]", 3)).map(|value| value.to_string()), Some("[[[0]]]".to_string()));
         assert_eq!(parse(&"[".repeat(100)), None);
-        assert_eq!(parse(&("[".repeat(40) + &"]".repeat(40))), None, "too deep");
+        assert_eq!(parse(&nested("[", "]", 40)), None, "too deep");
+        assert_eq!(parse(&nested("[", "]", 100_000)), None, "too deep");
+        assert_eq!(parse(&nested("{\"a\":", "}", 100_000)), Some(Value::Object));
     }
 }

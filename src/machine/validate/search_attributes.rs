@@ -11,6 +11,7 @@ use prost::Message;
 
 use super::json::{self, Value};
 use crate::context::{Limits, StepContext};
+use crate::time;
 
 /// The type of a value that is over its size limit is checked only up to this length; [`check_size`] rejects it anyway.
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
@@ -196,58 +197,9 @@ fn is(value: &Value<'_>, value_type: IndexedValueType) -> bool {
         (T::Int, Value::Number(text)) => text.parse::<i64>().is_ok(),
         (T::Double, Value::Number(text)) => text.parse::<f64>().is_ok_and(f64::is_finite),
         (T::Keyword | T::Text | T::KeywordList, Value::String(_)) => true,
-        (T::Datetime, Value::String(text)) => is_datetime(text),
+        (T::Datetime, Value::String(text)) => time::is_rfc3339(text),
         _ => false,
     }
-}
-
-/// `2006-01-02T15:04:05`, with any fraction of the second, and `Z` or an offset.
-fn is_datetime(text: &str) -> bool {
-    const DATE_AND_TIME: &str = "dddd-dd-ddTdd:dd:dd";
-    let Some((date_and_time, rest)) = text.split_at_checked(DATE_AND_TIME.len()) else { return false };
-    if !matches(date_and_time, DATE_AND_TIME) {
-        return false;
-    }
-    let number = |from: usize| date_and_time.get(from..from + 2).and_then(|digits| digits.parse::<u32>().ok());
-    let (month, day, hour, minute, second) = (number(5), number(8), number(11), number(14), number(17));
-    let in_range = |value: Option<u32>, low: u32, high: u32| value.is_some_and(|value| (low..=high).contains(&value));
-    let year = date_and_time.get(..4).and_then(|digits| digits.parse::<u32>().ok());
-    let (Some(year), Some(month)) = (year, month) else { return false };
-    let valid = in_range(Some(month), 1, 12)
-        && in_range(day, 1, days(year, month))
-        && in_range(hour, 0, 23)
-        && in_range(minute, 0, 59)
-        && in_range(second, 0, 59);
-    let zone = match rest.strip_prefix('.') {
-        Some(fraction) => {
-            let zone = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
-            if zone.len() == fraction.len() {
-                return false;
-            }
-            zone
-        }
-        None => rest,
-    };
-    valid && (zone == "Z" || matches(zone, "+dd:dd") || matches(zone, "-dd:dd"))
-}
-
-fn days(year: u32, month: u32) -> u32 {
-    let leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if leap => 29,
-        2 => 28,
-        _ => 31,
-    }
-}
-
-/// Whether the text has digits where the pattern has a `d`, and else what the pattern has.
-fn matches(text: &str, pattern: &str) -> bool {
-    text.len() == pattern.len()
-        && text.bytes().zip(pattern.bytes()).all(|(byte, wanted)| match wanted {
-            b'd' => byte.is_ascii_digit(),
-            other => byte == other,
-        })
 }
 
 /// An attribute as SDKs send it.

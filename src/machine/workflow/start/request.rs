@@ -1,6 +1,5 @@
 //! What a start request has to satisfy, in the order in which the original server looks at it.
 
-use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -141,7 +140,7 @@ fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Re
     for callback in callbacks {
         match &mut callback.variant {
             Some(callback::Variant::Nexus(nexus)) => {
-                check_callback_url(&nexus.url, limits).map_err(reply::invalid_argument)?;
+                validate::callback_url::check(&nexus.url, limits).map_err(reply::invalid_argument)?;
                 let most = limits.callback_header_bytes_max;
                 if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > most {
                     let message = format!("invalid header: header size longer than max allowed size of {most}");
@@ -155,38 +154,6 @@ fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Re
         }
     }
     Ok(())
-}
-
-/// The cluster itself, or a host that is allowed.
-fn check_callback_url(url: &str, limits: &Limits) -> Result<(), String> {
-    const OWN: [&str; 2] = ["temporal://system", "temporal://internal"];
-    let most = limits.callback_url_bytes_max;
-    if url.len() > most {
-        return Err(format!("invalid url: url length longer than max length allowed of {most}"));
-    }
-    if OWN.contains(&url) {
-        return Ok(());
-    }
-    let (scheme, rest) = url.split_once(':').unwrap_or(("", url));
-    if !["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
-        return Err(format!("invalid url: unknown scheme: {url}"));
-    }
-    let authority = rest.strip_prefix("//").and_then(|rest| rest.split(['/', '?', '#']).next());
-    let host = authority.and_then(|authority| authority.rsplit('@').next()).filter(|host| !host.is_empty());
-    let host = host.ok_or_else(|| "invalid url: missing host".to_owned())?;
-    match limits.callback_addresses.iter().find(|allowed| is_like(host, &allowed.pattern)) {
-        Some(allowed) if allowed.insecure || scheme.eq_ignore_ascii_case("https") => Ok(()),
-        Some(_) => Err(format!("invalid url: callback address does not allow insecure connections: {url}")),
-        None => Err(format!("invalid url: url does not match any configured callback address: {url}")),
-    }
-}
-
-/// Whether the whole text matches a pattern in which `*` stands for any text.
-fn is_like(text: &str, pattern: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else { return text == pattern };
-    let middle = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-    middle.and_then(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1))).is_some()
 }
 
 /// Links that a Nexus callback carries already are not kept twice.

@@ -11,7 +11,7 @@ const BYTES_MAX: u64 = 8 << 20;
 ///
 /// # Errors
 /// The file cannot be read, is larger than 8 MiB, or is not UTF-8. The message does not name the path.
-pub fn read(path: &Path) -> io::Result<String> {
+pub fn read_file(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
