@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(years(0, i32::MAX, 0).len(), 101);
         assert_eq!(years(3, 2020, 7), [2005, 2012, 2019]);
         assert_eq!(years(-5, 2001, 1_000), [2000]);
-        assert_eq!(years(1, 3_000, i32::MAX), []);
+        assert!(years(1, 3_000, i32::MAX).is_empty());
         assert_eq!(years(2030, 0, 0), [2030]);
     }
 }

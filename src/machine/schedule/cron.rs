@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(every.next(500), Some(90 * SECOND));
         assert_eq!(Cron::parse("@every 10ms").expect("a schedule").next(0), Some(SECOND));
         assert_eq!(Cron::parse("@every 1h2m3.5s").expect("a schedule").next(0), Some(3_723 * SECOND));
-        assert!(Cron::parse("@every 1d").is_err() && Cron::parse("@every -1s").is_err());
+        assert!(Cron::parse("@every 1d").is_none() && Cron::parse("@every -1s").is_none());
     }
 
     #[test]
