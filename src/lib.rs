@@ -34,6 +34,7 @@ pub mod bench;
 pub mod cli;
 pub mod config;
 pub mod frontend;
+pub mod grpc;
 pub mod health;
 pub mod in_flight;
 pub mod jobs;

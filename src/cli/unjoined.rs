@@ -6,7 +6,7 @@
 use anyhow::Context;
 
 use super::signals::Signals;
-use crate::frontend::admin_service::unjoined;
+use crate::grpc::unjoined;
 use crate::node::NodeConfig;
 
 /// Whether no node has used the data directory yet.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use http::HeaderMap;
 use tokio::time::Instant;
 
 use super::{Result, errors, version};
@@ -11,12 +10,31 @@ use super::{Result, errors, version};
 const CALL_TIME_DEFAULT: Duration = Duration::from_secs(30);
 /// No plain call is worked on for longer, whatever its caller says.
 const CALL_TIME_MAX: Duration = Duration::from_secs(120);
+/// A call without a deadline is canceled after this time. Its handler normally ends it earlier.
+const HARD_TIMEOUT: Duration = Duration::from_secs(180);
 /// A poll with less time than this is refused.
 const POLL_TIME_MIN: Duration = Duration::from_secs(2);
 /// A poll ends this long before the caller's deadline, so that its answer arrives in time.
 const POLL_TAIL: Duration = Duration::from_secs(1);
 /// Whoever waits for something new hears so long before its deadline that there is nothing.
 const WAIT_TAIL: Duration = Duration::from_secs(1);
+
+/// What a transport knows about a call before it reads the request. A string is empty if the client did not send it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CallMetadata<'a> {
+    /// Name of the SDK or tool, such as `temporal-go`.
+    pub client_name: &'a str,
+    /// Version of the SDK or tool.
+    pub client_version: &'a str,
+    /// Comma-separated features that the client supports.
+    pub supported_features: &'a str,
+    /// Range of server versions that the client supports, such as `>=1.0.0 <2.0.0`.
+    pub supported_server_versions: &'a str,
+    /// How long the client waits for the response.
+    pub timeout: Option<Duration>,
+    /// When a long poll must return because its connection is about to close.
+    pub polls_end: Option<Instant>,
+}
 
 /// One call.
 #[derive(Debug, Clone)]
@@ -35,15 +53,15 @@ pub struct Call {
 }
 
 impl Call {
-    pub fn of(headers: &HeaderMap, now: Instant) -> Self {
-        let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    /// Creates the context of a client's call that arrived at `now`.
+    pub fn new(metadata: &CallMetadata<'_>, now: Instant) -> Self {
         Self {
             started: now,
-            deadline: timeout(headers).and_then(|timeout| now.checked_add(timeout)),
-            polls_end: None,
-            client_name: header("client-name").to_owned(),
-            follows_runs: header("supported-features").split(',').any(|feature| feature == "follows-next-run-id"),
-            takes_eager_activities: version::takes_eager_activities(header("client-name"), header("client-version")),
+            deadline: metadata.timeout.and_then(|timeout| now.checked_add(timeout)),
+            polls_end: metadata.polls_end,
+            client_name: metadata.client_name.to_owned(),
+            follows_runs: metadata.supported_features.split(',').any(|feature| feature == "follows-next-run-id"),
+            takes_eager_activities: version::takes_eager_activities(metadata.client_name, metadata.client_version),
         }
     }
 
@@ -70,6 +88,11 @@ impl Call {
             Some(deadline) => deadline.min(self.started + CALL_TIME_MAX),
             None => self.started + CALL_TIME_DEFAULT,
         }
+    }
+
+    /// Returns when the call is canceled, whatever its handler is doing.
+    pub fn hard_deadline(&self) -> Instant {
+        self.deadline.unwrap_or(self.started + HARD_TIMEOUT)
     }
 
     /// Until when a poll may wait for a task.
@@ -101,38 +124,15 @@ impl Call {
     }
 }
 
-/// The header `grpc-timeout`: up to eight digits and a unit.
-fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let count: u64 = digits.parse().ok()?;
-    match unit {
-        "H" => Some(Duration::from_secs(count * 3600)),
-        "M" => Some(Duration::from_secs(count * 60)),
-        "S" => Some(Duration::from_secs(count)),
-        "m" => Some(Duration::from_millis(count)),
-        "u" => Some(Duration::from_micros(count)),
-        "n" => Some(Duration::from_nanos(count)),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::HeaderValue;
 
     const WAIT: Duration = Duration::from_secs(20);
 
-    fn call(timeout: Option<&'static str>) -> Call {
-        let mut headers = HeaderMap::new();
-        if let Some(timeout) = timeout {
-            headers.insert("grpc-timeout", HeaderValue::from_static(timeout));
-        }
-        Call::of(&headers, Instant::now())
+    fn call(timeout_ms: Option<u64>) -> Call {
+        let timeout = timeout_ms.map(Duration::from_millis);
+        Call::new(&CallMetadata { timeout, ..CallMetadata::default() }, Instant::now())
     }
 
     fn left(call: &Call, until: Instant) -> Duration {
@@ -140,50 +140,29 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_have_units() {
-        for (text, expected) in [
-            ("1H", Some(Duration::from_secs(3600))),
-            ("2M", Some(Duration::from_secs(120))),
-            ("70S", Some(Duration::from_secs(70))),
-            ("1500m", Some(Duration::from_millis(1500))),
-            ("99999999u", Some(Duration::from_micros(99_999_999))),
-            ("7n", Some(Duration::from_nanos(7))),
-            ("123456789S", None),
-            ("S", None),
-            ("", None),
-            ("5", None),
-            ("-5S", None),
-            ("5x", None),
-        ] {
-            let call = call(Some(text));
-            assert_eq!(call.deadline.map(|deadline| left(&call, deadline)), expected, "{text}");
-        }
-    }
-
-    #[test]
     fn polls_end_before_their_callers_do() {
         assert_eq!(call(None).poll_until(), Err(errors::no_deadline()));
-        assert_eq!(call(Some("1999m")).poll_until(), Err(errors::deadline_too_short()));
-        for (text, seconds) in [("2S", 1), ("10S", 9), ("70S", 69)] {
-            let call = call(Some(text));
+        assert_eq!(call(Some(1_999)).poll_until(), Err(errors::deadline_too_short()));
+        for (timeout_ms, seconds) in [(2_000, 1), (10_000, 9), (70_000, 69)] {
+            let call = call(Some(timeout_ms));
             let until = call.poll_until().expect("long enough");
-            assert_eq!(left(&call, until), Duration::from_secs(seconds), "{text}");
+            assert_eq!(left(&call, until), Duration::from_secs(seconds), "{timeout_ms}");
         }
     }
 
     #[test]
     fn calls_are_answered_in_time() {
-        for (text, seconds) in [(None, 30), (Some("5S"), 5), (Some("1H"), 120)] {
-            let call = call(text);
-            assert_eq!(left(&call, call.answer_by()), Duration::from_secs(seconds), "{text:?}");
+        for (timeout_ms, seconds) in [(None, 30), (Some(5_000), 5), (Some(3_600_000), 120)] {
+            let call = call(timeout_ms);
+            assert_eq!(left(&call, call.answer_by()), Duration::from_secs(seconds), "{timeout_ms:?}");
         }
     }
 
     #[test]
     fn readers_hear_in_time_that_there_is_nothing_new() {
-        for (text, seconds) in [(None, 20), (Some("5S"), 4), (Some("1M"), 20), (Some("500m"), 0)] {
-            let call = call(text);
-            assert_eq!(left(&call, call.wait_until(WAIT)), Duration::from_secs(seconds), "{text:?}");
+        for (timeout_ms, seconds) in [(None, 20), (Some(5_000), 4), (Some(60_000), 20), (Some(500), 0)] {
+            let call = call(timeout_ms);
+            assert_eq!(left(&call, call.wait_until(WAIT)), Duration::from_secs(seconds), "{timeout_ms:?}");
         }
     }
 }

@@ -11,8 +11,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
@@ -22,10 +20,6 @@ use super::{Call, Result, errors};
 use crate::memory::{self, Priority};
 use crate::metadata::NamespaceEntry;
 use crate::routing::Cluster;
-
-/// The names under which health is asked for: the node as a whole, and its two services.
-const HEALTH_NAMES: [&str; 3] =
-    ["", "temporal.api.workflowservice.v1.WorkflowService", "temporal.api.operatorservice.v1.OperatorService"];
 
 /// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
@@ -51,7 +45,6 @@ struct Admission {
 
 struct Inner {
     cluster: Cluster,
-    health: HealthReporter,
     draining: watch::Sender<bool>,
     rates: Rates,
     waits: Waits,
@@ -60,12 +53,11 @@ struct Inner {
 }
 
 impl Frontend {
-    /// What health checks answer is set by [`Frontend::set_serving`] or [`Frontend::follow_readiness`].
+    /// Creates a frontend with its own rate limits and counters.
     pub fn new(cluster: Cluster) -> Self {
         let draining = watch::Sender::new(false);
-        let health = HealthReporter::new();
         let (rates, waits, starts, barriers) = Default::default();
-        Self { inner: Arc::new(Inner { cluster, health, draining, rates, waits, starts, barriers }), call: None }
+        Self { inner: Arc::new(Inner { cluster, draining, rates, waits, starts, barriers }), call: None }
     }
 
     /// The edge for a client's call, which is not admitted yet.
@@ -161,23 +153,9 @@ impl Frontend {
         &self.inner.cluster
     }
 
-    /// What health checks answer: serving while the node has a quorum and is caught up.
-    pub async fn set_serving(&self, serving: bool) {
-        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-        for name in HEALTH_NAMES {
-            self.inner.health.set_service_status(name, status).await;
-        }
-    }
-
-    /// Keeps what health checks answer true to the node's own state; never ends.
-    pub async fn follow_readiness(&self, mut ready: watch::Receiver<bool>) {
-        loop {
-            let serving = *ready.borrow_and_update() && !*self.inner.draining.borrow();
-            self.set_serving(serving).await;
-            if ready.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
+    /// Returns whether [`Frontend::drain`] has been called.
+    pub fn is_draining(&self) -> bool {
+        *self.inner.draining.borrow()
     }
 
     /// Ends the calls that wait for events, updates or queries, now and from now on: the node is about to stop.
@@ -208,13 +186,9 @@ impl Frontend {
     }
 
     /// Completes once [`Frontend::drain`] was called.
-    pub(super) async fn drained(&self) {
+    pub(crate) async fn drained(&self) {
         // Cannot fail: the sender lives in `self`.
         let _ = self.inner.draining.subscribe().wait_for(|draining| *draining).await;
-    }
-
-    pub(super) fn health(&self) -> HealthReporter {
-        self.inner.health.clone()
     }
 }
 

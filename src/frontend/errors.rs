@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::errordetails::v1::{
 
 use crate::query::FilterError;
 use crate::routing;
-pub(super) use crate::routing::deadline_exceeded;
+pub(crate) use crate::routing::deadline_exceeded;
 
 pub fn namespace_not_set() -> Rejection {
     invalid_argument("Namespace not set on request.")

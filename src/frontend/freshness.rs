@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use prost::{Message, Name};
 use tokio::time::Instant;
 
+use super::rpcs::MetadataAccess;
 use super::{Frontend, Result};
 use crate::memory::{self, Priority};
 
@@ -27,40 +28,6 @@ use crate::memory::{self, Priority};
 const BARRIER_PAUSE: Duration = Duration::from_millis(20);
 /// The memory tenant of all calls that wait for such a round. No namespace has this id.
 const UNADMITTED: &str = "unadmitted";
-
-/// RPCs that change metadata based on what they read. They fail if the barrier does.
-const WRITERS: [&str; 11] = [
-    "RegisterNamespace",
-    "UpdateNamespace",
-    "DeprecateNamespace",
-    "DeleteNamespace",
-    "AddSearchAttributes",
-    "RemoveSearchAttributes",
-    "CreateWorkflowRule",
-    "DeleteWorkflowRule",
-    "CreateNexusEndpoint",
-    "UpdateNexusEndpoint",
-    "DeleteNexusEndpoint",
-];
-
-/// RPCs that show metadata or parse a query. If the barrier fails they may still succeed with the local copy.
-const READERS: [&str; 15] = [
-    "DescribeNamespace",
-    "ListNamespaces",
-    "ListSearchAttributes",
-    "DescribeWorkflowRule",
-    "ListWorkflowRules",
-    "GetNexusEndpoint",
-    "ListNexusEndpoints",
-    "ListWorkflowExecutions",
-    "ScanWorkflowExecutions",
-    "CountWorkflowExecutions",
-    "ListActivityExecutions",
-    "CountActivityExecutions",
-    "ListSchedules",
-    "CountSchedules",
-    "StartBatchOperation",
-];
 
 /// What one call knows about the age of this node's metadata.
 pub(super) enum Freshness {
@@ -82,12 +49,11 @@ impl Freshness {
     ///
     /// # Errors
     /// UNAVAILABLE: the barrier failed and the RPC changes metadata. RESOURCE_EXHAUSTED: the call is not admitted.
-    pub async fn before(rpc: &'static str, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
-        let writes = WRITERS.contains(&rpc);
+    pub async fn before(access: MetadataAccess, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
         if planted::has(Bug::StaleMetadataFinal) {
             return Ok(Self::Current);
         }
-        if !writes && !READERS.contains(&rpc) {
+        if access == MetadataAccess::Cached {
             return Ok(Self::Unchecked);
         }
         match namespace.map(|name| frontend.find_namespace(name)) {
@@ -97,7 +63,7 @@ impl Freshness {
         }
         match frontend.cluster().parts().meta.catch_up().await {
             Ok(()) => Ok(Self::Current),
-            Err(unavailable) if writes => Err(unavailable),
+            Err(unavailable) if access == MetadataAccess::Write => Err(unavailable),
             Err(unavailable) => Ok(Self::Unconfirmed(unavailable)),
         }
     }
@@ -168,7 +134,6 @@ fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontend::rpcs::RPCS;
 
     #[tokio::test(start_paused = true)]
     async fn calls_that_arrive_between_two_rounds_share_the_next() {
@@ -180,12 +145,5 @@ mod tests {
         };
         let rounds = futures::future::join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await;
         assert_eq!(rounds, [0, 20, 20, 20, 40, 40, 100]);
-    }
-
-    #[test]
-    fn every_listed_name_is_an_rpc() {
-        for name in WRITERS.iter().chain(&READERS) {
-            assert!(RPCS.iter().any(|rpc| rpc.name == *name), "{name}");
-        }
     }
 }

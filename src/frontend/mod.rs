@@ -1,54 +1,39 @@
-//! The API's edge: what SDKs, the CLI and the Web UI call.
+//! Admits, validates and handles calls of Temporal's API, independently of the transport.
 //!
 //! # Contract
-//! A request is decoded once, gets what it lacks (request id, deadline, page size), is checked for what
-//! can be known without its workflow, and moves on to the [`Cluster`](crate::routing::Cluster). What
-//! depends on a workflow is checked by the state machine. Nothing is decided here that has to survive.
-//! Errors are [`Rejection`]s until `status.rs` makes gRPC statuses of them.
-//!
-//! One file per RPC, under the name of its service; `rpcs.rs` is the table of them.
-//!
-//! # Depends on
-//! `crate::routing` (everything behind the edge), `crate::token`, `crate::query`.
-//!
-//! # Used by
-//! The node's start (`serve`), and the simulation, which calls [`ApiService`] without a network.
+//! - `rpcs/table.rs` declares every RPC, and `admission.rs` is the path that every call takes to its handler. Each
+//!   handler has its own file, in the directory of its service.
+//! - A handler fills in defaults (request id, deadline, page size), makes the checks that need no workflow state, and
+//!   passes the request to [`crate::routing`]. The state machine makes the remaining checks.
+//! - The frontend keeps no durable state.
+//! - Errors are [`Rejection`]s, which the transport converts to its own status format.
 
 mod activities;
 pub mod admin_service;
-mod batches;
+pub(crate) mod admission;
+pub(crate) mod batch;
 mod call;
 mod check;
-mod codec;
-mod connections;
 mod context;
-mod dispatch;
-mod errors;
+pub(crate) mod encoded;
+pub(crate) mod errors;
 mod freshness;
 mod history;
-mod lifetime;
 mod listing;
 mod namespaces;
-mod observe;
-mod off;
+pub(crate) mod observe;
 mod operator_service;
 mod pages;
 mod poll;
 mod rates;
-mod rpcs;
+pub(crate) mod rpcs;
 mod schedules;
 mod search_attributes;
-mod serve;
-mod service;
 mod shape;
 mod starts;
-pub mod status;
 mod switches;
 mod task;
-#[cfg(test)]
-mod tests;
 mod updates;
-mod upload;
 mod version;
 mod waits;
 mod workers;
@@ -56,12 +41,11 @@ pub(crate) mod workflow_service;
 
 use bristlecone_proto::entity::Rejection;
 
-pub use call::Call;
+pub use call::{Call, CallMetadata};
 pub use context::Frontend;
 pub(crate) use namespaces::entity_id;
 pub use rpcs::{RpcStatus, rpc_table};
-pub use serve::serve;
-pub use service::ApiService;
 pub use version::SERVER_VERSION;
 
-type Result<T> = std::result::Result<T, Rejection>;
+/// The result of a handler.
+pub(crate) type Result<T> = std::result::Result<T, Rejection>;

@@ -56,56 +56,6 @@ impl Quota {
             Self::Metadata => LEVELS + 1..BUCKETS,
         }
     }
-
-    /// Of an RPC by its name.
-    pub fn of(rpc: &str) -> Self {
-        match rpc {
-            "RegisterNamespace" | "UpdateNamespace" | "UpdateTaskQueueConfig" => Self::Metadata,
-            "ListWorkers"
-            | "CountWorkers"
-            | "DescribeWorker"
-            | "ListSchedules"
-            | "CountSchedules"
-            | "ListBatchOperations" => Self::Visibility,
-            _ if rpc.ends_with("WorkflowExecutions") || rpc.ends_with("ActivityExecutions") => Self::Visibility,
-            "GetClusterInfo"
-            | "GetSystemInfo"
-            | "GetSearchAttributes"
-            | "DescribeNamespace"
-            | "ListNamespaces"
-            | "DeprecateNamespace" => Self::Execution(0),
-            "SignalWorkflowExecution"
-            | "SignalWithStartWorkflowExecution"
-            | "StartWorkflowExecution"
-            | "UpdateWorkflowExecution"
-            | "ExecuteMultiOperation"
-            | "CreateSchedule"
-            | "StartBatchOperation"
-            | "StartActivityExecution"
-            | "RecordActivityTaskHeartbeat"
-            | "RecordActivityTaskHeartbeatById"
-            | "RespondActivityTaskCompleted"
-            | "RespondActivityTaskCompletedById"
-            | "RespondWorkflowTaskCompleted"
-            | "RespondQueryTaskCompleted" => Self::Execution(1),
-            "QueryWorkflow"
-            | "DescribeWorkflowExecution"
-            | "DescribeActivityExecution"
-            | "DescribeTaskQueue"
-            | "ListTaskQueuePartitions"
-            | "DescribeSchedule"
-            | "ListScheduleMatchingTimes"
-            | "DescribeBatchOperation" => Self::Execution(3),
-            _ if rpc.starts_with("Respond") => Self::Execution(3),
-            _ if rpc.starts_with("Poll") => Self::Execution(4),
-            "ResetStickyTaskQueue"
-            | "ShutdownWorker"
-            | "GetWorkflowExecutionHistoryReverse"
-            | "RecordWorkerHeartbeat" => Self::Execution(4),
-            // What changes something, and reading a history, which workers need for replays.
-            _ => Self::Execution(2),
-        }
-    }
 }
 
 /// The rates of a node.
@@ -215,7 +165,7 @@ mod tests {
 
     use super::*;
     use crate::config::Allowance;
-    use crate::frontend::rpcs::RPCS;
+    use crate::frontend::rpcs::{RPCS, policy};
 
     fn settings() -> FrontendSettings {
         FrontendSettings {
@@ -309,13 +259,14 @@ mod tests {
 
     #[test]
     fn urgency_is_as_in_the_servers_table() {
-        let of = |name| Quota::of(name);
+        let of = |name| policy(name).expect("the RPC has a handler").quota;
         assert_eq!(of("RespondWorkflowTaskCompleted"), Quota::Execution(1));
         assert_eq!(of("RespondActivityTaskCanceledById"), Quota::Execution(3));
         assert_eq!(of("PollWorkflowTaskQueue"), Quota::Execution(4));
         assert_eq!(of("GetWorkflowExecutionHistory"), Quota::Execution(2));
         assert_eq!(of("ListOpenWorkflowExecutions"), Quota::Visibility);
         assert_eq!(of("CountActivityExecutions"), Quota::Visibility);
-        assert!(RPCS.iter().all(|rpc| !matches!(of(rpc.name), Quota::Execution(level) if level >= LEVELS)));
+        let mut policies = RPCS.iter().filter_map(|rpc| policy(rpc.name));
+        assert!(policies.all(|policy| !matches!(policy.quota, Quota::Execution(level) if level >= LEVELS)));
     }
 }

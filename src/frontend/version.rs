@@ -8,9 +8,8 @@ use bristlecone_machine::reply::{code, invalid_argument, with_detail};
 use bristlecone_proto::temporal::api::errordetails::v1::{
     ClientVersionNotSupportedFailure, ServerVersionNotSupportedFailure,
 };
-use http::HeaderMap;
 
-use super::Result;
+use super::{CallMetadata, Result};
 
 /// The server version that clients are told.
 pub const SERVER_VERSION: &str = "1.32.0";
@@ -37,9 +36,8 @@ pub fn supported(first_unsupported: u64) -> String {
 }
 
 /// Whether client and server are made for each other. Only a client that says what it is has a say.
-pub fn check(headers: &HeaderMap) -> Result<()> {
-    let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let (name, version) = (header("client-name"), header("client-version"));
+pub fn check(metadata: &CallMetadata<'_>) -> Result<()> {
+    let (name, version) = (metadata.client_name, metadata.client_version);
     if name.is_empty() || version.is_empty() {
         return Ok(());
     }
@@ -57,7 +55,7 @@ pub fn check(headers: &HeaderMap) -> Result<()> {
             format!("Client version {version} is not supported. Server supports {name} versions: {supported}");
         return Err(with_detail(code::FAILED_PRECONDITION, message, &detail));
     }
-    let wanted = header("supported-server-versions");
+    let wanted = metadata.supported_server_versions;
     if !wanted.is_empty() && !in_range(SERVER, wanted) {
         let detail = ServerVersionNotSupportedFailure {
             server_version: SERVER_VERSION.to_owned(),
@@ -135,17 +133,16 @@ fn holds(version: Version, bound: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::HeaderValue;
 
-    fn check_headers(pairs: &[(&'static str, &'static str)]) -> std::result::Result<(), String> {
-        let headers =
-            pairs.iter().map(|(name, value)| ((*name).try_into().expect("a name"), HeaderValue::from_static(value)));
-        check(&headers.collect()).map_err(|rejection| rejection.message)
+    fn check_client(client_name: &str, client_version: &str, servers: &str) -> std::result::Result<(), String> {
+        let metadata =
+            CallMetadata { client_name, client_version, supported_server_versions: servers, ..CallMetadata::default() };
+        check(&metadata).map_err(|rejection| rejection.message)
     }
 
     #[test]
     fn clients_of_the_right_age_are_taken() {
-        let client = |name, version| check_headers(&[("client-name", name), ("client-version", version)]);
+        let client = |name, version| check_client(name, version, "");
         assert_eq!(client("temporal-go", "1.99.0"), Ok(()));
         assert_eq!(client("temporal-ui", "2.30.1"), Ok(()));
         assert_eq!(client("temporal-python", "9.0.0"), Ok(()));
@@ -167,9 +164,8 @@ mod tests {
 
     #[test]
     fn clients_choose_their_servers() {
-        let client = [("client-name", "somebody"), ("client-version", "1.0.0")];
-        let range = |range| check_headers(&[client[0], client[1], ("supported-server-versions", range)]);
-        assert_eq!(check_headers(&[("supported-server-versions", ">=2.0.0")]), Ok(()));
+        let range = |range| check_client("other-sdk", "1.0.0", range);
+        assert_eq!(check_client("", "", ">=2.0.0"), Ok(()));
         for good in [">=1.0.0 <2.0.0", ">=0.31.0 <2.0.0", "1.32.0", "<1.0.0 || >1.31.9", "garbage", ">=v1.0.0"] {
             assert_eq!(range(good), Ok(()), "{good}");
         }

@@ -17,21 +17,6 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// Of an RPC of the API, by its name.
-    pub fn of_rpc(rpc: &str) -> Self {
-        match rpc {
-            "UpdateWorkflowExecution" | "ExecuteMultiOperation" | "QueryWorkflow" => Self::Waiter,
-            "CreateSchedule" | "SignalWithStartWorkflowExecution" => Self::Start,
-            _ if rpc.starts_with("Start") => Self::Start,
-            _ if rpc.starts_with("Poll") && rpc.ends_with("TaskQueue") => Self::Poll,
-            _ if rpc.starts_with("Poll") => Self::Waiter,
-            _ if ["Respond", "RecordActivity", "Terminate", "Delete"].iter().any(|verb| rpc.starts_with(verb)) => {
-                Self::Completion
-            }
-            _ => Self::Normal,
-        }
-    }
-
     /// Of an input for an entity.
     pub fn of_input(input: &Input) -> Self {
         match &input.kind {

@@ -44,8 +44,9 @@ pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 
 use crate::config::Dynamic;
+use crate::frontend::Frontend;
 use crate::frontend::admin_service::Admin;
-use crate::frontend::{ApiService, Frontend};
+use crate::grpc::{self, ApiService};
 use crate::health::{Clocks, Disk, Health};
 use crate::in_flight::InFlight;
 use crate::matching::Queues;
@@ -258,7 +259,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     env.tasks.spawn(dynamic.follow(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
     namespaces::ensure(&config, &cluster).await;
-    let api_service = ApiService::new(Frontend::new(cluster.clone()), Routes::new(Admin::server(cluster.clone())));
+    let api_service =
+        ApiService::new(Frontend::new(cluster.clone()), Routes::new(grpc::admin_server(Admin::new(cluster.clone()))));
     let own_work = cluster.parts().queues.own_work();
     let batch_workers = InFlight::default();
     let batch_work =
@@ -271,7 +273,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let (listening, listener) = oneshot::channel();
     if let Some(api) = api {
         env.tasks.spawn(async move {
-            crate::frontend::serve(api, api_service, stopped).await;
+            grpc::serve(api, api_service, stopped).await;
             drop(listening);
         });
     }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
+use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
 use crate::routing::Cluster;
 
@@ -63,7 +64,7 @@ impl Node {
         let flushed_by = tokio::select! {
             biased;
             reason = failure(&mut fatal, &env) => return Err(reason),
-            by = drain(&cluster, &env, service.frontend(), running, delay) => by,
+            by = drain(&cluster, &env, &service, running, delay) => by,
         };
         close_storage(&cluster, flushed_by).await;
         env.tasks.stop();
@@ -72,9 +73,9 @@ impl Node {
 }
 
 /// Returns the deadline for closing storage.
-async fn drain(cluster: &Cluster, env: &Env, frontend: &Frontend, running: Running, delay: Duration) -> Instant {
+async fn drain(cluster: &Cluster, env: &Env, service: &ApiService, running: Running, delay: Duration) -> Instant {
     announce(cluster, StopPhase::Unready);
-    frontend.set_serving(false).await;
+    service.set_serving(false).await;
     sleep(delay).await;
     cluster.parts().peers.tick_now();
 
@@ -90,7 +91,7 @@ async fn drain(cluster: &Cluster, env: &Env, frontend: &Frontend, running: Runni
         }
         announce(cluster, StopPhase::Withdrawing);
         step("withdrawing polls", began + WITHDRAWN_BY, cluster.parts().queues.withdraw()).await;
-        finish_calls(cluster, env, frontend, running, extended).await;
+        finish_calls(cluster, env, service.frontend(), running, extended).await;
         announce(cluster, StopPhase::Drained);
         // When several nodes stop at once, the others need this one's vote to finish their calls.
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(cluster))).await);

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bristlecone::config::Settings;
-use bristlecone::frontend::ApiService;
+use bristlecone::grpc::ApiService;
 use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
 use bristlecone::routing::Cluster;
 use bristlecone::transport::Model;

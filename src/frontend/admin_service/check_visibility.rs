@@ -13,7 +13,7 @@ use super::Admin;
 /// How long one call goes on: often enough for a bar that moves.
 const GO_ON: Duration = Duration::from_secs(1);
 
-pub(super) async fn check_visibility(
+pub(crate) async fn check_visibility(
     admin: &Admin,
     request: CheckVisibilityRequest,
     by: Instant,

@@ -8,7 +8,7 @@ use futures::future::join_all;
 
 use super::{Admin, STATUS_TIME};
 
-pub(super) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
+pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
     let view = admin.cluster.meta();
     let asked = view.members().filter(|member| member.state() != State::Removed).map(|member| {
         let node = member.node_id;

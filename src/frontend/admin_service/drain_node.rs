@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::{Admin, LOOK_EVERY, STATUS_TIME};
 
-pub(super) async fn drain_node(admin: &Admin, request: DrainNodeRequest, by: Instant) -> Result<DrainNodeResponse> {
+pub(crate) async fn drain_node(admin: &Admin, request: DrainNodeRequest, by: Instant) -> Result<DrainNodeResponse> {
     let node_id = request.node_id;
     match admin.member_state(node_id)? {
         State::Active => {

@@ -6,7 +6,7 @@ use bristlecone_proto::admin::JoinNodeResponse;
 use super::super::Result;
 use super::Admin;
 
-pub(super) fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
+pub(crate) fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
     let (node, view) = (admin.cluster.node().node_id, admin.cluster.meta());
     let cluster = &view.cluster.cluster_id;
     Err(reply::failed_precondition(format!(

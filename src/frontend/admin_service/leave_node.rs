@@ -11,7 +11,7 @@ use super::quorum::Survey;
 use super::{Admin, LOOK_EVERY, STATUS_TIME};
 use crate::metadata::META_GROUP;
 
-pub(super) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Instant) -> Result<LeaveNodeResponse> {
+pub(crate) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Instant) -> Result<LeaveNodeResponse> {
     let node_id = request.node_id;
     if admin.member_state(node_id)? != State::Leaving {
         admin.require_another(node_id)?;

@@ -21,32 +21,32 @@ mod remove_node;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
-pub mod unjoined;
 
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
-use bristlecone_proto::admin::{
-    CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
-    ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
-};
 use bristlecone_proto::node::{Done, SetMemberState, StopPhase, meta_call, request};
 use bristlecone_proto::record::member::State;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Request, Response, Status};
 
-use super::{Result, call::Call, status};
+use super::Result;
 use crate::routing::Cluster;
+
+pub(crate) use check_visibility::check_visibility;
+pub(crate) use cluster_status::cluster_status;
+pub(crate) use drain_node::drain_node;
+pub(crate) use join_node::join_node;
+pub(crate) use leave_node::leave_node;
+pub(crate) use release_workflow::release_workflow;
+pub(crate) use remove_node::remove_node;
+pub(crate) use transfer_leader::transfer_leader;
+pub(crate) use undelete_namespace::undelete_namespace;
+pub(crate) use undrain_node::undrain_node;
 
 /// How long one node may take to say how it is.
 const STATUS_TIME: Duration = Duration::from_secs(1);
 /// How often a wait looks again.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A wait ends this long before the caller's deadline, so that its answer arrives in time.
-const ANSWER_TAIL: Duration = Duration::from_millis(500);
 /// The part of a call's time that is kept for the removal of a node that is slow to stop.
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
 /// How long a node that removes itself lets its other calls finish first.
@@ -59,8 +59,9 @@ pub struct Admin {
 }
 
 impl Admin {
-    pub fn server(cluster: Cluster) -> AdminServiceServer<Self> {
-        AdminServiceServer::new(Self { cluster }).max_decoding_message_size(super::service::OTHER_REQUEST_BYTES_MAX)
+    /// Creates the service for a node that belongs to a cluster.
+    pub fn new(cluster: Cluster) -> Self {
+        Self { cluster }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
@@ -111,93 +112,4 @@ impl Admin {
         }
         Err(reply::failed_precondition(format!("node {node_id} is the last active member of the cluster")))
     }
-}
-
-#[tonic::async_trait]
-impl AdminService for Admin {
-    async fn cluster_status(
-        &self,
-        _: Request<ClusterStatusRequest>,
-    ) -> std::result::Result<Response<ClusterStatusResponse>, Status> {
-        Ok(Response::new(cluster_status::cluster_status(self).await))
-    }
-
-    async fn drain_node(
-        &self,
-        request: Request<DrainNodeRequest>,
-    ) -> std::result::Result<Response<DrainNodeResponse>, Status> {
-        let by = answer_by(&request);
-        answer(drain_node::drain_node(self, request.into_inner(), by).await)
-    }
-
-    async fn undrain_node(
-        &self,
-        request: Request<UndrainNodeRequest>,
-    ) -> std::result::Result<Response<UndrainNodeResponse>, Status> {
-        let by = answer_by(&request);
-        answer(undrain_node::undrain_node(self, request.into_inner(), by).await)
-    }
-
-    async fn leave_node(
-        &self,
-        request: Request<LeaveNodeRequest>,
-    ) -> std::result::Result<Response<LeaveNodeResponse>, Status> {
-        let by = answer_by(&request);
-        answer(leave_node::leave_node(self, request.into_inner(), by).await)
-    }
-
-    async fn remove_node(
-        &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> std::result::Result<Response<RemoveNodeResponse>, Status> {
-        let by = answer_by(&request);
-        answer(remove_node::remove_node(self, request.into_inner(), by).await)
-    }
-
-    async fn transfer_leader(
-        &self,
-        request: Request<TransferLeaderRequest>,
-    ) -> std::result::Result<Response<TransferLeaderResponse>, Status> {
-        let by = answer_by(&request);
-        answer(transfer_leader::transfer_leader(self, request.into_inner(), by).await)
-    }
-
-    async fn join_node(&self, _: Request<JoinNodeRequest>) -> std::result::Result<Response<JoinNodeResponse>, Status> {
-        answer(join_node::join_node(self))
-    }
-
-    async fn check_visibility(
-        &self,
-        request: Request<CheckVisibilityRequest>,
-    ) -> std::result::Result<Response<CheckVisibilityResponse>, Status> {
-        let by = answer_by(&request);
-        answer(check_visibility::check_visibility(self, request.into_inner(), by).await)
-    }
-
-    async fn undelete_namespace(
-        &self,
-        request: Request<UndeleteNamespaceRequest>,
-    ) -> std::result::Result<Response<UndeleteNamespaceResponse>, Status> {
-        let by = answer_by(&request);
-        answer(undelete_namespace::undelete_namespace(self, request.into_inner(), by).await)
-    }
-
-    async fn release_workflow(
-        &self,
-        request: Request<ReleaseWorkflowRequest>,
-    ) -> std::result::Result<Response<ReleaseWorkflowResponse>, Status> {
-        let by = answer_by(&request);
-        answer(release_workflow::release_workflow(self, request.into_inner(), by).await)
-    }
-}
-
-fn answer<T>(outcome: Result<T>) -> std::result::Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(status::of)
-}
-
-/// Until when the work may go on.
-fn answer_by<T>(request: &Request<T>) -> Instant {
-    let now = Instant::now();
-    let by = Call::of(request.metadata().as_ref(), now).deadline.unwrap_or(now + Duration::from_secs(30));
-    by.checked_sub(ANSWER_TAIL).map_or(now, |by| by.max(now))
 }

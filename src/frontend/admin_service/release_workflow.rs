@@ -9,7 +9,7 @@ use super::super::Result;
 use super::Admin;
 use crate::frontend::namespaces::entity_id;
 
-pub(super) async fn release_workflow(
+pub(crate) async fn release_workflow(
     admin: &Admin,
     request: ReleaseWorkflowRequest,
     by: Instant,

@@ -9,7 +9,7 @@ use super::Admin;
 use super::quorum::Survey;
 use crate::metadata::META_GROUP;
 
-pub(super) async fn remove_node(admin: &Admin, request: RemoveNodeRequest, by: Instant) -> Result<RemoveNodeResponse> {
+pub(crate) async fn remove_node(admin: &Admin, request: RemoveNodeRequest, by: Instant) -> Result<RemoveNodeResponse> {
     let node_id = request.node_id;
     admin.member_state(node_id)?;
     admin.require_another(node_id)?;

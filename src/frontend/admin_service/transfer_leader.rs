@@ -11,7 +11,7 @@ use super::super::Result;
 use super::Admin;
 use crate::metadata::META_GROUP;
 
-pub(super) async fn transfer_leader(
+pub(crate) async fn transfer_leader(
     admin: &Admin,
     request: TransferLeaderRequest,
     by: Instant,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::Admin;
 
-pub(super) async fn undelete_namespace(
+pub(crate) async fn undelete_namespace(
     admin: &Admin,
     request: UndeleteNamespaceRequest,
     by: Instant,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::Admin;
 
-pub(super) async fn undrain_node(
+pub(crate) async fn undrain_node(
     admin: &Admin,
     request: UndrainNodeRequest,
     by: Instant,

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryResponse;
-use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::*;
+use crate::frontend::CallMetadata;
 
 const RUN: &str = "32049b68-7872-4094-8e63-d0dd59896a83";
 
@@ -103,8 +103,7 @@ fn tokens() -> Tokens {
 }
 
 fn call(client: &'static str) -> Call {
-    let headers = [("client-name".try_into().expect("a name"), HeaderValue::from_static(client))];
-    Call::of(&HeaderMap::from_iter(headers), Instant::now())
+    Call::new(&CallMetadata { client_name: client, ..CallMetadata::default() }, Instant::now())
 }
 
 fn reading(token: &[u8], page_size: i32) -> Result<Reading> {

@@ -7,19 +7,18 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::describe_workflow_execution;
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, batches};
-use crate::jobs::batch;
+use crate::frontend::{Frontend, Result, batch};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DescribeBatchOperationRequest,
 ) -> Result<DescribeBatchOperationResponse> {
-    batches::check_request(&request.job_id, &request.namespace)?;
+    batch::check_request(&request.job_id, &request.namespace)?;
     frontend.check_batches(&request.namespace)?;
     let describe = DescribeWorkflowExecutionRequest {
         namespace: request.namespace,
         execution: Some(WorkflowExecution { workflow_id: request.job_id, run_id: String::new() }),
     };
-    describe_workflow_execution::handle(frontend, call, describe).await.map(batch::described)
+    describe_workflow_execution::handle(frontend, call, describe).await.map(batch::workflow::described)
 }

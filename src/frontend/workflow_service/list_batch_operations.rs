@@ -3,9 +3,9 @@
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListBatchOperationsRequest, ListBatchOperationsResponse};
 
+use crate::frontend::batch;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
-use crate::jobs::batch;
 
 pub async fn handle(
     frontend: Frontend,
@@ -14,11 +14,17 @@ pub async fn handle(
 ) -> Result<ListBatchOperationsResponse> {
     frontend.check_batches(&request.namespace)?;
     let page = frontend
-        .list_by_query(&call, &request.namespace, batch::ALL_JOBS, request.page_size, &request.next_page_token)
+        .list_by_query(
+            &call,
+            &request.namespace,
+            batch::workflow::ALL_JOBS,
+            request.page_size,
+            &request.next_page_token,
+        )
         .await?;
     let told = page.executions.into_iter().map(|job| BatchOperationInfo {
         job_id: job.execution.unwrap_or_default().workflow_id,
-        state: batch::state(job.status).into(),
+        state: batch::workflow::state(job.status).into(),
         start_time: job.start_time,
         close_time: job.close_time,
         ..BatchOperationInfo::default()

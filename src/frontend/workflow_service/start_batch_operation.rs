@@ -3,10 +3,10 @@
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 
+use crate::frontend::batch;
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check, errors};
-use crate::jobs::batch;
 use crate::memory;
 use crate::query::{self, FilterError, Query};
 
@@ -20,19 +20,19 @@ pub async fn handle(
     let limits = &settings.core;
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_batches(&request.namespace)?;
-    batch::check(&request)?;
+    batch::request::check(&request)?;
     let most = settings.frontend.batch_executions_max;
     if request.executions.len() > most {
         return Err(invalid_argument(format!("a batch names at most {most} executions: use a query")));
     }
     check_query(&request.visibility_query)?;
     check::workflow_id(&request.job_id, limits)?;
-    let open = frontend.count_by_query(&call, &request.namespace, batch::OPEN_JOBS).await?.count;
+    let open = frontend.count_by_query(&call, &request.namespace, batch::workflow::OPEN_JOBS).await?.count;
     if open >= limits.batch_jobs_max {
         return Err(errors::too_many_batches());
     }
     let entity = entity_id(&namespace.record, &request.job_id);
-    let start = batch::start_request(&request, cluster.new_id());
+    let start = batch::workflow::start_request(&request, cluster.new_id());
     cluster.start_workflow(&entity, start, call.answer_by()).await?;
     Ok(StartBatchOperationResponse {})
 }

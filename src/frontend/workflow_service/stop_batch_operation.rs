@@ -8,14 +8,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::terminate_workflow_execution;
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, batches};
+use crate::frontend::{Frontend, Result, batch};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: StopBatchOperationRequest,
 ) -> Result<StopBatchOperationResponse> {
-    batches::check_request(&request.job_id, &request.namespace)?;
+    batch::check_request(&request.job_id, &request.namespace)?;
     if request.reason.is_empty() {
         return Err(invalid_argument("Reason is not set on request."));
     }

@@ -1,12 +1,6 @@
 //! Batch operations: one operation on many executions, carried out by the nodes themselves.
 //!
-//! ```text
-//! request.rs   what a job may ask for                 worker.rs    the nodes' polls of the jobs' queue
-//! job.rs       a job as a workflow, and what it says  run.rs       the job's activity: pages, progress, retries
-//! progress.rs  how far a job has come                 operate.rs   the operation on one execution
-//! reset.rs     where an execution is reset to
-//! targets.rs   the executions of a job
-//! ```
+//! `crate::frontend::batch` validates a job's request and defines how the job is stored as a workflow.
 //!
 //! # Contract
 //! A job is a workflow of the namespace, in the division `TemporalBatcher`, with one activity. So all that
@@ -31,15 +25,11 @@
 
 mod job;
 mod operate;
-mod progress;
-mod request;
 mod reset;
 mod run;
 mod targets;
 mod worker;
 
-pub use job::{ALL_JOBS, OPEN_JOBS, described, start_request, state};
-pub use request::check;
 pub use worker::work;
 
 /// The queue of the server's own workflows, in every namespace.

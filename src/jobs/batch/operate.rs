@@ -17,9 +17,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     update_activity_options_request,
 };
 
-use super::progress::Target;
 use super::reset;
 use super::targets::Targets;
+use crate::frontend::batch::progress::Target;
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend};
 

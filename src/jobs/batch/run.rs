@@ -13,9 +13,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::operate::{Failed, Operator};
-use super::progress::{Progress, Target, json, payloads, read};
 use super::targets::Targets;
-use super::{job, request};
+use crate::frontend::batch::progress::{Progress, Target, json, payloads, read};
+use crate::frontend::batch::{request, workflow};
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend};
 use crate::memory::{Tenant, weigh};
@@ -43,7 +43,9 @@ pub enum End {
 
 /// Carries a job out, from where its last heartbeat says that it is.
 pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> End {
-    let Some(request) = job::decoded(task.input.as_ref()) else { return End::Refused("the job has no input".into()) };
+    let Some(request) = workflow::decoded(task.input.as_ref()) else {
+        return End::Refused("the job has no input".into());
+    };
     let settings = frontend.cluster().settings_of(namespace);
     let limits = &settings.core;
     let asked = f64::from(request.max_operations_per_second);

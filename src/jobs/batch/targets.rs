@@ -12,8 +12,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation
 use bristlecone_storage::state::keys::{SLOTS, slot_of};
 use bytes::Bytes;
 
-use super::progress::{Cursor, Progress, Target};
 use crate::frontend::Call;
+use crate::frontend::batch::progress::{Cursor, Progress, Target};
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 use crate::routing::Cluster;
 

@@ -22,9 +22,9 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::progress::{json, payloads};
 use super::run::{End, run};
 use super::{TASK_QUEUE, job};
+use crate::frontend::batch::progress::{json, payloads};
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend, entity_id};
 use crate::in_flight::InFlight;

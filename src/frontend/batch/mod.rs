@@ -1,9 +1,18 @@
-//! Checks that all RPCs of batch operations make.
+//! Batch operations as clients see them: request validation, and the workflow that represents a job.
+//!
+//! `crate::jobs::batch` runs the jobs.
+
+#![allow(deprecated, reason = "current tools still send fields that the API has renamed")]
+
+pub mod progress;
+pub mod request;
+pub mod workflow;
 
 use bristlecone_machine::reply::invalid_argument;
 
 use super::{Result, errors};
 
+/// Checks the fields that identify an existing job.
 pub(super) fn check_request(job_id: &str, namespace: &str) -> Result<()> {
     if namespace.is_empty() {
         return Err(errors::namespace_not_set());

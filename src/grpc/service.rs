@@ -9,23 +9,27 @@ use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyStream, Full, StreamBody};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
+use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::HealthService;
+use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
-use super::call::Call;
 use super::connections::{Client, Running, until_sent};
-use super::observe::{CALL_TIME_MAX, Meter};
-use super::rates::Quota;
-use super::rpcs::{RPCS, Rpc, methods};
 use super::upload::Uploads;
-use super::{Frontend, errors, off, status, version};
-use crate::memory::{self, CallMemory, Priority, Tenant};
+use super::{codec, headers, status};
+use crate::frontend::admission::{AdmittedCall, Endpoint};
+use crate::frontend::rpcs::{OPERATOR_SERVICE, RPCS, WORKFLOW_SERVICE};
+use crate::frontend::{Call, CallMetadata, Frontend, errors};
+use crate::memory::{Priority, Tenant};
+
+/// Service names that health checks may ask about. The empty name means the whole node.
+const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
 
 /// Bytes of a request to the admin, health or reflection service.
 pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
@@ -35,72 +39,71 @@ pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 pub struct ApiService {
     frontend: Frontend,
     /// By path.
-    methods: Arc<HashMap<String, Method>>,
+    endpoints: Arc<HashMap<String, Endpoint>>,
+    health: HealthReporter,
     others: Routes,
     uploads: Arc<Uploads>,
-}
-
-struct Method {
-    meter: Meter,
-    quota: Quota,
-    priority: Priority,
-    /// `None`: the API has it and this server does not.
-    rpc: Option<&'static Rpc>,
 }
 
 impl ApiService {
     /// `own`: further services. To be called once the program's metrics recorder is installed.
     pub fn new(frontend: Frontend, own: Routes) -> Self {
-        let methods = methods().into_iter().map(|(service, name)| {
-            let path = format!("/{service}/{name}");
-            let rpc = RPCS.iter().find(|rpc| rpc.service == service && rpc.name == name);
-            // Methods that are not served share a label: their names come from the descriptors.
-            let meter = Meter::new(rpc.map_or("Unimplemented", |rpc| rpc.name));
-            let quota = Quota::of(&name);
-            (path, Method { meter, quota, priority: Priority::of_rpc(&name), rpc })
-        });
-        let methods = Arc::new(methods.collect());
+        let endpoints = RPCS.iter().map(|rpc| (format!("/{}/{}", rpc.service, rpc.name), Endpoint::new(rpc)));
+        let endpoints = Arc::new(endpoints.collect());
+        let reporter = HealthReporter::new();
         // SDKs compress whatever they send.
-        let health = HealthServer::new(HealthService::from_health_reporter(frontend.health()))
+        let health = HealthServer::new(HealthService::from_health_reporter(reporter.clone()))
             .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
         let others = add_reflection(others);
         let uploads = Arc::new(Uploads::new(frontend.cluster().parts().memory.uploads.clone()));
-        Self { frontend, methods, others, uploads }
+        Self { frontend, endpoints, health: reporter, others, uploads }
     }
 
     pub fn frontend(&self) -> &Frontend {
         &self.frontend
     }
 
+    /// Sets the status that health checks return.
+    pub async fn set_serving(&self, serving: bool) {
+        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        for name in HEALTH_NAMES {
+            self.health.set_service_status(name, status).await;
+        }
+    }
+
+    /// Keeps the health status in sync with the node's readiness. Never returns.
+    pub(super) async fn follow_readiness(&self, mut ready: watch::Receiver<bool>) {
+        loop {
+            let serving = *ready.borrow_and_update() && !self.frontend.is_draining();
+            self.set_serving(serving).await;
+            if ready.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
-        let Some(method) = self.methods.get(request.uri().path()) else {
+        let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
             return Box::pin(self.serve_other_in_time(request)).await;
         };
         let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
-        let call = Call { polls_end, ..Call::of(request.headers(), Instant::now()) };
-        let admitted = self.admit(method, &call, &request);
-        match admitted {
-            Ok((rpc, frontend)) => {
-                let work = async {
-                    let (request, running) = match self.receive(request).await {
-                        Ok(received) => received,
-                        Err(status) => return status.into_http(),
-                    };
-                    let memory = CallMemory::new(&frontend.cluster().parts().memory, method.priority);
-                    let response =
-                        memory::within(Some(memory.clone()), (rpc.serve)(frontend, call.clone(), request)).await;
-                    until_sent(response, memory.take_response(), running)
-                };
-                method.meter.observe(&call, work).await
-            }
-            Err(rejection) => {
-                let refused = status::of(rejection).into_http();
-                method.meter.observe(&call, std::future::ready(refused)).await
-            }
-        }
+        let admission =
+            endpoint.admit(&self.frontend, &CallMetadata { polls_end, ..headers::metadata(request.headers()) });
+        admission.run(|call| self.exchange(call, request)).await
+    }
+
+    /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
+    async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
+        let (request, running) = match self.receive(request).await {
+            Ok(received) => received,
+            Err(status) => return status.into_http(),
+        };
+        let memory = call.memory();
+        let response = codec::serve(request, Box::new(|message| call.handle_encoded(message))).await;
+        until_sent(response, memory.take_response(), running)
     }
 
     /// The request with its whole body in memory, and without the headers that nothing reads any more.
@@ -122,8 +125,7 @@ impl ApiService {
     }
 
     async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let call = Call::of(request.headers(), Instant::now());
-        let deadline = call.deadline.unwrap_or(call.started + CALL_TIME_MAX);
+        let deadline = Call::new(&headers::metadata(request.headers()), Instant::now()).hard_deadline();
         let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
         response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
     }
@@ -173,25 +175,6 @@ impl ApiService {
             status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))
         });
         Body::new(StreamBody::new(frames.chain(stopping)))
-    }
-
-    /// Whatever refuses a call before its message is read.
-    fn admit(
-        &self,
-        method: &Method,
-        call: &Call,
-        request: &http::Request<Body>,
-    ) -> super::Result<(&'static Rpc, Frontend)> {
-        let Some(rpc) = method.rpc else {
-            let name = request.uri().path().rsplit('/').next().unwrap_or_default();
-            return Err(off::refusal(name).unwrap_or_else(|| errors::unimplemented(name)));
-        };
-        version::check(request.headers())?;
-        // Nobody waits for the answer any more, and what it would begin may be begun again by whoever asked.
-        if call.deadline.is_some_and(|deadline| deadline <= call.started) {
-            return Err(errors::deadline_exceeded());
-        }
-        Ok((rpc, self.frontend.for_call(rpc.name, method.quota)))
     }
 }
 

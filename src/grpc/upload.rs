@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::observe::REQUEST_BYTES_MAX;
+use super::codec::REQUEST_BYTES_MAX;
 use super::status;
 use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 

@@ -12,8 +12,11 @@ use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure
 use bytes::Bytes;
 use prost::Message;
 use prost_types::Any;
+use tonic::body::Body;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
+
+use crate::frontend::observe::Outcome;
 
 /// Some SDKs compare whole type URLs, with this before the message's name.
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
@@ -41,6 +44,17 @@ pub fn of(rejection: Rejection) -> Status {
             let details = details(code, &message, detail);
             Status::with_details_and_metadata(Code::from_i32(code), message, details, headers)
         }
+    }
+}
+
+impl Outcome for http::Response<Body> {
+    fn rejected(rejection: Rejection) -> Self {
+        of(rejection).into_http()
+    }
+
+    fn failure(&self) -> Option<(i32, String)> {
+        let status = Status::from_header_map(self.headers()).filter(|status| status.code() != Code::Ok)?;
+        Some((status.code().into(), status.message().to_owned()))
     }
 }
 

@@ -51,8 +51,8 @@ pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Fu
     let parts = frontend.cluster().parts();
     let limit = FileBudget::current().api.min(parts.memory.plan.connections_max());
     tokio::select! {
-        () = serve_with(listener, service, limit, Arc::clone(&parts.dynamic), &parts.tasks, shutdown) => {}
-        () = frontend.follow_readiness(parts.health.watch_ready()) => {}
+        () = serve_with(listener, service.clone(), limit, Arc::clone(&parts.dynamic), &parts.tasks, shutdown) => {}
+        () = service.follow_readiness(parts.health.watch_ready()) => {}
     }
 }
 

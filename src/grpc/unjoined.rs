@@ -15,9 +15,9 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
+use super::serve::serve_with;
+use super::service::OTHER_REQUEST_BYTES_MAX;
 use crate::config::{Dynamic, Settings};
-use crate::frontend::serve::serve_with;
-use crate::frontend::service::OTHER_REQUEST_BYTES_MAX;
 
 /// Connections at one time: only operators have a reason to connect.
 const CONNECTIONS_MAX: usize = 48;

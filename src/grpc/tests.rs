@@ -24,10 +24,10 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Status};
 
-use super::call::Call;
-use super::codec::serve;
-use super::observe::{Meter, REQUEST_BYTES_MAX};
-use super::{Result, errors};
+use super::codec::{REQUEST_BYTES_MAX, serve};
+use super::headers;
+use crate::frontend::observe::Meter;
+use crate::frontend::{Call, Result, encoded, errors};
 
 /// One handler, called whatever the path is.
 #[derive(Clone)]
@@ -49,8 +49,9 @@ impl tower::Service<http::Request<Body>> for Probe {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let Self { meter, waiting } = self.clone();
         async move {
-            let call = Call::of(request.headers(), Instant::now());
-            let work = serve(request, signal(call.clone(), waiting));
+            let call = Call::new(&headers::metadata(request.headers()), Instant::now());
+            let handler = signal(call.clone(), waiting);
+            let work = serve(request, Box::new(|message| encoded::handle(message, handler)));
             Ok(meter.observe(&call, work).await)
         }
         .boxed()

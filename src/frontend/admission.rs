@@ -1,0 +1,156 @@
+//! The admission path that every client call takes, whatever its transport.
+//!
+//! # Contract
+//! A transport creates one [`Endpoint`] per RPC and takes each call through these steps:
+//!
+//! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects RPCs without a handler,
+//!    unsupported client versions and expired deadlines, in that order.
+//! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
+//!    scope. The transport reads the request inside it.
+//! 3. [`AdmittedCall::handle`] takes the typed request. It applies the node's rate limit to cluster-wide RPCs, passes
+//!    the metadata read barrier if the RPC needs it, and runs the handler. [`AdmittedCall::handle_encoded`] does the
+//!    same for protobuf bytes, after checking their shape and charging their memory.
+//!
+//! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
+//! some requests name it only inside a task token.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tracing::Instrument;
+
+use super::encoded::{self, EncodedResponse};
+use super::freshness::Freshness;
+use super::observe::{Meter, Outcome};
+use super::rpcs::{Action, EncodedHandler, LongPoll, Policy, Rpc, RpcRequest};
+use super::{Call, CallMetadata, Frontend, Result, errors, version};
+use crate::memory::{self, CallMemory};
+
+/// The entry point for calls of one RPC.
+pub(crate) struct Endpoint {
+    rpc: &'static Rpc,
+    meter: Meter,
+}
+
+/// A call whose metadata has been checked. Even a rejected call must be [run](Self::run), so that it is counted.
+#[must_use]
+pub(crate) struct Admission<'a> {
+    endpoint: &'a Endpoint,
+    call: Call,
+    verdict: Result<AdmittedCall>,
+}
+
+/// A call that passed the checks on its metadata and is ready for its request.
+pub(crate) struct AdmittedCall {
+    rpc: &'static str,
+    policy: &'static Policy,
+    encoded_handler: EncodedHandler,
+    frontend: Frontend,
+    call: Call,
+    memory: CallMemory,
+}
+
+impl Endpoint {
+    /// Creates the endpoint and registers its metrics. The metrics recorder must already be installed.
+    pub fn new(rpc: &'static Rpc) -> Self {
+        let operation = match rpc.action {
+            Action::Handle(..) => rpc.name,
+            Action::Reject(_) => "Unimplemented",
+        };
+        Self { rpc, meter: Meter::new(operation) }
+    }
+
+    /// Starts a call and makes the checks that do not need its request.
+    pub fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>) -> Admission<'_> {
+        let call = Call::new(metadata, Instant::now());
+        let verdict = self.check(frontend, metadata, &call);
+        Admission { endpoint: self, call, verdict }
+    }
+
+    fn check(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, call: &Call) -> Result<AdmittedCall> {
+        let rpc = self.rpc;
+        let (policy, encoded_handler) = match &rpc.action {
+            Action::Handle(policy, handler) => (policy, *handler),
+            Action::Reject(rejection) => return Err(rejection(rpc.name)),
+        };
+        version::check(metadata)?;
+        // The caller has already given up and may retry, so starting the work now could duplicate it.
+        if call.deadline.is_some_and(|deadline| deadline <= call.started) {
+            return Err(errors::deadline_exceeded());
+        }
+        Ok(AdmittedCall {
+            rpc: rpc.name,
+            policy,
+            encoded_handler,
+            frontend: frontend.for_call(rpc.name, policy.quota),
+            call: call.clone(),
+            memory: CallMemory::new(&frontend.cluster().parts().memory, policy.priority),
+        })
+    }
+}
+
+impl Admission<'_> {
+    /// Runs `exchange`, in which the transport reads the request, passes it to the [`AdmittedCall`] and builds the
+    /// response. If the call was rejected, returns the rejection without running `exchange`.
+    pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
+        let Self { endpoint, call, verdict } = self;
+        let work = async {
+            match verdict {
+                Ok(admitted) => memory::within(Some(admitted.memory()), exchange(admitted)).await,
+                Err(rejection) => R::rejected(rejection),
+            }
+        };
+        let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
+        endpoint.meter.observe(&call, work).instrument(span).await
+    }
+}
+
+impl AdmittedCall {
+    /// Returns the call's memory charges. A transport keeps the response's charge until it has sent the response.
+    pub fn memory(&self) -> CallMemory {
+        self.memory.clone()
+    }
+
+    /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
+    pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
+        let handler = self.encoded_handler;
+        encoded::offload_if_large(request, move |request| handler(self, request))
+    }
+
+    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted.
+    ///
+    /// # Errors
+    /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
+    /// - `UNAVAILABLE`: the node could not confirm that its metadata is current.
+    /// - Any rejection from the handler.
+    pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
+        let Self { rpc, policy, frontend, call, .. } = self;
+        debug_assert_eq!(rpc, Q::RPC, "the request belongs to another endpoint");
+        let name = request.target_namespace();
+        if name.is_none() {
+            frontend.admit_to_node()?;
+        }
+        let freshness = Freshness::before(policy.metadata, &frontend, name).await?;
+        let waits_in = name
+            .filter(|_| policy.long_poll != LongPoll::Never)
+            .and_then(|name| frontend.cluster().meta().namespace(name).cloned());
+        let deleted = async {
+            let Some(namespace) = &waits_in else { return std::future::pending().await };
+            frontend.cluster().parts().meta.deletions().wait(&namespace.record.id).await;
+            metrics::counter!("service_waits_ended_by_deletion").increment(1);
+            if policy.long_poll == LongPoll::Task {
+                Ok(Q::Response::default())
+            } else {
+                Err(errors::namespace_not_found(&namespace.record.name))
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = request.handle(frontend.clone(), call) => outcome,
+            outcome = deleted => outcome,
+        };
+        match outcome {
+            Ok(response) => Ok(response),
+            Err(rejection) => Err(freshness.confirm(&frontend, rejection).await),
+        }
+    }
+}

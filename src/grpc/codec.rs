@@ -1,0 +1,127 @@
+//! Framing and compression of unary gRPC calls.
+//!
+//! # Contract
+//! Messages pass through as bytes. This lets the frontend check a request before decoding it, and lets tonic's code be
+//! compiled once instead of once per RPC.
+
+use std::task::{Context, Poll};
+
+use bytes::{Buf, BufMut, Bytes};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tonic::body::Body;
+use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::Grpc;
+use tonic::{Code, Status};
+
+use super::status;
+use crate::frontend::encoded::EncodedResponse;
+
+/// Maximum size of a request in bytes, both before and after decompression.
+pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// Maps an encoded request to an encoded response.
+type Handle = Box<dyn FnOnce(Bytes) -> EncodedResponse + Send>;
+
+/// Extracts the message from a gRPC request, passes it to `handle`, and frames the result as a gRPC response.
+pub(super) fn serve(request: http::Request<Body>, handle: Handle) -> BoxFuture<'static, http::Response<Body>> {
+    // Responses are not compressed: most are small, and compressing large ones costs more than it saves.
+    let mut grpc = Grpc::new(Raw)
+        .accept_compressed(CompressionEncoding::Gzip)
+        .accept_compressed(CompressionEncoding::Zstd)
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(usize::MAX);
+    Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await) })
+}
+
+/// Replaces tonic's errors for oversized requests with those of grpc-go. SDKs recognize these by code and text, and
+/// otherwise retry the request.
+fn reword_size_errors(response: http::Response<Body>) -> http::Response<Body> {
+    const TOO_LARGE: &str = "Error, decoded message length too large: found ";
+    const TOO_LARGE_DECOMPRESSED: &str = "Error decompressing: size limit, of ";
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    let message = match status.code() {
+        Code::OutOfRange => status.message().strip_prefix(TOO_LARGE).map(|rest| {
+            let bytes = rest.split(' ').next().unwrap_or_default();
+            format!("grpc: received message larger than max ({bytes} vs. {REQUEST_BYTES_MAX})")
+        }),
+        Code::ResourceExhausted if status.message().starts_with(TOO_LARGE_DECOMPRESSED) => {
+            Some(format!("grpc: message after decompression larger than max {REQUEST_BYTES_MAX}"))
+        }
+        _ => None,
+    };
+    match message {
+        Some(message) => Status::resource_exhausted(message).into_http(),
+        None => response,
+    }
+}
+
+/// A handler as tonic calls it: once.
+struct Handler(Option<Handle>);
+
+impl tower::Service<tonic::Request<Bytes>> for Handler {
+    type Response = tonic::Response<Vec<u8>>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Self::Response, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
+        let Some(handle) = self.0.take() else {
+            return std::future::ready(Err(Status::internal("a call has one request"))).boxed();
+        };
+        handle(request.into_inner()).map(|response| response.map(tonic::Response::new).map_err(status::of)).boxed()
+    }
+}
+
+/// Passes encoded messages through.
+#[derive(Debug, Clone, Copy)]
+struct Raw;
+
+impl Codec for Raw {
+    type Encode = Vec<u8>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Raw {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_out_of_range_errors_are_not_reworded() {
+        let response = reword_size_errors(Status::out_of_range("newer build exists").into_http());
+        let status = Status::from_header_map(response.headers()).expect("the response has a status");
+        assert_eq!((status.code(), status.message()), (Code::OutOfRange, "newer build exists"));
+    }
+}
