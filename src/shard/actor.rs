@@ -19,23 +19,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::backlog::{Backlog, Refill};
-use super::commit::Pending;
+use super::commit::PendingBatch;
 use super::deadlines::{self, Deadlines};
-use super::erase::Erasure;
-use super::live::{Entities, Entry, Live};
-use super::load::{self, LoadError};
-use super::mailbox::{Answer, Body, Lane, Mail, Mailbox, QueryNews, Respond};
+use super::erase::ErasurePlan;
+use super::cache::{EntityCache, Entry, CachedEntity};
+use crate::loader::{self, LoadError};
+use super::mailbox::{Responder, Body, Lane, ShardMessage, Mailbox, QueryEvent, ReplyTo};
 use super::memory::{LOADED_BYTES_MAX, ShardMemory, weigh_entity, weigh_run};
-use super::mend::Mend;
+use crate::visibility::Repair;
 use super::outbox::Outbox;
 use super::quarantine::{Faults, Quarantined, Recount};
 use super::queries::{self, Queries};
-use super::ready::Ready;
-use super::reoffer::Reoffers;
+use super::ready::ReadyQueue;
+use super::reoffer::ReofferRequests;
 use super::retention::{self, Expired, Swept};
-use super::rows::WrittenHistory;
+use crate::loader::WrittenHistory;
 use super::sizes::SizeWarnings;
-use super::start_rate::{self, StartRate};
+use super::start_rate::{self, StartRateLimiter};
 use super::status::Monitor;
 use super::updates::UpdateWaits;
 use super::{CallError, EntityKey, ShardContext};
@@ -59,11 +59,11 @@ const WAITING_MAX: usize = 1_024;
 const EXPIRE: Duration = Duration::from_millis(250);
 /// How long a new epoch wakes nobody. Heartbeats and answers of workers found no leader for a second, and are sent
 /// again now: a timeout that came before them would end what is in good hands.
-pub const HEARD_FIRST: Duration = Duration::from_millis(300);
+pub const FAILOVER_TIMER_GRACE: Duration = Duration::from_millis(300);
 
 /// Why an epoch is over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Over {
+pub enum EpochEndReason {
     #[error("this node does not lead the shard any more")]
     NotLeader,
     #[error("a proposal was refused or its outcome is unknown")]
@@ -71,7 +71,7 @@ pub enum Over {
     #[error("the rows cannot be read")]
     Storage,
     #[error("the shard stops deciding so that another node can lead")]
-    Handover,
+    LeadershipTransfer,
 }
 
 /// What reader tasks bring back.
@@ -79,7 +79,7 @@ pub enum Over {
 pub enum Event {
     /// What was fetched, what was left for another task because memory is limited, and the charge for the former.
     Loaded(Vec<(EntityKey, Result<Loaded, bristlecone_storage::state::Error>)>, Vec<Fetch>, Charge),
-    Deadlines(Result<deadlines::Found, bristlecone_storage::state::Error>),
+    Deadlines(Result<deadlines::ScanResult, bristlecone_storage::state::Error>),
     /// Runs whose retention is over, and how long it took to look for them.
     Expired(Result<Swept, bristlecone_storage::state::Error>, Duration),
     Refill(Refill, Result<(), bristlecone_storage::state::Error>),
@@ -87,7 +87,7 @@ pub enum Event {
     Barrier(EntityKey, bool),
     /// The same for the barrier before a retention sweep.
     SweepBarrier(bool),
-    Erasure(EntityKey, Result<Box<Erasure>, bristlecone_storage::state::Error>),
+    ErasurePlan(EntityKey, Result<Box<ErasurePlan>, bristlecone_storage::state::Error>),
     Quarantined(Result<Quarantined, bristlecone_storage::state::Error>),
 }
 
@@ -116,7 +116,7 @@ pub struct Actor {
     pub ctx: Arc<ShardContext>,
     pub group: Group,
     pub mailbox: Mailbox,
-    pub reoffer: Arc<Reoffers>,
+    pub reoffer: Arc<ReofferRequests>,
     pub slots: Range<Slot>,
     pub epoch: Epoch,
     /// Number of the last decision in this epoch.
@@ -124,20 +124,20 @@ pub struct Actor {
     pub time: ShardTime,
     /// By the wall clock: this node led at that time or later.
     pub led_at: UnixNanos,
-    pub entities: Entities,
+    pub entities: EntityCache,
     pub memory: ShardMemory,
     pub fetches: Vec<Fetch>,
     /// Inputs whose chains were in memory when they were taken.
-    pub ready: Ready,
-    pub pending: Pending,
+    pub ready: ReadyQueue,
+    pub pending: PendingBatch,
     /// Rows behind listings that wait to be made right.
-    pub mends: VecDeque<(Slot, Box<Mend>, Answer)>,
+    pub repairs: VecDeque<(Slot, Box<Repair>, Responder)>,
     pub deadlines: Deadlines,
     /// Nobody is woken before.
     pub wakes_from: Instant,
     pub backlog: Backlog,
     pub outbox: Outbox,
-    pub start_rate: StartRate,
+    pub start_rate: StartRateLimiter,
     pub queries: Queries,
     pub update_waits: UpdateWaits,
     pub size_warnings: SizeWarnings,
@@ -184,18 +184,18 @@ impl ShardTime {
 
 impl Actor {
     /// Decides until the epoch is over.
-    pub async fn run(&mut self) -> Over {
+    pub async fn run(&mut self) -> EpochEndReason {
         // What the outbox held when the epoch began is sent at once.
         let asked_at = self.ctx.clocks.wall();
         if self.group.confirm(&self.epoch).await.is_err() {
-            return Over::Unknown;
+            return EpochEndReason::Unknown;
         }
         self.led_at = asked_at;
         loop {
-            self.monitor.turn_began();
+            self.monitor.iteration_began();
             if *self.stop.borrow() {
                 self.harden_all();
-                return self.commit().await.err().unwrap_or(Over::Handover);
+                return self.commit().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
             }
             // A shard that is never idle has to hear of it too.
             if self.reoffer.notified().now_or_never().is_some() {
@@ -212,8 +212,8 @@ impl Actor {
                 return over;
             }
             // What is applied is all that there is: nothing else may be decided before it.
-            if let Some((slot, mend, respond)) = self.mends.pop_front() {
-                if let Err(over) = self.mend(slot, &mend, respond) {
+            if let Some((slot, repair, respond)) = self.repairs.pop_front() {
+                if let Err(over) = self.repair(slot, &repair, respond) {
                     return over;
                 }
                 continue;
@@ -239,30 +239,30 @@ impl Actor {
     fn decide_batch(&mut self) {
         self.ready.begin_batch();
         let full = self.batch_limits().full;
-        while let Some(mail) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
-            if !self.is_short(&mail) {
+        while let Some(message) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
+            if !self.is_short(&message) {
                 return compute(|| {
-                    self.decide(mail);
-                    while let Some(mail) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
-                        self.decide(mail);
+                    self.decide(message);
+                    while let Some(message) = self.ready.next(self.pending.bytes(), full, Instant::now()) {
+                        self.decide(message);
                     }
                 });
             }
-            self.decide(mail);
+            self.decide(message);
         }
     }
 
     /// Whether a step is certain to take no more than a few milliseconds. Its cost follows from the sizes of its input
     /// and its entity, except for a schedule: a small spec can need a long search.
-    fn is_short(&mut self, mail: &Mail) -> bool {
-        let Some(live) = self.entities.loaded(&EntityKey::of(&mail.entity)) else { return true };
-        let is_small_input = match &mail.body {
+    fn is_short(&mut self, message: &ShardMessage) -> bool {
+        let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
+        let is_small_input = match &message.body {
             Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::CreateSchedule(_))) => false,
-            Body::Input { respond: Respond::To(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
+            Body::Input { respond: ReplyTo::Caller(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
             Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
             _ => true,
         };
-        is_small_input && live.entity.schedule.is_none() && live.weight.bytes() <= SHORT_ENTITY_BYTES
+        is_small_input && cached.entity.schedule.is_none() && cached.weight.bytes() <= SHORT_ENTITY_BYTES
     }
 
     /// Takes the outbox rows that may be sent now.
@@ -274,12 +274,12 @@ impl Actor {
     }
 
     /// Waits for something to do.
-    async fn wait(&mut self) -> Result<(), Over> {
+    async fn wait(&mut self) -> Result<(), EpochEndReason> {
         self.monitor.idle();
         let wake_at = self.next_wake();
         let mut leadership = self.group.leadership();
         if !leadership.borrow_and_update().is_local {
-            return Err(Over::NotLeader);
+            return Err(EpochEndReason::NotLeader);
         }
         tokio::select! {
             () = self.mailbox.arrived() => {}
@@ -293,7 +293,7 @@ impl Actor {
             _ = self.stop.changed() => {}
             changed = leadership.changed() => {
                 if changed.is_err() || !leadership.borrow().is_local {
-                    return Err(Over::NotLeader);
+                    return Err(EpochEndReason::NotLeader);
                 }
             }
         }
@@ -331,53 +331,53 @@ impl Actor {
         // Only a chain that is in memory can get rows meanwhile.
         let store = Arc::clone(&self.ctx.store);
         let mut probe = store.probe();
-        for mail in taken {
+        for message in taken {
             // Nothing is fetched for a caller who is gone.
-            if mail.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                refuse(mail, CallError::Busy);
+            if message.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                reject(message, CallError::Busy);
             } else {
-                self.admit_with(mail, &mut probe);
+                self.admit_with(message, &mut probe);
             }
         }
     }
 
     /// Puts a message where it belongs: among the ready ones, or behind the loading of its chain.
-    pub fn admit(&mut self, mail: Mail) {
+    pub fn admit(&mut self, message: ShardMessage) {
         let store = Arc::clone(&self.ctx.store);
-        self.admit_with(mail, &mut store.probe());
+        self.admit_with(message, &mut store.probe());
     }
 
-    fn admit_with(&mut self, mail: Mail, probe: &mut Probe<'_>) {
-        if let Body::Mend { slot, mend, respond } = mail.body {
-            return self.mends.push_back((slot, mend, respond));
+    fn admit_with(&mut self, message: ShardMessage, probe: &mut Probe<'_>) {
+        if let Body::Repair { slot, repair, respond } = message.body {
+            return self.repairs.push_back((slot, repair, respond));
         }
-        let key = EntityKey::of(&mail.entity);
+        let key = EntityKey::of(&message.entity);
         if !self.slots.contains(&key.slot()) {
-            return refuse(mail, CallError::WrongShard);
+            return reject(message, CallError::WrongShard);
         }
         match self.entities.get(&key) {
-            Some(Entry { waiting: Some(waiting), .. }) if waiting.len() < WAITING_MAX || comes_once(&mail.body) => {
-                waiting.push_back(mail);
+            Some(Entry { waiting: Some(waiting), .. }) if waiting.len() < WAITING_MAX || comes_once(&message.body) => {
+                waiting.push_back(message);
             }
-            Some(Entry { waiting: Some(_), .. }) => refuse(mail, CallError::Busy),
-            Some(Entry { live: Some(live), waiting: None }) => {
-                live.awaited = true;
-                self.ready.push_back(mail);
+            Some(Entry { waiting: Some(_), .. }) => reject(message, CallError::Busy),
+            Some(Entry { cached: Some(cached), waiting: None }) => {
+                cached.has_ready_message = true;
+                self.ready.push_back(message);
             }
-            Some(Entry { live: None, waiting: None }) | None => self.admit_first(key, mail, probe),
+            Some(Entry { cached: None, waiting: None }) | None => self.admit_first(key, message, probe),
         }
     }
 
-    fn admit_first(&mut self, key: EntityKey, mail: Mail, is_surely_empty: &mut Probe<'_>) {
-        let also = explicit_run(&mail.body);
+    fn admit_first(&mut self, key: EntityKey, message: ShardMessage, is_surely_empty: &mut Probe<'_>) {
+        let also = explicit_run(&message.body);
         // Most starts are of workflows that nobody has heard of: they need no reader task.
         if also.is_none() && is_surely_empty(&keys::entity_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
-            let live = Some(Box::new(Live::new(Entity::new(mail.entity.clone()))));
-            self.entities.insert(key, Entry { live, waiting: None });
-            self.ready.push_back(mail);
+            let cached = Some(Box::new(CachedEntity::new(Entity::new(message.entity.clone()))));
+            self.entities.insert(key, Entry { cached, waiting: None });
+            self.ready.push_back(message);
         } else {
-            self.fetches.push(Fetch { key: key.clone(), entity: mail.entity.clone(), runs: None, also });
-            self.entities.insert(key, Entry { live: None, waiting: Some(VecDeque::from([mail])) });
+            self.fetches.push(Fetch { key: key.clone(), entity: message.entity.clone(), runs: None, also });
+            self.entities.insert(key, Entry { cached: None, waiting: Some(VecDeque::from([message])) });
         }
     }
 
@@ -403,12 +403,12 @@ impl Actor {
         });
     }
 
-    pub fn storage(&self, error: &bristlecone_storage::state::Error) -> Over {
+    pub fn storage(&self, error: &bristlecone_storage::state::Error) -> EpochEndReason {
         self.ctx.unreadable(error);
-        Over::Storage
+        EpochEndReason::Storage
     }
 
-    pub fn take_event(&mut self, event: Event) -> Result<(), Over> {
+    pub fn take_event(&mut self, event: Event) -> Result<(), EpochEndReason> {
         match event {
             Event::Loaded(all, left, _charge) => {
                 self.memory.end_load();
@@ -422,16 +422,16 @@ impl Actor {
             }
             Event::Deadlines(found) => {
                 let found = found.map_err(|error| self.storage(&error))?;
-                self.deadlines.found(found);
+                self.deadlines.finish_scan(found);
             }
             Event::Expired(found, took) => {
                 let found = found.map_err(|error| self.storage(&error))?;
-                let rest = (took * retention::REST).clamp(retention::EVERY, retention::REST_MAX);
-                let pause = if found.next.is_none() { rest } else { retention::AGAIN };
+                let rest = (took * retention::PAUSE_FACTOR).clamp(retention::SWEEP_INTERVAL, retention::PAUSE_MAX);
+                let pause = if found.next.is_none() { rest } else { retention::CONTINUE_DELAY };
                 self.sweep_after = found.next;
                 self.sweep_at = Some(Instant::now() + pause);
                 for Expired { entity, run_id } in found.expired {
-                    self.admit(Mail::unanswered(entity, input::Kind::Purge(Purge { run_id })));
+                    self.admit(ShardMessage::one_way(entity, input::Kind::Purge(Purge { run_id })));
                 }
             }
             Event::Refill(refill, read) => {
@@ -440,8 +440,8 @@ impl Actor {
             }
             Event::Barrier(key, passed) => self.barrier_ended(&key, passed),
             Event::SweepBarrier(true) => self.sweep(),
-            Event::SweepBarrier(false) => self.sweep_at = Some(Instant::now() + retention::EVERY),
-            Event::Erasure(key, erasure) => self.erasure_planned(&key, erasure)?,
+            Event::SweepBarrier(false) => self.sweep_at = Some(Instant::now() + retention::SWEEP_INTERVAL),
+            Event::ErasurePlan(key, erasure) => self.erasure_planned(&key, erasure)?,
             Event::Quarantined(found) => self.quarantined_counted(found)?,
         }
         Ok(())
@@ -451,30 +451,30 @@ impl Actor {
         &mut self,
         key: &EntityKey,
         loaded: Result<Loaded, bristlecone_storage::state::Error>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), EpochEndReason> {
         let Some(entry) = self.entities.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         match loaded {
             Ok(Loaded { entity, runs, faults, bytes }) => {
                 if let Some(entity) = entity {
-                    entry.live = Some(Box::new(Live::new(entity)));
+                    entry.cached = Some(Box::new(CachedEntity::new(entity)));
                 }
                 let mut read = Vec::new();
-                if let Some(live) = entry.live.as_deref_mut() {
-                    live.awaited = !waiting.is_empty();
-                    live.faults.merge(faults);
+                if let Some(cached) = entry.cached.as_deref_mut() {
+                    cached.has_ready_message = !waiting.is_empty();
+                    cached.faults.merge(faults);
                     for (run_id, run) in runs {
                         match run {
                             Some((run, first)) => {
-                                live.entity.runs.insert(run_id, Arc::new(run));
+                                cached.entity.runs.insert(run_id, Arc::new(run));
                                 read.push(first);
                             }
                             None => {
-                                live.unknown_runs.insert(run_id);
+                                cached.unknown_runs.insert(run_id);
                             }
                         }
                     }
-                    let soft = machine::deadline(&live.entity).soft;
+                    let soft = machine::deadline(&cached.entity).soft;
                     self.deadlines.set_soft(key, soft);
                 }
                 for first in read {
@@ -504,7 +504,7 @@ impl Actor {
                 workflow_id: key.workflow_id().to_string(),
                 namespace: String::new(),
             };
-            self.admit(Mail::unanswered(entity, input::Kind::Wake(Wake {})));
+            self.admit(ShardMessage::one_way(entity, input::Kind::Wake(Wake {})));
         }
         if let Some(scan) = self.deadlines.next_scan(now) {
             self.read_rows(move |store| Event::Deadlines(scan.read(store)));
@@ -513,7 +513,7 @@ impl Actor {
 
     /// Offers the tasks, and reads the task rows, that there is room for.
     pub fn pursue_backlog(&mut self) {
-        let (offers, refills) = self.backlog.pursue(self.group.id());
+        let (offers, refills) = self.backlog.take_work(self.group.id());
         for offer in offers {
             self.ctx.queues.offer(offer);
         }
@@ -553,7 +553,7 @@ impl Actor {
             }
             for queue in &wanted.queues {
                 self.backlog.reoffer_queue(queue);
-                self.backlog.polled(queue);
+                self.backlog.on_poll(queue);
             }
         }
         for id in self.queries.untaken(|queue| wanted.all || wanted.queues.contains(queue)) {
@@ -601,9 +601,9 @@ async fn ask_for_polls(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityI
     let described = cluster.describe_queue(queue, by).await;
     if described.is_ok_and(|described| !described.polled_lately) {
         // A shard that is too busy lets the query time out.
-        drop(mailbox.push(Mail {
+        drop(mailbox.push(ShardMessage {
             entity,
-            body: Body::OfQuery { query_id, news: QueryNews::NotPolled },
+            body: Body::QueryEvent { query_id, event: QueryEvent::NotPolled },
             deadline: None,
         }));
     }
@@ -629,7 +629,7 @@ fn fetch(store: &dyn StateStore, fetch: Fetch) -> (EntityKey, Result<Loaded, bri
         Ok(loaded) => Ok(loaded),
         Err(LoadError::Store(error)) => Err(error),
         // Only the entity's own row is kept: enough to quarantine and delete it.
-        Err(LoadError::Damaged(reason)) => load::record(store, key.slot(), &entity).map(|record| Loaded {
+        Err(LoadError::Corrupt(reason)) => loader::record(store, key.slot(), &entity).map(|record| Loaded {
             entity: Some(Entity { record, ..Entity::new(entity) }),
             runs: Vec::new(),
             faults: Faults::corrupt(reason),
@@ -655,7 +655,7 @@ fn fetch_rows(
     let (entity, run_ids) = match runs {
         Some(runs) => (None, runs),
         None => {
-            let entity = load::entity(store, slot, id)?;
+            let entity = loader::entity(store, slot, id)?;
             let current = entity.record.as_ref().map(|record| record.current_run_id.clone());
             let mut run_ids: Vec<String> = current.into_iter().filter(|run| !run.is_empty()).collect();
             run_ids.extend(also.filter(|run| !run.is_empty() && !run_ids.contains(run)));
@@ -666,10 +666,10 @@ fn fetch_rows(
     let (mut runs, mut faults) = (Vec::with_capacity(run_ids.len()), Faults::default());
     for run_id in run_ids {
         let is_current = current == Some(&run_id);
-        let run = match load::run(store, slot, id, &run_id) {
-            Ok(None) if is_current => return Err(LoadError::Damaged(format!("the current run {run_id} is missing"))),
+        let run = match loader::run(store, slot, id, &run_id) {
+            Ok(None) if is_current => return Err(LoadError::Corrupt(format!("the current run {run_id} is missing"))),
             // A closed run that is corrupt does not stop the current one.
-            Err(LoadError::Damaged(reason)) if !is_current => {
+            Err(LoadError::Corrupt(reason)) if !is_current => {
                 faults.corrupt_runs.insert(run_id.clone(), reason);
                 None
             }
@@ -700,20 +700,20 @@ pub fn explicit_run(body: &Body) -> Option<String> {
         Body::AwaitHistory { head, .. } => {
             head.head.as_ref().and_then(|head| head.execution.as_ref()).map(|execution| execution.run_id.clone())
         }
-        Body::AnswerQuery { .. } | Body::OfQuery { .. } | Body::Mend { .. } => None,
+        Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Repair { .. } => None,
     }
 }
 
 /// Answers a message that was not carried out.
-pub fn refuse(mail: Mail, error: CallError) {
-    match mail.body {
-        Body::Input { respond: Respond::To(respond), .. }
+pub fn reject(message: ShardMessage, error: CallError) {
+    match message.body {
+        Body::Input { respond: ReplyTo::Caller(respond), .. }
         | Body::Query { respond, .. }
         | Body::AnswerQuery { respond, .. }
         | Body::AwaitHistory { respond, .. }
-        | Body::Mend { respond, .. } => drop(respond.send(Err(error))),
+        | Body::Repair { respond, .. } => drop(respond.send(Err(error))),
         // A claim whose sender is dropped is tried again.
-        Body::Input { respond: Respond::Claim(_) | Respond::Nobody, .. } | Body::OfQuery { .. } => {}
+        Body::Input { respond: ReplyTo::Claim(_) | ReplyTo::Discard, .. } | Body::QueryEvent { .. } => {}
     }
 }
 

@@ -47,7 +47,7 @@ const REOFFER_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Backlog {
     queues: HashMap<QueueKey, Queue>,
-    /// Queues that have changed since [`Backlog::pursue`].
+    /// Queues that have changed since [`Backlog::take_work`].
     changed: Vec<QueueKey>,
     /// Tasks in workers' hands whose rows are still there, by run and event: their namespaces, and where they stand.
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
@@ -82,7 +82,7 @@ struct Queue {
 
 /// A task's place among those of its priority: its age, and what it is for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Place {
+struct TaskPosition {
     scheduled: UnixNanos,
     run_id: Arc<str>,
     event: i64,
@@ -90,60 +90,60 @@ struct Place {
 
 impl Backlog {
     /// A task row was written or removed.
-    pub fn row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
-        let place = Place::of(key);
-        if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&place.run_id), place.event))
+    pub fn on_row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+        let position = TaskPosition::of(key);
+        if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&position.run_id), position.event))
             && taken != *key
         {
             // The task has moved, or was claimed by an outdated offer.
-            self.level_of(&namespace_id, &taken).forget(&Place::of(&taken));
+            self.level_of(&namespace_id, &taken).forget(&TaskPosition::of(&taken));
         }
         self.share.grow(task.as_ref().map_or(0, level::added_bytes));
         let level = self.level_of(namespace_id, key);
         match task {
-            Some(task) => level.put(place, task),
-            None => level.remove(&place),
+            Some(task) => level.put(position, task),
+            None => level.remove(&position),
         }
     }
 
     /// A speculative workflow task came or went. It has no row to be read from: it is held however many wait.
-    pub fn speculative(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+    pub fn on_speculative(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
         match task {
-            Some(task) => self.level_of(namespace_id, key).put_without_row(Place::of(key), task),
-            None => self.row(namespace_id, key, None),
+            Some(task) => self.level_of(namespace_id, key).put_without_row(TaskPosition::of(key), task),
+            None => self.on_row(namespace_id, key, None),
         }
     }
 
     /// A worker has the task. If its row stays for now and may have been evicted, `row` has to give its content.
     pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
-        let place = Place::of(&key);
+        let position = TaskPosition::of(&key);
         let row = self.evicted.has_namespace(namespace_id).then(row).flatten();
-        if self.level_of(namespace_id, &key).take(&place, row) {
-            self.taken.insert((place.run_id, place.event), (namespace_id.to_string(), key));
+        if self.level_of(namespace_id, &key).take(&position, row) {
+            self.taken.insert((position.run_id, position.event), (namespace_id.to_string(), key));
         }
     }
 
     /// The worker does not have it after all.
     pub fn give_back(&mut self, run_id: &str, event: i64) {
         if let Some((namespace_id, key)) = self.taken.remove(&(run_id.into(), event)) {
-            self.level_of(&namespace_id, &key).give_back(Place::of(&key));
+            self.level_of(&namespace_id, &key).give_back(TaskPosition::of(&key));
         }
     }
 
     /// The chain did not start this task. If it is on offer still, and not another attempt of it or the same with other
     /// options, the rows say whether it waits.
-    pub fn stale(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
-        self.level_of(namespace_id, key).doubt(Place::of(key), attempt, stamp);
+    pub fn on_stale_claim(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
+        self.level_of(namespace_id, key).recheck(TaskPosition::of(key), attempt, stamp);
     }
 
     /// Brokers may have forgotten what they were offered: offers everything again, over as many calls of
-    /// [`Backlog::pursue`] as it takes.
+    /// [`Backlog::take_work`] as it takes.
     pub fn reoffer(&mut self) {
         self.another_round = true;
         self.round_at.get_or_insert_with(Instant::now);
     }
 
-    /// Offers one queue again with the next [`Backlog::pursue`]. Returns roughly how many tasks that is.
+    /// Offers one queue again with the next [`Backlog::take_work`]. Returns roughly how many tasks that is.
     pub fn reoffer_queue(&mut self, key: &QueueKey) -> usize {
         let Some(queue) = self.queues.get_mut(key) else { return 0 };
         if !std::mem::replace(&mut queue.is_changed, true) {
@@ -153,7 +153,7 @@ impl Backlog {
         queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
     }
 
-    /// When [`Backlog::pursue`] has more to offer again, even if nothing changes.
+    /// When [`Backlog::take_work`] has more to offer again, even if nothing changes.
     pub fn next_reoffer(&self) -> Option<Instant> {
         self.round_at
     }
@@ -163,7 +163,7 @@ impl Backlog {
             return;
         }
         if self.round.is_empty() && std::mem::take(&mut self.another_round) {
-            self.round = self.keys_by_turns();
+            self.round = self.keys_round_robin();
             self.announces = true;
             // Other shards may have grown, or this one may have drained.
             self.share.invalidate();
@@ -180,7 +180,7 @@ impl Backlog {
     }
 
     /// All queues, ordered so that popping gives every namespace's first, then every namespace's second, and so on.
-    fn keys_by_turns(&self) -> Vec<QueueKey> {
+    fn keys_round_robin(&self) -> Vec<QueueKey> {
         let mut counts: HashMap<&str, usize> = HashMap::new();
         let mut keys = Vec::with_capacity(self.queues.len());
         for key in self.queues.keys() {
@@ -188,13 +188,13 @@ impl Backlog {
             *count += 1;
             keys.push((*count, key));
         }
-        keys.sort_by_key(|(turn, _)| *turn);
+        keys.sort_by_key(|(round, _)| *round);
         keys.into_iter().rev().map(|(_, key)| key.clone()).collect()
     }
 
     /// Takes what is to be offered now, and the rows that are to be read: each [`Refill`] has to come back to
     /// [`Backlog::refilled`]. Only while all rows that this was told of are applied.
-    pub fn pursue(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
+    pub fn take_work(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
         let (mut offers, mut refills) = (Vec::new(), Vec::new());
         self.continue_round();
         self.begin_reloads();
@@ -264,7 +264,7 @@ impl Queue {
     fn offer(&mut self, key: &QueueKey, group_id: u64) -> Option<Offer> {
         let mut tasks = Vec::new();
         for (priority, level) in &mut self.levels {
-            level.offer(|place, task| tasks.push(offered(&key.namespace_id, *priority, place, task)));
+            level.offer(|position, task| tasks.push(offered(&key.namespace_id, *priority, position, task)));
             if !level.is_all_offered() {
                 break;
             }
@@ -277,7 +277,7 @@ impl Queue {
     }
 }
 
-impl Place {
+impl TaskPosition {
     /// Before all tasks.
     fn first() -> Self {
         Self { scheduled: UnixNanos::MIN, run_id: "".into(), event: 0 }
@@ -288,16 +288,16 @@ impl Place {
     }
 }
 
-fn offered(namespace_id: &str, priority: u8, place: &Place, task: &record::Task) -> OfferedTask {
+fn offered(namespace_id: &str, priority: u8, position: &TaskPosition, task: &record::Task) -> OfferedTask {
     let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
     OfferedTask {
         entity: Some(EntityId { namespace_id, workflow_id, namespace: String::new() }),
-        run_id: place.run_id.to_string(),
-        scheduled_event_id: place.event,
+        run_id: position.run_id.to_string(),
+        scheduled_event_id: position.event,
         attempt: task.attempt,
         stamp: task.stamp,
         priority: priority.into(),
-        scheduled_time: Some(timestamp(place.scheduled)),
+        scheduled_time: Some(timestamp(position.scheduled)),
         query_id: 0,
         sticky: task.sticky,
         fairness_key: task.fairness_key.clone(),

@@ -16,11 +16,11 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::Slot;
 use tokio::time::Instant;
 
-use super::actor::{Actor, Over, refuse};
-use super::history::{EventReader, ReadError, Wanted, find_event};
-use super::load::report_undecodable;
-use super::mailbox::{Answer, Body, Claim, Mail};
-use super::tally::Tally;
+use super::actor::{Actor, EpochEndReason, reject};
+use super::history::{EventReader, ReadError, EventRange, find_event};
+use crate::loader::report_undecodable;
+use super::mailbox::{Responder, Body, Claim, ShardMessage};
+use super::metrics::BatchMetrics;
 use super::{CallError, EntityKey, ShardContext, outbox};
 
 /// Events of the first page that a worker gets with its task.
@@ -30,9 +30,9 @@ const FEATURE_LEVEL: u16 = 0;
 
 /// The batch that is being built, and what happens once it is applied.
 #[derive(Debug, Default)]
-pub struct Pending {
+pub struct PendingBatch {
     pub rows: BatchBuilder,
-    releases: Vec<Release>,
+    releases: Vec<PostCommit>,
     /// Chains that the batch changes: they stay in memory until it is applied, because the rows are
     /// older than what was decided.
     pub touched: Vec<EntityKey>,
@@ -40,16 +40,16 @@ pub struct Pending {
     pub grown: Vec<EntityKey>,
     /// Outbox rows that were removed: sender, sequence, receiver.
     pub forgets: Vec<(EntityId, u64, EntityId)>,
-    pub tally: Tally,
+    pub tally: BatchMetrics,
     /// The meta index that a fence commits; 0 if the batch has none.
     pub meta_index: u64,
 }
 
 /// Something that must not leave before the batch is applied.
 #[derive(Debug)]
-pub enum Release {
+pub enum PostCommit {
     Reply {
-        respond: Answer,
+        respond: Responder,
         reply: Box<Reply>,
     },
     Claim {
@@ -59,7 +59,7 @@ pub enum Release {
     },
     OfferQuery(u64),
     /// A message that has to see the batch in the store.
-    Requeue(Box<Mail>),
+    Requeue(Box<ShardMessage>),
     /// The batch changes the index of quarantined entities.
     CountQuarantined,
 }
@@ -72,16 +72,16 @@ pub enum Delivery {
     Query(Box<QueryDelivery>),
 }
 
-impl Pending {
-    pub fn release(&mut self, release: Release) {
+impl PendingBatch {
+    pub fn release(&mut self, release: PostCommit) {
         self.releases.push(release);
     }
 
-    pub fn reply(&mut self, mut respond: Answer, reply: Reply) {
+    pub fn reply(&mut self, mut respond: Responder, reply: Reply) {
         if let Err(exhausted) = respond.charge_reply(&reply) {
             return drop(respond.send(Err(CallError::OverBudget(exhausted))));
         }
-        self.release(Release::Reply { respond, reply: Box::new(reply) });
+        self.release(PostCommit::Reply { respond, reply: Box::new(reply) });
     }
 
     pub fn bytes(&self) -> usize {
@@ -96,19 +96,19 @@ impl Pending {
 impl Actor {
     /// Has the batch applied, or (when it writes nothing) the leadership confirmed; then lets go of
     /// what waited for that. Meanwhile further chains are fetched, but nothing is decided.
-    pub async fn commit(&mut self) -> Result<(), Over> {
+    pub async fn commit(&mut self) -> Result<(), EpochEndReason> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let Pending { rows, releases, touched, grown, forgets, tally, meta_index } = std::mem::take(&mut self.pending);
+        let PendingBatch { rows, releases, touched, grown, forgets, tally, meta_index } = std::mem::take(&mut self.pending);
         let asked_at = self.ctx.clocks.wall();
         let confirmed = if rows.is_empty() && meta_index == 0 {
             let (group, epoch) = (self.group.clone(), self.epoch);
-            self.meanwhile(async move { group.confirm(&epoch).await.map_err(|_| Over::Unknown) }).await
+            self.meanwhile(async move { group.confirm(&epoch).await.map_err(|_| EpochEndReason::Unknown) }).await
         } else {
             let mutations = rows.finish().map_err(|error| {
                 tracing::error!(%error, "a batch breaks a limit");
-                Over::Unknown
+                EpochEndReason::Unknown
             });
             match mutations {
                 Ok(mutations) => self.propose(mutations, meta_index).await,
@@ -120,8 +120,8 @@ impl Actor {
                 self.led_at = asked_at;
                 tally.publish();
                 for key in touched {
-                    if let Some(live) = self.entities.loaded(&key) {
-                        live.applied();
+                    if let Some(cached) = self.entities.loaded(&key) {
+                        cached.applied();
                     }
                 }
                 self.let_go(releases, grown, forgets);
@@ -136,7 +136,7 @@ impl Actor {
         }
     }
 
-    async fn propose(&mut self, mutations: bristlecone_storage::state::Batch, meta_index: u64) -> Result<(), Over> {
+    async fn propose(&mut self, mutations: bristlecone_storage::state::Batch, meta_index: u64) -> Result<(), EpochEndReason> {
         self.number += 1;
         let decision = Decision {
             number: self.number,
@@ -154,10 +154,10 @@ impl Actor {
             return Ok(());
         }
         outcome.map(|_| ()).map_err(|error| match error {
-            ProposeError::NotLeader { .. } => Over::NotLeader,
+            ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
             // Nothing of a batch that is too large was written; a fresh start takes its inputs in
             // smaller ones.
-            ProposeError::TooLarge { .. } | ProposeError::Refused | ProposeError::Unknown => Over::Unknown,
+            ProposeError::TooLarge { .. } | ProposeError::Refused | ProposeError::Unknown => EpochEndReason::Unknown,
         })
     }
 
@@ -182,15 +182,15 @@ impl Actor {
         }
     }
 
-    fn let_go(&mut self, releases: Vec<Release>, grown: Vec<EntityKey>, forgets: Vec<(EntityId, u64, EntityId)>) {
+    fn let_go(&mut self, releases: Vec<PostCommit>, grown: Vec<EntityKey>, forgets: Vec<(EntityId, u64, EntityId)>) {
         for release in releases {
             match release {
                 // A caller that is gone needs no answer.
-                Release::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
-                Release::OfferQuery(id) => self.offer_query(id),
-                Release::Requeue(mail) => self.ready.push_back(*mail),
-                Release::CountQuarantined => self.count_quarantined(),
-                Release::Claim { claim, outcome, delivery } => self.finish_claim(*claim, outcome, delivery),
+                PostCommit::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
+                PostCommit::OfferQuery(id) => self.offer_query(id),
+                PostCommit::Requeue(message) => self.ready.push_back(*message),
+                PostCommit::CountQuarantined => self.count_quarantined(),
+                PostCommit::Claim { claim, outcome, delivery } => self.finish_claim(*claim, outcome, delivery),
             }
         }
         for (sender, sequence, target) in forgets {
@@ -226,7 +226,7 @@ impl Actor {
             for waiter in self.entities.take_waiters(&key) {
                 let entity = waiter.head.entity.clone().unwrap_or_default();
                 let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
-                self.ready.push_back(Mail { entity, body, deadline: Some(waiter.deadline) });
+                self.ready.push_back(ShardMessage { entity, body, deadline: Some(waiter.deadline) });
             }
         }
     }
@@ -239,7 +239,7 @@ impl Actor {
         let page = self
             .entities
             .loaded(key)
-            .and_then(|live| live.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
+            .and_then(|cached| cached.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
         if let Some((batches, next_event_id)) = page {
             // After a failure the events are still wanted; the reader task fails too and quarantines the entity.
             drop(delivery.add_events(EventPage { batches, next_event_id }));
@@ -288,7 +288,7 @@ impl Actor {
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {
                             drop(
-                                mailbox.push(Mail::unanswered(entity, input::Kind::Quarantine(Quarantine { reason }))),
+                                mailbox.push(ShardMessage::one_way(entity, input::Kind::Quarantine(Quarantine { reason }))),
                             );
                         }
                     }
@@ -302,24 +302,24 @@ impl Actor {
         for release in std::mem::take(&mut self.pending).releases {
             fail(release, error);
         }
-        for mail in std::mem::take(&mut self.ready) {
-            refuse(mail, CallError::NotLeader { hint: None });
+        for message in std::mem::take(&mut self.ready) {
+            reject(message, CallError::NotLeader { hint: None });
         }
         for query in self.queries.drain() {
             drop(query.respond.send(Err(CallError::Unknown)));
         }
         for (_, entry) in self.entities.drain() {
-            for mail in entry.waiting.into_iter().flatten() {
-                refuse(mail, CallError::NotLeader { hint: None });
+            for message in entry.waiting.into_iter().flatten() {
+                reject(message, CallError::NotLeader { hint: None });
             }
-            let Some(live) = entry.live else { continue };
-            for query in live.queries {
+            let Some(cached) = entry.cached else { continue };
+            for query in cached.queries {
                 drop(query.respond.send(Err(CallError::Unknown)));
             }
-            for update in live.updates {
+            for update in cached.updates {
                 drop(update.into_respond().send(Err(CallError::NotLeader { hint: None })));
             }
-            for waiter in live.waiters {
+            for waiter in cached.waiters {
                 drop(waiter.respond.send(Err(CallError::NotLeader { hint: None })));
             }
         }
@@ -332,7 +332,7 @@ impl Actor {
             if self.is_batch_full() {
                 break;
             }
-            self.decide(Mail::unanswered(id, input::Kind::Harden(Harden { run_id })));
+            self.decide(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
         }
     }
 }
@@ -340,17 +340,17 @@ impl Actor {
 /// Messages taken out of the mailbox while a batch is under way.
 const READY_MAX: usize = 4_096;
 
-fn fail(release: Release, error: &CallError) {
+fn fail(release: PostCommit, error: &CallError) {
     match release {
-        Release::Reply { respond, .. } => drop(respond.send(Err(error.clone()))),
+        PostCommit::Reply { respond, .. } => drop(respond.send(Err(error.clone()))),
         // The task may have been started all the same.
-        Release::Claim { claim, .. } => drop(claim.done.send(Outcome::Unspecified)),
-        Release::Requeue(mail) => refuse(*mail, CallError::NotLeader { hint: None }),
-        Release::OfferQuery(_) | Release::CountQuarantined => {}
+        PostCommit::Claim { claim, .. } => drop(claim.done.send(Outcome::Unspecified)),
+        PostCommit::Requeue(message) => reject(*message, CallError::NotLeader { hint: None }),
+        PostCommit::OfferQuery(_) | PostCommit::CountQuarantined => {}
     }
 }
 
-async fn read(ctx: &ShardContext, slot: Slot, wanted: Wanted) -> Option<EventPage> {
+async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<EventPage> {
     let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
@@ -368,7 +368,7 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: Wanted) -> Option<EventPag
 
 impl Delivery {
     /// The events that are still missing.
-    fn wanted(&self) -> Option<Wanted> {
+    fn wanted(&self) -> Option<EventRange> {
         let (run_id, first, end, max_events) = match self {
             Self::Workflow(workflow) if workflow.events.is_none() => {
                 let started = workflow.started.as_ref()?;
@@ -382,7 +382,7 @@ impl Delivery {
             Self::Query(query) if query.events.is_none() => (query.run_id.clone(), 1, query.next_event_id, PAGE_EVENTS),
             Self::Workflow(_) | Self::Activity(_) | Self::Query(_) => return None,
         };
-        Some(Wanted { run_id, first, end, max_events, reverse: false })
+        Some(EventRange { run_id, first, end, max_events, reverse: false })
     }
 
     /// Adds the events that [`Delivery::wanted`] named.

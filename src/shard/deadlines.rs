@@ -54,7 +54,7 @@ pub struct Scan {
 
 /// What a look at the rows of some slots brought.
 #[derive(Debug)]
-pub struct Found {
+pub struct ScanResult {
     near: Near,
     far: Vec<(Slot, UnixNanos)>,
 }
@@ -75,7 +75,7 @@ impl Deadlines {
     }
 
     /// A row was written or removed by the batch that is being built.
-    pub fn row(&mut self, slot: Slot, entity: &EntityKey, due: UnixNanos, armed: bool) {
+    pub fn on_row(&mut self, slot: Slot, entity: &EntityKey, due: UnixNanos, armed: bool) {
         if due >= self.horizon {
             if armed {
                 let earliest = self.far.entry(slot).or_insert(due);
@@ -104,13 +104,13 @@ impl Deadlines {
     }
 
     /// A wake of the chain failed: it is to be woken again then.
-    pub fn again(&mut self, entity: &EntityKey, due: UnixNanos) {
+    pub fn retry_at(&mut self, entity: &EntityKey, due: UnixNanos) {
         self.retries.insert((due, entity.clone()));
     }
 
     /// When [`Deadlines::due`] has something to say next, or [`Deadlines::next_scan`] has evicted rows to read.
     pub fn next(&self) -> Option<UnixNanos> {
-        if !self.is_scanning && self.near.wants_rest() {
+        if !self.is_scanning && self.near.needs_reload() {
             return Some(0);
         }
         self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
@@ -151,7 +151,7 @@ impl Deadlines {
     }
 
     /// The rows to read now, if any: those that `now` has come near to, or that were left out for lack of memory. The
-    /// result has to come back to [`Deadlines::found`]. Only while all rows that this was told of are applied.
+    /// result has to come back to [`Deadlines::finish_scan`]. Only while all rows that this was told of are applied.
     ///
     /// May move the horizon: rows written from now on are near if they are due before the new one.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
@@ -161,8 +161,8 @@ impl Deadlines {
             return None;
         }
         let mut slots = BTreeMap::new();
-        if self.near.wants_rest() {
-            slots.extend(self.near.take_rest().into_iter().map(|(slot, first)| (slot, Some(first))));
+        if self.near.needs_reload() {
+            slots.extend(self.near.take_evicted().into_iter().map(|(slot, first)| (slot, Some(first))));
         }
         if now + nanos(HORIZON / 3) >= self.horizon {
             self.horizon = now + nanos(HORIZON);
@@ -178,7 +178,7 @@ impl Deadlines {
     }
 
     /// Takes in what a [`Scan`] found.
-    pub fn found(&mut self, found: Found) {
+    pub fn finish_scan(&mut self, found: ScanResult) {
         self.is_scanning = false;
         if planted::has(Bug::DeadlinesForgotten) {
             return;
@@ -193,8 +193,8 @@ impl Deadlines {
 
 impl Scan {
     /// Reads the earliest rows that are due before the horizon, and each slot's first one after it.
-    pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<Found, Error> {
-        let mut found = Found { near: Near::new(self.bytes_max), far: Vec::new() };
+    pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<ScanResult, Error> {
+        let mut found = ScanResult { near: Near::new(self.bytes_max), far: Vec::new() };
         for (slot, first) in self.slots {
             let mut range = keys::deadlines(slot);
             if let Some((due, entity)) = &first {
@@ -210,7 +210,7 @@ impl Scan {
                     return ControlFlow::Break(());
                 }
                 found.near.insert((due, EntityKey::new(&namespace.to_string(), &workflow)));
-                if found.near.has_rest_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if found.near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
         Ok(found)
@@ -235,11 +235,11 @@ mod tests {
     fn near_rows_wake_in_order_and_far_ones_are_read_when_their_time_comes() {
         let mut deadlines = Deadlines::new(CacheShare::default());
         assert!(deadlines.next_scan(0).is_none());
-        deadlines.row(1, &EntityKey::new("ns", "b"), 20 * SECOND, true);
-        deadlines.row(1, &EntityKey::new("ns", "a"), 10 * SECOND, true);
-        deadlines.row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, true);
-        deadlines.row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, false);
-        deadlines.row(3, &EntityKey::new("ns", "far"), 100 * SECOND, true);
+        deadlines.on_row(1, &EntityKey::new("ns", "b"), 20 * SECOND, true);
+        deadlines.on_row(1, &EntityKey::new("ns", "a"), 10 * SECOND, true);
+        deadlines.on_row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, true);
+        deadlines.on_row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, false);
+        deadlines.on_row(3, &EntityKey::new("ns", "far"), 100 * SECOND, true);
         assert_eq!(deadlines.horizon, 60 * SECOND);
         assert_eq!(deadlines.next(), Some(10 * SECOND));
         assert_eq!(deadlines.due(9 * SECOND, &[]), []);
@@ -264,14 +264,14 @@ mod tests {
                 let id = EntityId { namespace_id: "ns".into(), workflow_id: number.to_string(), ..EntityId::default() };
                 let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
                 rows::write(entity.slot(), &id, &row, &mut batch);
-                deadlines.row(entity.slot(), &entity, second * SECOND, true);
+                deadlines.on_row(entity.slot(), &entity, second * SECOND, true);
                 expected.entry(second).or_default().insert(entity);
             }
             store.write(&[batch.finish().unwrap()]).unwrap();
             if recovers {
                 deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
                 let found = deadlines.first_scan(0..keys::SLOTS, 0).read(&store).unwrap();
-                deadlines.found(found);
+                deadlines.finish_scan(found);
             }
             for (second, expected) in expected {
                 let mut woken = BTreeSet::new();
@@ -279,7 +279,7 @@ mod tests {
                     assert!(deadlines.near.bytes <= BYTES_MAX);
                     woken.extend(deadlines.due(second * SECOND, &[]));
                     let Some(scan) = deadlines.next_scan(second * SECOND) else { break };
-                    deadlines.found(scan.read(&store).unwrap());
+                    deadlines.finish_scan(scan.read(&store).unwrap());
                 }
                 assert_eq!(woken, expected, "second {second}");
             }
@@ -303,9 +303,9 @@ mod tests {
     fn a_skipped_namespace_neither_wakes_nor_hides_others() {
         let mut deadlines = Deadlines::new(CacheShare::default());
         for number in 0..10 * WAKES_MAX {
-            deadlines.again(&EntityKey::new("busy", &number.to_string()), 1);
+            deadlines.retry_at(&EntityKey::new("busy", &number.to_string()), 1);
         }
-        deadlines.again(&EntityKey::new("quiet", "a"), 2);
+        deadlines.retry_at(&EntityKey::new("quiet", "a"), 2);
         assert_eq!(deadlines.due(2, &["busy"]), [EntityKey::new("quiet", "a")]);
         assert_eq!(deadlines.due(2, &[]).len(), WAKES_MAX);
     }

@@ -15,13 +15,13 @@ use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
-use super::actor::{Actor, Fetch, is_wake, refuse};
+use super::actor::{Actor, Fetch, is_wake, reject};
 use super::erase::Target;
 use super::freshness::Lookup;
-use super::live::Entry;
-use super::mailbox::{Body, Mail, QueryNews, Respond};
-use super::queries::{Waiter, WaitingQuery};
-use super::rows::WrittenHistory;
+use super::cache::Entry;
+use super::mailbox::{Body, ShardMessage, QueryEvent, ReplyTo};
+use super::queries::{HistoryWaiter, WaitingQuery};
+use crate::loader::WrittenHistory;
 use super::{CallError, EntityKey, memory};
 use crate::metadata::NamespaceEntry;
 
@@ -40,35 +40,35 @@ struct Noted {
 
 impl Actor {
     /// Decides one message whose chain is in memory.
-    pub fn decide(&mut self, mail: Mail) {
-        let key = EntityKey::of(&mail.entity);
+    pub fn decide(&mut self, message: ShardMessage) {
+        let key = EntityKey::of(&message.entity);
         match self.entities.get(&key) {
-            Some(Entry { live: Some(live), waiting: None }) => {
-                live.awaited = false;
-                self.passed_barrier = std::mem::take(&mut live.passed_barrier);
+            Some(Entry { cached: Some(cached), waiting: None }) => {
+                cached.has_ready_message = false;
+                self.passed_barrier = std::mem::take(&mut cached.passed_barrier);
             }
             // It was forgotten, or is being fetched, since the message was taken.
-            _ => return self.admit(mail),
+            _ => return self.admit(message),
         }
-        if let Some(deadline) = mail.deadline
+        if let Some(deadline) = message.deadline
             && deadline <= Instant::now()
         {
-            return refuse(mail, CallError::Busy);
+            return reject(message, CallError::Busy);
         }
-        if valid_until(&mail.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
-            return refuse(mail, CallError::Busy);
+        if valid_until(&message.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
+            return reject(message, CallError::Busy);
         }
-        if self.fetch_missing_runs(&key, &mail) {
-            return self.admit(mail);
+        if self.fetch_missing_runs(&key, &message) {
+            return self.admit(message);
         }
-        if matches!(&mail.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
-            return self.fence(&key, mail);
+        if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
+            return self.fence(&key, message);
         }
         self.passed_barrier |= planted::has(Bug::StaleShardFinal);
-        if !self.passed_barrier && !self.namespace_takes(&mail) {
-            return self.await_barrier(&key, mail);
+        if !self.passed_barrier && !self.namespace_takes(&message) {
+            return self.await_barrier(&key, message);
         }
-        let Some(Mail { entity, body, deadline }) = self.screen(&key, mail) else { return };
+        let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
         match body {
             Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
             Body::Query { request, respond } => {
@@ -83,49 +83,49 @@ impl Actor {
                 self.route_query(&key, &entity, query);
             }
             Body::AnswerQuery { query_id, answer, respond } => self.answer_query(query_id, *answer, respond),
-            Body::OfQuery { query_id, news } => match news {
-                QueryNews::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
-                QueryNews::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
-                QueryNews::NotPolled => self.queries.not_polled(query_id),
-                QueryNews::Undelivered | QueryNews::StickyUnclaimed => {}
+            Body::QueryEvent { query_id, event } => match event {
+                QueryEvent::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
+                QueryEvent::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
+                QueryEvent::NotPolled => self.queries.not_polled(query_id),
+                QueryEvent::Undelivered | QueryEvent::StickyUnclaimed => {}
             },
             Body::AwaitHistory { head, respond } => {
-                let waiter = Waiter { head, respond, deadline: deadline.unwrap_or_else(Instant::now) };
+                let waiter = HistoryWaiter { head, respond, deadline: deadline.unwrap_or_else(Instant::now) };
                 self.read_history_end(&key, &entity, waiter);
             }
-            body @ Body::Mend { .. } => self.admit(Mail { entity, body, deadline }),
+            body @ Body::Repair { .. } => self.admit(ShardMessage { entity, body, deadline }),
         }
     }
 
     /// Whether the message's namespace, as this node knows it, exists and is in a state to take it.
-    fn namespace_takes(&self, mail: &Mail) -> bool {
+    fn namespace_takes(&self, message: &ShardMessage) -> bool {
         let meta = self.ctx.meta.borrow();
-        meta.namespace_by_id(&mail.entity.namespace_id).is_some_and(|namespace| match &mail.body {
-            Body::Input { input, .. } => takes(namespace, &mail.entity, input),
-            _ => !is_renamed(namespace, &mail.entity),
+        meta.namespace_by_id(&message.entity.namespace_id).is_some_and(|namespace| match &message.body {
+            Body::Input { input, .. } => takes(namespace, &message.entity, input),
+            _ => !is_renamed(namespace, &message.entity),
         })
     }
 
     /// Starts to fetch runs that the message needs; whether there were any.
-    fn fetch_missing_runs(&mut self, key: &EntityKey, mail: &Mail) -> bool {
-        let Some(live) = self.entities.loaded(key) else { return true };
-        let record = live.entity.record.as_ref();
-        let needed = match &mail.body {
+    fn fetch_missing_runs(&mut self, key: &EntityKey, message: &ShardMessage) -> bool {
+        let Some(cached) = self.entities.loaded(key) else { return true };
+        let record = cached.entity.record.as_ref();
+        let needed = match &message.body {
             Body::Input { input, .. } => machine::entity::load::runs_needed(input, record),
             Body::Query { request, .. } => named_run(request.execution.as_ref()),
             Body::AwaitHistory { head, .. } => named_run(head.head.as_ref().and_then(|head| head.execution.as_ref())),
-            Body::AnswerQuery { .. } | Body::OfQuery { .. } | Body::Mend { .. } => Vec::new(),
+            Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Repair { .. } => Vec::new(),
         };
         let missing: Vec<String> = needed
             .iter()
-            .filter(|run| !run.is_empty() && !live.entity.runs.contains_key(*run) && !live.unknown_runs.contains(*run))
+            .filter(|run| !run.is_empty() && !cached.entity.runs.contains_key(*run) && !cached.unknown_runs.contains(*run))
             .cloned()
             .collect();
         if missing.is_empty() {
             return false;
         }
-        live.forget_runs_except(&needed);
-        self.fetches.push(Fetch { key: key.clone(), entity: mail.entity.clone(), runs: Some(missing), also: None });
+        cached.forget_runs_except(&needed);
+        self.fetches.push(Fetch { key: key.clone(), entity: message.entity.clone(), runs: Some(missing), also: None });
         if let Some(entry) = self.entities.get(key) {
             entry.waiting = Some(Default::default());
         }
@@ -137,10 +137,10 @@ impl Actor {
         key: &EntityKey,
         entity: EntityId,
         mut input: Input,
-        respond: Respond,
+        respond: ReplyTo,
         deadline: Option<Instant>,
     ) {
-        if let Respond::Claim(claim) = respond {
+        if let ReplyTo::Claim(claim) = respond {
             return self.decide_claim(key, entity, *claim, &input);
         }
         if matches!(input.kind, Some(input::Kind::Wake(_))) {
@@ -158,13 +158,13 @@ impl Actor {
         let (mut reply, noted) = match self.step(key, &entity, &input, caller) {
             Ok(done) => done,
             Err(error) => {
-                let mail = Mail { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
-                return self.input_failed(key, mail, error);
+                let message = ShardMessage { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
+                return self.input_failed(key, message, error);
             }
         };
         self.settle_queries(key, &entity, &mut input, &reply, &noted);
         if let Some(input::Kind::Answer(answer)) = &input.kind {
-            self.outbox.again(key, answer.sequence);
+            self.outbox.resend(key, answer.sequence);
         }
         if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
             && completed.next.is_some()
@@ -174,40 +174,40 @@ impl Actor {
         if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
             self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
         }
-        let Respond::To(respond) = respond else { return };
+        let ReplyTo::Caller(respond) = respond else { return };
         if let Some(respond) = self.wait_for_update(key, &input, &reply, respond, deadline) {
             self.pending.reply(respond, reply);
         }
     }
 
     /// Deals with an input whose step was discarded.
-    fn input_failed(&mut self, key: &EntityKey, mail: Mail, error: CallError) {
+    fn input_failed(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
         match error {
             CallError::StaleMetadata => {
                 // It was counted as decided.
-                self.waking += usize::from(is_wake(&mail.body));
-                self.await_barrier(key, mail);
+                self.waking += usize::from(is_wake(&message.body));
+                self.await_barrier(key, message);
             }
             // A deletion must succeed even if the core cannot carry it out.
-            CallError::Quarantined(_) if Target::of_deletion(&mail.body).is_some() => self.erase(key, mail),
-            CallError::Quarantined(_) => refuse(mail, error),
-            _ => self.retry_later(key, mail, error),
+            CallError::Quarantined(_) if Target::of_deletion(&message.body).is_some() => self.erase(key, message),
+            CallError::Quarantined(_) => reject(message, error),
+            _ => self.retry_later(key, message, error),
         }
     }
 
     /// Rejects a message for now. Wakes and outbox answers have no sender to retry them, so that is arranged here.
-    pub(super) fn retry_later(&mut self, key: &EntityKey, mail: Mail, error: CallError) {
-        if let Body::Input { input, .. } = &mail.body {
+    pub(super) fn retry_later(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
+        if let Body::Input { input, .. } = &message.body {
             match &input.kind {
                 Some(input::Kind::Wake(_)) => {
                     let again = self.now() + WAKE_AGAIN_NANOS;
-                    self.deadlines.again(key, again);
+                    self.deadlines.retry_at(key, again);
                 }
-                Some(input::Kind::Answer(answer)) => self.outbox.again(key, answer.sequence),
+                Some(input::Kind::Answer(answer)) => self.outbox.resend(key, answer.sequence),
                 _ => {}
             }
         }
-        refuse(mail, error);
+        reject(message, error);
     }
 
     /// Takes the step of the core and writes what it changes into the batch.
@@ -229,7 +229,7 @@ impl Actor {
         };
         let lookup = Lookup::new(&meta);
         let settings = self.ctx.dynamic.of(&namespace.record.name);
-        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let stamp = StepContext {
             now,
             seed: self.ctx.entropy.next(),
@@ -237,13 +237,13 @@ impl Actor {
             namespace: &namespace.for_machine,
             namespaces: &lookup,
             caller_timeout_ms,
-            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &live.entity, input),
+            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
         };
         // Rows know the id only, and the name is another while the namespace is deleted.
-        if live.entity.id.namespace != namespace.record.name {
-            live.entity.id.namespace.clone_from(&namespace.record.name);
+        if cached.entity.id.namespace != namespace.record.name {
+            cached.entity.id.namespace.clone_from(&namespace.record.name);
         }
-        let was_quarantined = match live.quarantine_reason() {
+        let was_quarantined = match cached.quarantine_reason() {
             Some(reason) if !input.kind.as_ref().is_some_and(machine::ends_quarantine) => {
                 return Err(CallError::Quarantined(reason.to_string()));
             }
@@ -254,44 +254,44 @@ impl Actor {
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);
         }
-        if let Some(live) = self.entities.loaded(key)
-            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &live.entity, input, &step)
+        if let Some(cached) = self.entities.loaded(key)
+            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &cached.entity, input, &step)
         {
             return Ok((reply::rejected(exhausted.into()), Noted::default()));
         }
         let before = self.pending.rows.bytes_len();
         let (step, written) = self.append_step(key, input, step)?;
-        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let was_speculative = live.entity.current().is_some_and(|run| run.speculative.is_some());
-        self.size_warnings.look(&live.entity, &step, &settings.warn);
-        self.pending.tally.note(&namespace.record.name, &step);
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
+        self.size_warnings.check(&cached.entity, &step, &settings.warn);
+        self.pending.tally.record(&namespace.record.name, &step);
         for (key, task) in step.offers {
-            self.backlog.speculative(&id.namespace_id, &key, task);
+            self.backlog.on_speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
         let mut noted = self.note_rows(key, id, step.rows, written);
-        if writes && let Some(live) = self.entities.loaded(key) {
-            live.in_flight = true;
-            live.failures = 0;
-            live.faults.erasure = None;
+        if writes && let Some(cached) = self.entities.loaded(key) {
+            cached.in_flight = true;
+            cached.failures = 0;
+            cached.faults.erasure = None;
             self.pending.touched.push(key.clone());
         }
         if let Some(next) = step.next
-            && let Some(live) = self.entities.loaded(key)
+            && let Some(cached) = self.entities.loaded(key)
         {
-            let continues = planted::has(Bug::ReceiptsLost) && is_another_run(&live.entity, &next);
+            let continues = planted::has(Bug::ReceiptsLost) && is_another_run(&cached.entity, &next);
             // The former chain goes first, so that settling copies nothing.
-            live.entity = next;
-            live.entity.settle();
+            cached.entity = next;
+            cached.entity.settle();
             if continues {
-                live.entity.receipts = Default::default();
+                cached.entity.receipts = Default::default();
             }
             noted.task_closed |=
-                was_speculative && live.entity.current().is_none_or(|run| run.pending_task().is_none());
-            let soft = machine::deadline(&live.entity).soft;
+                was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
+            let soft = machine::deadline(&cached.entity).soft;
             self.deadlines.set_soft(key, soft);
         }
-        if was_quarantined && self.entities.loaded(key).is_some_and(|live| live.quarantine_reason().is_none()) {
+        if was_quarantined && self.entities.loaded(key).is_some_and(|cached| cached.quarantine_reason().is_none()) {
             self.quarantine_ended(key);
         }
         self.reweigh(key, 0, self.pending.rows.bytes_len() - before);
@@ -314,8 +314,8 @@ impl Actor {
                 self.memory.note_send(&self.ctx.memory, key, *sequence, send.as_deref());
             }
             match &row {
-                Row::Task { key, task } => self.backlog.row(&id.namespace_id, key, task.clone()),
-                Row::Deadline { due, armed } => self.deadlines.row(slot, key, *due, *armed),
+                Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, key, task.clone()),
+                Row::Deadline { due, armed } => self.deadlines.on_row(slot, key, *due, *armed),
                 Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
                 Row::Send { sequence, send: None } => {
                     if let Some(target) = self.outbox.removed(key, *sequence) {
@@ -327,8 +327,8 @@ impl Actor {
                 Row::PurgeRun { run_id } => {
                     noted.history_grew = true;
                     // Its rows can be read until the batch is applied.
-                    if let Some(live) = self.entities.loaded(key) {
-                        live.unknown_runs.insert(run_id.clone());
+                    if let Some(cached) = self.entities.loaded(key) {
+                        cached.unknown_runs.insert(run_id.clone());
                     }
                 }
                 Row::History { events, .. } => {
@@ -345,7 +345,7 @@ impl Actor {
     }
 
     /// Answers a reader, or lets it wait for more events.
-    pub fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: Waiter) {
+    pub fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
         let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
         let reply = match self.step(key, entity, &input, 0) {
             Ok((reply, _)) => reply,
@@ -358,16 +358,16 @@ impl Actor {
             }
             _ => false,
         };
-        if waits && let Some(live) = self.entities.loaded(key) {
+        if waits && let Some(cached) = self.entities.loaded(key) {
             // While nothing happens to the run, nobody else notices that a reader has gone. When something does, all
             // come here at once: so it is looked for only as often as their number doubles.
-            let waiting = live.waiters.len();
+            let waiting = cached.waiters.len();
             if waiting.is_power_of_two() || waiting >= WAITERS_MAX {
-                live.waiters.retain(|waiter| !waiter.respond.is_closed());
+                cached.waiters.retain(|waiter| !waiter.respond.is_closed());
             }
         }
         match self.entities.loaded(key) {
-            Some(live) if waits && live.waiters.len() < WAITERS_MAX => live.waiters.push(waiter),
+            Some(cached) if waits && cached.waiters.len() < WAITERS_MAX => cached.waiters.push(waiter),
             _ => self.pending.reply(waiter.respond, reply),
         }
     }

@@ -20,11 +20,13 @@ use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read}
 use bytes::Bytes;
 use prost::Message;
 
-use super::actor::{Actor, Event, Over, refuse};
-use super::commit::Release;
+use super::actor::{Actor, Event, EpochEndReason, reject};
+use super::commit::PostCommit;
 use super::limits::Unwritable;
-use super::mailbox::{Body, Mail, Respond};
-use super::{CallError, EntityKey, audit, load, rows, visibility};
+use super::mailbox::{Body, ShardMessage, ReplyTo};
+use super::{CallError, EntityKey, rows};
+use crate::loader;
+use crate::visibility::{audit, index};
 
 /// What a message asks to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +40,7 @@ pub enum Target {
 
 /// The plan of one deletion.
 #[derive(Debug)]
-pub struct Erasure {
+pub struct ErasurePlan {
     target: Target,
     rows: BatchBuilder,
     run_ids: BTreeSet<String>,
@@ -81,51 +83,51 @@ impl Target {
 
 impl Actor {
     /// Carries out a deletion. The message comes here twice: to have it planned, and with the plan.
-    pub fn erase(&mut self, key: &EntityKey, mail: Mail) {
+    pub fn erase(&mut self, key: &EntityKey, message: ShardMessage) {
         let now = self.now();
-        let target = Target::of_deletion(&mail.body).or_else(|| Target::of_purge(&mail.body));
+        let target = Target::of_deletion(&message.body).or_else(|| Target::of_purge(&message.body));
         let (Some(target), Some(entry)) = (target, self.entities.get(key)) else {
-            return refuse(mail, CallError::Busy);
+            return reject(message, CallError::Busy);
         };
-        let Some(live) = entry.live.as_deref_mut() else { return refuse(mail, CallError::Busy) };
-        if live.in_flight {
-            return self.pending.release(Release::Requeue(Box::new(mail)));
+        let Some(cached) = entry.cached.as_deref_mut() else { return reject(message, CallError::Busy) };
+        if cached.in_flight {
+            return self.pending.defer(PostCommit::Requeue(Box::new(message)));
         }
-        if let Some(erasure) = live.faults.erasure.take().filter(|erasure| erasure.target == target) {
-            return self.apply_erasure(key, *erasure, mail);
+        if let Some(erasure) = cached.faults.erasure.take().filter(|erasure| erasure.target == target) {
+            return self.apply_erasure(key, *erasure, message);
         }
         // Of an entity that is in service, only a closed run is deleted this way.
-        let is_quarantined = live.quarantine_reason().is_some();
-        let (key, id) = (key.clone(), mail.entity.clone());
-        entry.waiting = Some(VecDeque::from([mail]));
+        let is_quarantined = cached.quarantine_reason().is_some();
+        let (key, id) = (key.clone(), message.entity.clone());
+        entry.waiting = Some(VecDeque::from([message]));
         self.read_rows(move |store| {
             let erasure = plan(&*store.view(), key.slot(), &id, target, is_quarantined, now);
-            Event::Erasure(key, erasure.map(Box::new))
+            Event::ErasurePlan(key, erasure.map(Box::new))
         });
     }
 
-    pub fn erasure_planned(&mut self, key: &EntityKey, erasure: Result<Box<Erasure>, Error>) -> Result<(), Over> {
+    pub fn erasure_planned(&mut self, key: &EntityKey, erasure: Result<Box<ErasurePlan>, Error>) -> Result<(), EpochEndReason> {
         let Some(entry) = self.entities.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         let erasure = erasure.map_err(|error| self.storage(&error))?;
-        if let Some(live) = self.entities.loaded(key) {
-            live.faults.erasure = Some(erasure);
-            live.awaited = true;
+        if let Some(cached) = self.entities.loaded(key) {
+            cached.faults.erasure = Some(erasure);
+            cached.has_ready_message = true;
         }
         self.ready.extend(waiting);
         Ok(())
     }
 
-    fn apply_erasure(&mut self, key: &EntityKey, erasure: Erasure, mail: Mail) {
-        let Erasure { target, rows, run_ids, tasks, sends, left } = erasure;
+    fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
+        let ErasurePlan { target, rows, run_ids, tasks, sends, left } = erasure;
         let answer = match target {
             Target::Run(run_id) if run_ids.is_empty() => {
                 reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
             }
             _ => {
                 if let Err(error) = self.append_erasure(rows) {
-                    return refuse(
-                        mail,
+                    return reject(
+                        message,
                         CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
                     );
                 }
@@ -138,7 +140,7 @@ impl Actor {
                     "deleted without decoding"
                 );
                 for task in &tasks {
-                    self.backlog.row(namespace_id, task, None);
+                    self.backlog.on_row(namespace_id, task, None);
                 }
                 for sequence in sends {
                     self.outbox.removed(key, sequence);
@@ -148,7 +150,7 @@ impl Actor {
                 reply::done()
             }
         };
-        if let Body::Input { respond: Respond::To(respond), .. } = mail.body {
+        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
             self.pending.reply(respond, answer);
         }
     }
@@ -163,19 +165,19 @@ impl Actor {
 
     /// Makes memory agree with the batch.
     fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
-        let Some(live) = self.entities.loaded(key) else { return };
-        live.in_flight = true;
-        live.failures = 0;
+        let Some(cached) = self.entities.loaded(key) else { return };
+        cached.in_flight = true;
+        cached.failures = 0;
         self.pending.touched.push(key.clone());
         for run_id in run_ids {
-            live.entity.runs.remove(&run_id);
-            live.faults.corrupt_runs.remove(&run_id);
+            cached.entity.runs.remove(&run_id);
+            cached.faults.corrupt_runs.remove(&run_id);
             // Its rows can be read until the batch is applied.
-            live.unknown_runs.insert(run_id);
+            cached.unknown_runs.insert(run_id);
         }
         if let Some(left) = left {
-            live.entity = left;
-            live.faults.corrupt = None;
+            cached.entity = left;
+            cached.faults.corrupt = None;
             self.quarantine_ended(key);
         }
     }
@@ -188,13 +190,13 @@ fn plan(
     target: Target,
     is_quarantined: bool,
     now: UnixNanos,
-) -> Result<Erasure, Error> {
+) -> Result<ErasurePlan, Error> {
     let (rows, run_ids) = (BatchBuilder::new(), BTreeSet::new());
-    let mut erasure = Erasure { target, rows, run_ids, tasks: Vec::new(), sends: Vec::new(), left: None };
+    let mut erasure = ErasurePlan { target, rows, run_ids, tasks: Vec::new(), sends: Vec::new(), left: None };
     let current = current_runs(store, slot, id)?;
     let is_whole = match &erasure.target {
         Target::Current | Target::Everything => true,
-        Target::Run(run_id) if !load::owns(store, slot, id, run_id)? => return Ok(erasure),
+        Target::Run(run_id) if !loader::owns(store, slot, id, run_id)? => return Ok(erasure),
         Target::Run(run_id) => {
             erasure.run_ids.insert(run_id.clone());
             current.contains(run_id)
@@ -211,7 +213,7 @@ fn plan(
 /// The run that the entity's own row names, and whatever is listed as open under its id, schedules included. If the
 /// row names none because it is corrupt, the run that closed last.
 fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<String>, Error> {
-    let record = load::record(store, slot, id)?;
+    let record = loader::record(store, slot, id)?;
     let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
     let is_corrupt = record.is_none() && store.get(&key)?.is_some();
     let mut runs: BTreeSet<String> =
@@ -228,14 +230,14 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<
     Ok(runs)
 }
 
-impl Erasure {
+impl ErasurePlan {
     /// Deletes the runs' state, history, tasks and visibility rows.
     fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
         let namespace_id = id.namespace_id.as_str();
         for run_id in &self.run_ids {
             rows::write(slot, id, &Row::PurgeRun { run_id: run_id.clone() }, &mut self.rows);
             let listed = audit::record(store, slot, namespace_id, run_id)?;
-            visibility::write(slot, namespace_id, run_id, listed.as_ref(), None, &mut self.rows);
+            index::write(slot, namespace_id, run_id, listed.as_ref(), None, &mut self.rows);
             if listed.is_none() {
                 // Without the record its index rows have to be searched for, and its counter is unknown.
                 visit(store, &keys::indexes(slot, namespace_id), |raw, key, _| {
@@ -263,7 +265,7 @@ impl Erasure {
         let keeps_messages = self.target != Target::Everything;
         let mut left = Loader::new(id.clone());
         visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
-            match key.and_then(|key| load::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
+            match key.and_then(|key| loader::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 _ => self.rows.delete(raw),
             }

@@ -19,7 +19,7 @@ use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 
 use super::actor::{Actor, Event, is_wake};
-use super::mailbox::{Body, Mail, Respond};
+use super::mailbox::{Body, ShardMessage, ReplyTo};
 use super::{CallError, EntityKey};
 use crate::metadata::{Meta, MetaView};
 
@@ -65,20 +65,20 @@ pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
 
 impl Actor {
     /// Handles a `Fence` input; its reply leaves with the batch that commits the meta index.
-    pub fn fence(&mut self, key: &EntityKey, mail: Mail) {
+    pub fn fence(&mut self, key: &EntityKey, message: ShardMessage) {
         if !self.passed_barrier {
-            return self.await_barrier(key, mail);
+            return self.await_barrier(key, message);
         }
         self.pending.meta_index = self.ctx.metadata.group().applied();
-        if let Body::Input { respond: Respond::To(respond), .. } = mail.body {
+        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
             self.pending.reply(respond, reply::done());
         }
     }
 
     /// Holds a message, and its entity's later ones, until a metadata read barrier has passed.
-    pub fn await_barrier(&mut self, key: &EntityKey, mail: Mail) {
-        let Some(entry) = self.entities.get(key) else { return self.admit(mail) };
-        entry.waiting = Some(VecDeque::from([mail]));
+    pub fn await_barrier(&mut self, key: &EntityKey, message: ShardMessage) {
+        let Some(entry) = self.entities.get(key) else { return self.admit(message) };
+        entry.waiting = Some(VecDeque::from([message]));
         let key = key.clone();
         self.after_barrier(move |passed| Event::Barrier(key, passed));
     }
@@ -97,14 +97,14 @@ impl Actor {
         let Some(entry) = self.entities.get(key) else { return };
         let mut waiting = entry.waiting.take().unwrap_or_default();
         let failed = if passed { None } else { waiting.pop_front() };
-        if let Some(live) = entry.live.as_deref_mut() {
-            live.passed_barrier = passed;
-            live.awaited = !waiting.is_empty();
+        if let Some(cached) = entry.cached.as_deref_mut() {
+            cached.passed_barrier = passed;
+            cached.has_ready_message = !waiting.is_empty();
         }
         self.ready.extend(waiting);
-        if let Some(mail) = failed {
-            self.waking = self.waking.saturating_sub(usize::from(is_wake(&mail.body)));
-            self.retry_later(key, mail, CallError::StaleMetadata);
+        if let Some(message) = failed {
+            self.waking = self.waking.saturating_sub(usize::from(is_wake(&message.body)));
+            self.retry_later(key, message, CallError::StaleMetadata);
         }
     }
 }

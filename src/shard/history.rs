@@ -36,7 +36,7 @@ pub enum ReadError {
 
 /// Which events of a run are wanted.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct EventRange {
     pub run_id: String,
     /// Events [first, end).
     pub first: i64,
@@ -54,7 +54,7 @@ pub struct EventReader {
 
 impl EventReader {
     /// A page of whole batches. The batch at either edge may hold events outside of what is wanted.
-    pub async fn read(&self, slot: Slot, wanted: Wanted) -> Result<EventPage, ReadError> {
+    pub async fn read(&self, slot: Slot, wanted: EventRange) -> Result<EventPage, ReadError> {
         let store = Arc::clone(&self.store);
         self.tasks.blocking(move || page(&*store, slot, &wanted)).await
     }
@@ -83,7 +83,7 @@ pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, 
     Ok(None)
 }
 
-fn page(store: &dyn StateStore, slot: Slot, wanted: &Wanted) -> Result<EventPage, ReadError> {
+fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<EventPage, ReadError> {
     if wanted.first >= wanted.end {
         return Ok(EventPage::default());
     }
@@ -117,7 +117,7 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &Wanted) -> Result<EventPage
 }
 
 /// Key of the batch that holds the first wanted event.
-fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &Wanted) -> Result<Vec<u8>, Error> {
+fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Vec<u8>, Error> {
     let range = bristlecone_storage::state::KeyRange::new(
         Key::history(&wanted.run_id, i64::MIN).encode(slot),
         Key::history(&wanted.run_id, wanted.first.saturating_add(1)).encode(slot),
@@ -131,7 +131,7 @@ fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &Wanted) -> Result<Ve
 }
 
 /// Exclusive end of what is left when reading downwards: the first event of the last batch of the page.
-fn first_event_after(page: &EventPage, wanted: &Wanted) -> i64 {
+fn first_event_after(page: &EventPage, wanted: &EventRange) -> i64 {
     let last = page.batches.last().and_then(|batch| History::decode(batch.clone()).ok());
     last.and_then(|history| history.events.first().map(|event| event.event_id)).unwrap_or(wanted.first)
 }
@@ -147,7 +147,7 @@ fn encoded_events(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Picks the batches with events [first, end) out of those that are at hand, when they are complete.
-pub fn covered(
+pub fn page_from_cache(
     batches: &BTreeMap<i64, (i64, Bytes)>,
     first: i64,
     end: i64,
@@ -182,14 +182,14 @@ mod tests {
     fn batches_at_hand_are_used_only_when_nothing_is_missing() {
         let batch = |text: &'static str| Bytes::from_static(text.as_bytes());
         let batches = BTreeMap::from([(1, (3, batch("a"))), (3, (4, batch("b"))), (4, (8, batch("c")))]);
-        assert_eq!(covered(&batches, 1, 8, 256), Some((vec![batch("a"), batch("b"), batch("c")], 0)));
+        assert_eq!(page_from_cache(&batches, 1, 8, 256), Some((vec![batch("a"), batch("b"), batch("c")], 0)));
         // The batch that holds event 5 begins at 4.
-        assert_eq!(covered(&batches, 5, 8, 256), Some((vec![batch("c")], 0)));
-        assert_eq!(covered(&batches, 1, 9, 256), None);
-        assert_eq!(covered(&batches, 1, 8, 2), Some((vec![batch("a")], 3)));
+        assert_eq!(page_from_cache(&batches, 5, 8, 256), Some((vec![batch("c")], 0)));
+        assert_eq!(page_from_cache(&batches, 1, 9, 256), None);
+        assert_eq!(page_from_cache(&batches, 1, 8, 2), Some((vec![batch("a")], 3)));
         let gap = BTreeMap::from([(1, (3, batch("a"))), (4, (8, batch("c")))]);
-        assert_eq!(covered(&gap, 1, 8, 256), None);
-        assert_eq!(covered(&gap, 0, 3, 256), None);
+        assert_eq!(page_from_cache(&gap, 1, 8, 256), None);
+        assert_eq!(page_from_cache(&gap, 0, 3, 256), None);
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
         }
         store.write(&[rows.finish().expect("small")]).expect("written");
         let read = |first, end, max_events, reverse| {
-            page(&store, 7, &Wanted { run_id: "run".to_string(), first, end, max_events, reverse })
+            page(&store, 7, &EventRange { run_id: "run".to_string(), first, end, max_events, reverse })
         };
         for reverse in [false, true] {
             assert_eq!(read(1, 7, 256, reverse).expect("all are there").batches.len(), 3);

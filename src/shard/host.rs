@@ -15,18 +15,18 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::actor::{Actor, HEARD_FIRST, Over, ShardTime, refuse};
+use super::actor::{Actor, FAILOVER_TIMER_GRACE, EpochEndReason, ShardTime, reject};
 use super::backlog::Backlog;
-use super::commit::Pending;
+use super::commit::PendingBatch;
 use super::deadlines::{self, Deadlines};
 use super::freshness::is_behind_fence;
-use super::live::Entities;
-use super::load::report_undecodable;
-use super::mailbox::{Mail, Mailbox};
+use super::cache::EntityCache;
+use crate::loader::report_undecodable;
+use super::mailbox::{ShardMessage, Mailbox};
 use super::memory::ShardMemory;
 use super::outbox::Outbox;
 use super::queries::Queries;
-use super::reoffer::Reoffers;
+use super::reoffer::ReofferRequests;
 use super::retention;
 use super::sizes::SizeWarnings;
 use super::status::Monitor;
@@ -38,7 +38,7 @@ pub struct Host {
     ctx: Arc<ShardContext>,
     group: Group,
     mailbox: Mailbox,
-    reoffer: Arc<Reoffers>,
+    reoffer: Arc<ReofferRequests>,
     leads: watch::Sender<bool>,
     stop: watch::Receiver<bool>,
     monitor: Arc<Monitor>,
@@ -46,7 +46,7 @@ pub struct Host {
 
 pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
     let mailbox = Mailbox::default();
-    let reoffer = Arc::new(Reoffers::default());
+    let reoffer = Arc::new(ReofferRequests::default());
     let (leads, leading) = watch::channel(false);
     let (stopping, stop) = watch::channel(false);
     let monitor = Arc::new(Monitor::default());
@@ -73,8 +73,8 @@ impl Host {
                 self.epoch().await;
             }
             // Whoever saw it lead a moment ago may still write.
-            for mail in self.mailbox.drain() {
-                refuse(mail, CallError::NotLeader { hint: None });
+            for message in self.mailbox.drain() {
+                reject(message, CallError::NotLeader { hint: None });
             }
             tokio::select! {
                 () = self.mailbox.arrived() => {}
@@ -126,8 +126,8 @@ impl Host {
         self.monitor.epoch_ended(self.group.id(), over);
         tracing::info!(group = self.group.id(), reason = %over, "the epoch is over");
         let outcome = match over {
-            Over::Handover | Over::NotLeader => CallError::NotLeader { hint: self.group.leadership().borrow().leader },
-            Over::Unknown | Over::Storage => CallError::Unknown,
+            EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader => CallError::NotLeader { hint: self.group.leadership().borrow().leader },
+            EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
         actor.fail(&outcome);
     }
@@ -151,7 +151,7 @@ impl Host {
                 return None;
             }
         };
-        deadlines.found(recovered.deadlines);
+        deadlines.finish_scan(recovered.deadlines);
         let mut outbox = Outbox::default();
         let sends = if planted::has(Bug::OutboxForgotten) { Vec::new() } else { recovered.sends };
         let mut memory = ShardMemory::default();
@@ -171,14 +171,14 @@ impl Host {
             time,
             led_at: 0,
             size_warnings: SizeWarnings::default(),
-            entities: Entities::new(self.ctx.entities_max),
+            entities: EntityCache::new(self.ctx.entities_max),
             memory,
             fetches: Vec::new(),
             ready: Default::default(),
-            pending: Pending::default(),
-            mends: VecDeque::new(),
+            pending: PendingBatch::default(),
+            repairs: VecDeque::new(),
             deadlines,
-            wakes_from: Instant::now() + HEARD_FIRST,
+            wakes_from: Instant::now() + FAILOVER_TIMER_GRACE,
             backlog: recovered.backlog,
             outbox,
             start_rate: Default::default(),
@@ -187,7 +187,7 @@ impl Host {
             events: mpsc::unbounded_channel(),
             expire_at: Instant::now(),
             // Not at once: a new leader has other things to do first.
-            sweep_at: Some(Instant::now() + retention::EVERY),
+            sweep_at: Some(Instant::now() + retention::SWEEP_INTERVAL),
             waking: 0,
             stop: self.stop.clone(),
             sweep_after: None,
@@ -200,7 +200,7 @@ impl Host {
         for sender in recovered.corrupt_senders {
             let (namespace_id, workflow_id) = (sender.namespace_id().to_string(), sender.workflow_id().to_string());
             let entity = EntityId { namespace_id, workflow_id, namespace: String::new() };
-            actor.admit(Mail::unanswered(entity, input::Kind::Wake(Wake {})));
+            actor.admit(ShardMessage::one_way(entity, input::Kind::Wake(Wake {})));
             actor.waking += 1;
         }
         Some(actor)
@@ -209,7 +209,7 @@ impl Host {
 
 struct Recovered {
     backlog: Backlog,
-    deadlines: deadlines::Found,
+    deadlines: deadlines::ScanResult,
     sends: Vec<(EntityKey, u64, bristlecone_proto::entity::Send)>,
     /// Entities with an outbox row that cannot be decoded.
     corrupt_senders: BTreeSet<EntityKey>,

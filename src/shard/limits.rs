@@ -14,7 +14,8 @@ use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, Malformed};
 
 use super::actor::Actor;
-use super::rows::{self, WrittenHistory};
+use super::rows;
+use crate::loader::WrittenHistory;
 
 /// Bytes at which a batch is closed, unless log entries are very small.
 const BATCH_BYTES: usize = 1 << 20;

@@ -21,7 +21,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::CallError;
-use super::mend::Mend;
+use crate::visibility::Repair;
 use crate::memory::{Budget, Charge, Exhausted, Priority, weigh};
 
 /// Messages that one lane holds.
@@ -38,40 +38,40 @@ const SLOW_FOR: Duration = Duration::from_secs(1);
 
 /// A message to a shard's actor.
 #[derive(Debug)]
-pub struct Mail {
+pub struct ShardMessage {
     pub entity: EntityId,
     pub body: Body,
     /// When its caller gives up (messages without one are never dropped).
     pub deadline: Option<Instant>,
 }
 
-impl Mail {
+impl ShardMessage {
     /// An input for whose reply nobody waits.
-    pub fn unanswered(entity: EntityId, kind: input::Kind) -> Self {
+    pub fn one_way(entity: EntityId, kind: input::Kind) -> Self {
         let input = Box::new(Input { kind: Some(kind), origin: None });
-        Self { entity, body: Body::Input { input, respond: Respond::Nobody }, deadline: None }
+        Self { entity, body: Body::Input { input, respond: ReplyTo::Discard }, deadline: None }
     }
 }
 
 #[derive(Debug)]
 pub enum Body {
     /// An input for the pure core.
-    Input { input: Box<Input>, respond: Respond },
+    Input { input: Box<Input>, respond: ReplyTo },
     /// A query: answered by a worker.
-    Query { request: Box<QueryWorkflowRequest>, respond: Answer },
+    Query { request: Box<QueryWorkflowRequest>, respond: Responder },
     /// A worker's answer to a query that it was handed by itself.
-    AnswerQuery { query_id: u64, answer: Box<RespondQueryTaskCompletedRequest>, respond: Answer },
+    AnswerQuery { query_id: u64, answer: Box<RespondQueryTaskCompletedRequest>, respond: Responder },
     /// What became of the offer of a query.
-    OfQuery { query_id: u64, news: QueryNews },
+    QueryEvent { query_id: u64, event: QueryEvent },
     /// Wait until a run's history has grown beyond an event.
-    AwaitHistory { head: node::AwaitHistory, respond: Answer },
+    AwaitHistory { head: node::AwaitHistory, respond: Responder },
     /// Rows behind listings that are to be made right; of no chain.
-    Mend { slot: Slot, mend: Box<Mend>, respond: Answer },
+    Repair { slot: Slot, repair: Box<Repair>, respond: Responder },
 }
 
 /// Why a query is not with a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueryNews {
+pub enum QueryEvent {
     /// Nobody polls the sticky queue on which it was offered.
     StickyUnclaimed,
     /// The poll that it was handed to is gone.
@@ -82,19 +82,19 @@ pub enum QueryNews {
 
 /// The way back to a caller. It carries the memory charge of the caller's message wherever that waits.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Responder {
     sender: oneshot::Sender<Result<Reply, CallError>>,
     charge: Charge,
     budget: Arc<Budget>,
 }
 
-impl Answer {
+impl Responder {
     pub fn new(sender: oneshot::Sender<Result<Reply, CallError>>, charge: Charge, budget: Arc<Budget>) -> Self {
         Self { sender, charge, budget }
     }
 
     #[cfg(test)]
-    pub fn for_test() -> (Self, super::Answered) {
+    pub fn for_test() -> (Self, super::ReplyReceiver) {
         let (budget, (sender, answered)) = (Budget::new(crate::memory::Plan::development()), oneshot::channel());
         (Self::new(sender, budget.requests.charge(crate::memory::Tenant::NONE, 1), budget), answered)
     }
@@ -138,8 +138,8 @@ impl Answer {
 
 /// What happens with the reply once it may leave.
 #[derive(Debug)]
-pub enum Respond {
-    To(Answer),
+pub enum ReplyTo {
+    To(Responder),
     /// The start of a task that a broker matched with a poll: it goes straight to the poll's node.
     Claim(Box<Claim>),
     Nobody,
@@ -210,7 +210,7 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: HashMap<String, Waiting>,
-    turns: VecDeque<String>,
+    rotation: VecDeque<String>,
     len: usize,
 }
 
@@ -218,7 +218,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct Waiting {
     /// With when each came.
-    mail: VecDeque<(Instant, Mail)>,
+    message: VecDeque<(Instant, ShardMessage)>,
     /// Since when what was taken had waited too long.
     slow_since: Option<Instant>,
     /// Number of client calls, by [`capped_entity`].
@@ -230,46 +230,46 @@ impl Mailbox {
     ///
     /// # Errors
     /// The message itself when the lane is full, or slow.
-    pub fn push(&self, mail: Mail) -> Result<(), Box<Mail>> {
-        let lane = lane_of(&mail.body);
+    pub fn push(&self, message: ShardMessage) -> Result<(), Box<ShardMessage>> {
+        let lane = lane_of(&message.body);
         {
             let mut lanes = self.inner.lanes.lock();
-            let Some(queue) = lanes.get_mut(lane as usize) else { return Err(Box::new(mail)) };
-            if let Some(limit) = queue.limit_reached(&mail) {
+            let Some(queue) = lanes.get_mut(lane as usize) else { return Err(Box::new(message)) };
+            if let Some(limit) = queue.limit_reached(&message) {
                 metrics::counter!("shard_mailbox_rejections", "limit" => limit).increment(1);
-                return Err(Box::new(mail));
+                return Err(Box::new(message));
             }
-            if lane == Lane::Starts && queue.is_slow_for(&mail.entity.namespace_id) {
-                return Err(Box::new(mail));
+            if lane == Lane::Starts && queue.is_slow_for(&message.entity.namespace_id) {
+                return Err(Box::new(message));
             }
-            queue.push(mail);
+            queue.push(message);
         }
         self.inner.arrived.notify_one();
         Ok(())
     }
 
     /// Takes up to `max` messages of a lane.
-    pub fn take(&self, lane: Lane, max: usize, into: &mut VecDeque<Mail>) {
+    pub fn take(&self, lane: Lane, max: usize, into: &mut VecDeque<ShardMessage>) {
         let mut lanes = self.inner.lanes.lock();
         let Some(queue) = lanes.get_mut(lane as usize) else { return };
         for _ in 0..max {
-            let Some(mail) = queue.pop() else { return };
-            into.push_back(mail);
+            let Some(message) = queue.pop() else { return };
+            into.push_back(message);
         }
     }
 
-    /// As [`Mailbox::take`], leaving the messages of the `held` namespaces (by id) in the lane.
-    pub fn take_except(&self, held: &[&str], lane: Lane, max: usize, into: &mut VecDeque<Mail>) {
-        if held.is_empty() {
+    /// As [`Mailbox::take`], leaving the messages of the `excluded` namespaces (by id) in the lane.
+    pub fn take_except(&self, excluded: &[&str], lane: Lane, max: usize, into: &mut VecDeque<ShardMessage>) {
+        if excluded.is_empty() {
             return self.take(lane, max, into);
         }
         let mut skipped = VecDeque::new();
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
-            (skipped, queue.turns) = queue.turns.drain(..).partition(|namespace| held.contains(&namespace.as_str()));
+            (skipped, queue.rotation) = queue.rotation.drain(..).partition(|namespace| excluded.contains(&namespace.as_str()));
         }
         self.take(lane, max, into);
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
-            queue.turns.append(&mut skipped);
+            queue.rotation.append(&mut skipped);
         }
     }
 
@@ -283,12 +283,12 @@ impl Mailbox {
     }
 
     /// Empties all lanes.
-    pub fn drain(&self) -> Vec<Mail> {
+    pub fn drain(&self) -> Vec<ShardMessage> {
         let mut lanes = self.inner.lanes.lock();
         let mut all = Vec::new();
         for queue in lanes.iter_mut() {
-            while let Some(mail) = queue.pop() {
-                all.push(mail);
+            while let Some(message) = queue.pop() {
+                all.push(message);
             }
         }
         all
@@ -296,51 +296,51 @@ impl Mailbox {
 }
 
 impl Queue {
-    fn push(&mut self, mail: Mail) {
+    fn push(&mut self, message: ShardMessage) {
         self.len += 1;
-        if !self.waiting.contains_key(&mail.entity.namespace_id) {
-            self.turns.push_back(mail.entity.namespace_id.clone());
-            self.waiting.insert(mail.entity.namespace_id.clone(), Waiting::default());
+        if !self.waiting.contains_key(&message.entity.namespace_id) {
+            self.rotation.push_back(message.entity.namespace_id.clone());
+            self.waiting.insert(message.entity.namespace_id.clone(), Waiting::default());
         }
-        if let Some(waiting) = self.waiting.get_mut(&mail.entity.namespace_id) {
-            if let Some(entity) = capped_entity(&mail) {
+        if let Some(waiting) = self.waiting.get_mut(&message.entity.namespace_id) {
+            if let Some(entity) = capped_entity(&message) {
                 *waiting.by_entity.entry(entity).or_default() += 1;
             }
-            waiting.mail.push_back((Instant::now(), mail));
+            waiting.message.push_back((Instant::now(), message));
         }
     }
 
-    fn pop(&mut self) -> Option<Mail> {
-        let namespace = self.turns.pop_front()?;
+    fn pop(&mut self) -> Option<ShardMessage> {
+        let namespace = self.rotation.pop_front()?;
         let waiting = self.waiting.get_mut(&namespace)?;
-        let (came, mail) = waiting.mail.pop_front()?;
-        waiting.note(came.elapsed());
-        if let Some(entity) = capped_entity(&mail)
+        let (arrived_at, message) = waiting.message.pop_front()?;
+        waiting.record_wait(arrived_at.elapsed());
+        if let Some(entity) = capped_entity(&message)
             && let Some(count) = waiting.by_entity.remove(&entity).filter(|count| *count > 1)
         {
             waiting.by_entity.insert(entity, count - 1);
         }
-        if waiting.mail.is_empty() {
+        if waiting.message.is_empty() {
             self.waiting.remove(&namespace);
         } else {
-            self.turns.push_back(namespace);
+            self.rotation.push_back(namespace);
         }
         self.len -= 1;
-        Some(mail)
+        Some(message)
     }
 
     /// Names the count limit that leaves no room for the message, if one does.
-    fn limit_reached(&self, mail: &Mail) -> Option<&'static str> {
+    fn limit_reached(&self, message: &ShardMessage) -> Option<&'static str> {
         // Hot path: nothing can be at a limit yet.
         if self.len < ENTITY_MAX {
             return None;
         }
-        let waiting = self.waiting.get(&mail.entity.namespace_id);
-        let of_entity = waiting.and_then(|waiting| waiting.by_entity.get(&capped_entity(mail)?));
+        let waiting = self.waiting.get(&message.entity.namespace_id);
+        let of_entity = waiting.and_then(|waiting| waiting.by_entity.get(&capped_entity(message)?));
         if of_entity.is_some_and(|count| *count >= ENTITY_MAX) {
             return Some("entity");
         }
-        let has_reserve = waiting.is_none_or(|waiting| waiting.mail.len() < NAMESPACE_RESERVE);
+        let has_reserve = waiting.is_none_or(|waiting| waiting.message.len() < NAMESPACE_RESERVE);
         (self.len >= if has_reserve { 2 * LANE_MAX } else { LANE_MAX }).then_some("lane")
     }
 
@@ -352,14 +352,14 @@ impl Queue {
 impl Waiting {
     /// Whether this has been too much for a while, and whoever comes now would wait too long.
     fn is_slow(&self) -> bool {
-        let waits = self.mail.front().map_or(Duration::ZERO, |(came, _)| came.elapsed());
+        let waits = self.message.front().map_or(Duration::ZERO, |(arrived_at, _)| arrived_at.elapsed());
         // Where nothing is taken for so long, nothing is noted either.
         waits >= WAIT_MAX + SLOW_FOR
             || (waits >= WAIT_MAX && self.slow_since.is_some_and(|since| since.elapsed() >= SLOW_FOR))
     }
 
     /// Notes how long what is taken has waited.
-    fn note(&mut self, waited: Duration) {
+    fn record_wait(&mut self, waited: Duration) {
         if waited >= WAIT_MAX {
             self.slow_since.get_or_insert_with(Instant::now);
         } else if waited < WAIT_MAX / 2 {
@@ -371,15 +371,15 @@ impl Waiting {
 
 /// A hash of the entity whose cap the message counts against. Messages without a deadline are the server's own (claims,
 /// outbox replies); the entity's pending work already bounds them.
-fn capped_entity(mail: &Mail) -> Option<u64> {
-    mail.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(mail.entity.workflow_id.as_bytes()))
+fn capped_entity(message: &ShardMessage) -> Option<u64> {
+    message.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.workflow_id.as_bytes()))
 }
 
 fn lane_of(body: &Body) -> Lane {
     let input = match body {
         Body::Input { input, .. } => input,
-        Body::AnswerQuery { .. } | Body::OfQuery { .. } => return Lane::Completions,
-        Body::Query { .. } | Body::AwaitHistory { .. } | Body::Mend { .. } => return Lane::Reads,
+        Body::AnswerQuery { .. } | Body::QueryEvent { .. } => return Lane::Completions,
+        Body::Query { .. } | Body::AwaitHistory { .. } | Body::Repair { .. } => return Lane::Reads,
     };
     let Some(kind) = &input.kind else { return Lane::Reads };
     match kind {
@@ -452,15 +452,15 @@ mod tests {
     use super::*;
     use bristlecone_proto::entity::Wake;
 
-    fn wake(namespace: &str, workflow: usize) -> Mail {
+    fn wake(namespace: &str, workflow: usize) -> ShardMessage {
         let workflow_id = workflow.to_string();
         let entity = EntityId { namespace_id: namespace.into(), workflow_id, ..EntityId::default() };
-        Mail::unanswered(entity, input::Kind::Wake(Wake {}))
+        ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
-    fn start(namespace: &str) -> Mail {
+    fn start(namespace: &str) -> ShardMessage {
         let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
-        Mail::unanswered(entity, input::Kind::Start(Default::default()))
+        ShardMessage::one_way(entity, input::Kind::Start(Default::default()))
     }
 
     #[tokio::test(start_paused = true)]
@@ -498,9 +498,9 @@ mod tests {
     fn one_entity_cannot_fill_a_lane_and_one_namespace_cannot_lock_others_out() {
         let mailbox = Mailbox::default();
         let call = |namespace, workflow| {
-            let mut mail = wake(namespace, workflow);
-            mail.deadline = Some(Instant::now());
-            mailbox.push(mail).is_ok()
+            let mut message = wake(namespace, workflow);
+            message.deadline = Some(Instant::now());
+            mailbox.push(message).is_ok()
         };
         assert!((0..ENTITY_MAX).all(|_| call("busy", 0)));
         assert!(!call("busy", 0), "the entity is at its cap");
@@ -529,7 +529,7 @@ mod tests {
         let mut taken = VecDeque::new();
         mailbox.take(Lane::Completions, 5, &mut taken);
         let order: Vec<_> =
-            taken.iter().map(|mail| (mail.entity.namespace_id.as_str(), mail.entity.workflow_id.as_str())).collect();
+            taken.iter().map(|message| (message.entity.namespace_id.as_str(), message.entity.workflow_id.as_str())).collect();
         assert_eq!(order, [("busy", "0"), ("quiet", "0"), ("busy", "1"), ("quiet", "1"), ("busy", "2")]);
         assert_eq!(mailbox.drain().len(), LANE_MAX - 5);
         assert!(mailbox.drain().is_empty());

@@ -17,8 +17,8 @@ use prost::{Message, Name};
 use tokio::time::Instant;
 
 use super::actor::Actor;
-use super::live::Live;
-use super::mailbox::Mail;
+use super::cache::CachedEntity;
+use super::mailbox::ShardMessage;
 use super::{CallError, EntityKey};
 use crate::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
 
@@ -118,11 +118,11 @@ impl Actor {
 
     /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
     pub fn reweigh(&mut self, key: &EntityKey, loaded: usize, written: usize) {
-        let Some(live) = self.entities.loaded(key) else { return };
-        live.weight.weighed += loaded;
-        live.weight.payloads_bound += loaded;
-        live.weight.written += written;
-        reweigh(&self.ctx.memory, Tenant::numbered(self.group.id()), live);
+        let Some(cached) = self.entities.loaded(key) else { return };
+        cached.weight.weighed += loaded;
+        cached.weight.payloads_bound += loaded;
+        cached.weight.written += written;
+        reweigh(&self.ctx.memory, Tenant::numbered(self.group.id()), cached);
     }
 
     /// Keeps the cache within its share, and releases what callers that have gone left behind.
@@ -150,7 +150,7 @@ impl Actor {
             self.entities.reject_callers_of_large(LARGE_BYTES);
             // A task start that is only in memory keeps its entity there.
             for (run_id, id) in self.entities.soft_starts() {
-                self.admit(Mail::unanswered(id, input::Kind::Harden(Harden { run_id })));
+                self.admit(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
             }
         }
     }
@@ -182,13 +182,13 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
 ///
 /// # Errors
 /// `StateTooLarge`: the step has to be dropped. One that does not add to the state always passes.
-pub fn check_growth(budget: &Budget, live: &mut Live, step: &Step, written: usize) -> Result<(), CallError> {
+pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, written: usize) -> Result<(), CallError> {
     let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
-    let bound = &mut live.weight.payloads_bound;
+    let bound = &mut cached.weight.payloads_bound;
     *bound = bound.saturating_add(written.saturating_mul(AMPLIFICATION_MAX));
     let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else { return Ok(()) };
     let after = weigh_payloads(next);
-    if after > bytes_max && after > weigh_payloads(&live.entity) {
+    if after > bytes_max && after > weigh_payloads(&cached.entity) {
         return Err(CallError::StateTooLarge { bytes_max });
     }
     *bound = after;
@@ -219,8 +219,8 @@ fn admitted(entity: &Entity) -> impl Iterator<Item = &Arc<UpdateRequest>> {
     entity.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
 }
 
-fn reweigh(budget: &Budget, shard: Tenant, live: &mut Live) {
-    let Live { entity, recent, weight, .. } = live;
+fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
+    let CachedEntity { entity, recent, weight, .. } = cached;
     // Weighing takes time linear in the entity's size, so a large one is weighed only after as much was written.
     if weight.written * GROWTH_FACTOR >= weight.weighed {
         (weight.weighed, weight.written) = (weigh_entity(entity), 0);

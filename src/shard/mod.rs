@@ -28,7 +28,6 @@
 //! `raft` (propose, read barrier), `storage` (rows), `machine` (decisions).
 
 mod actor;
-mod audit;
 mod backlog;
 mod client;
 mod commit;
@@ -39,11 +38,10 @@ pub(crate) mod freshness;
 pub mod history;
 mod host;
 mod limits;
-mod live;
-pub mod load;
+mod cache;
 mod mailbox;
 mod memory;
-mod mend;
+mod repair;
 mod outbox;
 mod quarantine;
 mod queries;
@@ -51,13 +49,11 @@ mod ready;
 mod reoffer;
 mod retention;
 pub mod rows;
-mod search;
 mod sizes;
 mod start_rate;
 mod status;
-mod tally;
+mod metrics;
 mod updates;
-mod visibility;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -76,19 +72,17 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-pub use audit::{Listing, audit};
 pub use client::ClusterClient;
 pub use history::EventReader;
-pub use mend::{AT_ONCE as MENDED_AT_ONCE, Mend};
-pub use search::{SearchError, page_bytes, rows_in_page, search};
-pub use tally::announce_counters;
+pub use self::metrics::announce_counters;
 
 use crate::config::Dynamic;
 use crate::health::Clocks;
 use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::{Meta, MetaView};
-use mailbox::{Answer, Body, Mail, Mailbox, QueryNews, Respond};
+use crate::visibility::Repair;
+use mailbox::{Responder, Body, ShardMessage, Mailbox, QueryEvent, ReplyTo};
 
 /// Names a chain within its shard; clones share the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -195,7 +189,7 @@ pub struct Shard {
     pub group: Group,
     mailbox: Mailbox,
     memory: Arc<Budget>,
-    reoffer: Arc<reoffer::Reoffers>,
+    reoffer: Arc<reoffer::ReofferRequests>,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
     monitor: Arc<status::Monitor>,
@@ -209,8 +203,8 @@ impl Shard {
 
     /// Sends an input to a chain and waits for the reply.
     pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&entity, input_bytes(&input), Priority::of_input(&input))?;
-        let body = Body::Input { input: Box::new(input), respond: Respond::To(respond) };
+        let (respond, reply) = self.responder(&entity, input_bytes(&input), Priority::of_input(&input))?;
+        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
         self.send(entity, body, deadline)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -222,7 +216,7 @@ impl Shard {
         request: QueryWorkflowRequest,
         deadline: Instant,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&entity, weigh(&request), Priority::Waiter)?;
+        let (respond, reply) = self.responder(&entity, weigh(&request), Priority::Waiter)?;
         self.send(entity, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -234,7 +228,7 @@ impl Shard {
         query_id: u64,
         answer: RespondQueryTaskCompletedRequest,
     ) -> Result<Reply, CallError> {
-        let (respond, reply) = self.answer(&entity, weigh(&answer), Priority::Completion)?;
+        let (respond, reply) = self.responder(&entity, weigh(&answer), Priority::Completion)?;
         self.send(entity, Body::AnswerQuery { query_id, answer: Box::new(answer), respond }, None)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -242,15 +236,15 @@ impl Shard {
     /// Where a run's history ends, once it has grown beyond an event.
     pub async fn await_history(&self, head: AwaitHistory, deadline: Instant) -> Result<Reply, CallError> {
         let entity = head.entity.clone().unwrap_or_default();
-        let (respond, reply) = self.answer(&entity, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
+        let (respond, reply) = self.responder(&entity, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
         self.send(entity, Body::AwaitHistory { head, respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Makes rows behind listings right in one slot.
-    pub async fn mend(&self, slot: Slot, mend: Mend, deadline: Instant) -> Result<(), CallError> {
-        let (respond, reply) = self.answer(&EntityId::default(), 0, Priority::Completion)?;
-        let body = Body::Mend { slot, mend: Box::new(mend), respond };
+    pub async fn repair(&self, slot: Slot, repair: Repair, deadline: Instant) -> Result<(), CallError> {
+        let (respond, reply) = self.responder(&EntityId::default(), 0, Priority::Completion)?;
+        let body = Body::Repair { slot, repair: Box::new(repair), respond };
         self.send(EntityId::default(), body, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
     }
@@ -262,15 +256,15 @@ impl Shard {
 
     /// The way back for a message of `bytes`, which stay charged for as long as the actor keeps the message, even if its
     /// caller has gone.
-    fn answer(&self, entity: &EntityId, bytes: usize, priority: Priority) -> Result<(Answer, Answered), CallError> {
-        let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MAIL_BYTES + bytes, priority);
+    fn responder(&self, entity: &EntityId, bytes: usize, priority: Priority) -> Result<(Responder, ReplyReceiver), CallError> {
+        let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MESSAGE_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
-        Ok((Answer::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
+        Ok((Responder::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
     }
 
-    fn tell(&self, entity: EntityId, input: input::Kind) {
+    fn send_one_way(&self, entity: EntityId, input: input::Kind) {
         let input = Input { kind: Some(input), origin: None };
-        let body = Body::Input { input: Box::new(input), respond: Respond::Nobody };
+        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Discard };
         // What is lost here is repeated by its sender or times out.
         drop(self.send(entity, body, None));
     }
@@ -280,14 +274,14 @@ impl Shard {
             let leadership = *self.group.leadership().borrow();
             return Err(CallError::NotLeader { hint: leadership.leader.filter(|_| !leadership.is_local) });
         }
-        self.mailbox.push(Mail { entity, body, deadline }).map_err(|_| CallError::Busy)
+        self.mailbox.push(ShardMessage { entity, body, deadline }).map_err(|_| CallError::Busy)
     }
 }
 
-type Answered = oneshot::Receiver<Result<Reply, CallError>>;
+type ReplyReceiver = oneshot::Receiver<Result<Reply, CallError>>;
 
 /// A message's place in a mailbox or among the waiters, and its channel.
-const MAIL_BYTES: usize = 2 << 10;
+const MESSAGE_BYTES: usize = 2 << 10;
 
 /// Bytes that an input takes in memory while it is decided.
 fn input_bytes(input: &Input) -> usize {
@@ -369,7 +363,7 @@ impl LocalShards for Shards {
         let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
         let claim = Box::new(mailbox::Claim { queue, task, poll, backlog_count_hint, poller_delta, done });
         let input = Box::new(claim.input());
-        let body = Body::Input { input, respond: Respond::Claim(claim) };
+        let body = Body::Input { input, respond: ReplyTo::Claim(claim) };
         shard.send(entity, body, None).ok().map(|()| outcome)
     }
 
@@ -381,7 +375,7 @@ impl LocalShards for Shards {
         let Some((shard, task)) = self.get(result.group_id).zip(result.task) else { return };
         let entity = task.entity.unwrap_or_default();
         if task.query_id != 0 {
-            drop(shard.send(entity, Body::OfQuery { query_id: task.query_id, news: QueryNews::StickyUnclaimed }, None));
+            drop(shard.send(entity, Body::QueryEvent { query_id: task.query_id, event: QueryEvent::StickyUnclaimed }, None));
             return;
         }
         let unavailable = StickyUnavailable {
@@ -389,7 +383,7 @@ impl LocalShards for Shards {
             scheduled_event_id: task.scheduled_event_id,
             attempt: task.attempt,
         };
-        shard.tell(entity, input::Kind::StickyUnavailable(unavailable));
+        shard.send_one_way(entity, input::Kind::StickyUnavailable(unavailable));
     }
 
     /// Nobody has the task that was started.
@@ -398,9 +392,9 @@ impl LocalShards for Shards {
         let Some(shard) = self.of_entity(&entity) else { return };
         if query_id != 0 {
             // A shard that is too busy lets the query time out.
-            drop(shard.send(entity, Body::OfQuery { query_id, news: QueryNews::Undelivered }, None));
+            drop(shard.send(entity, Body::QueryEvent { query_id, event: QueryEvent::Undelivered }, None));
         } else if let Some(Input { kind: Some(kind), .. }) = undo {
-            shard.tell(entity, kind);
+            shard.send_one_way(entity, kind);
         }
     }
 }

@@ -23,18 +23,18 @@ use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
-use super::mailbox::{Mail, Mailbox};
+use super::mailbox::{ShardMessage, Mailbox};
 use super::{EntityKey, ShardContext};
 
 /// How long one attempt may take.
-const ATTEMPT: Duration = Duration::from_secs(10);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// After this it has to be asked again whether the sender leads.
-const SURE: Duration = Duration::from_secs(1);
+const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Before a quorum that did not answer is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a receipt is kept once its row is gone: until no copy is valid any more, by any leader's clock.
-const KEPT: Duration = Duration::from_secs(12);
+const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
 /// Attempts to have a receipt forgotten.
 const FORGET_ATTEMPTS: u32 = 10;
 
@@ -79,14 +79,14 @@ impl Outbox {
 
     /// An answer came. Is its row still there, then the step failed, or the run has ended over it, as one does that hits
     /// a limit: sent again, the row is answered once more, or to the closed run.
-    pub fn again(&mut self, sender: &EntityKey, sequence: u64) {
+    pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
         }
     }
 
     /// The sender is in service again. Answers that came meanwhile were refused: they are asked for once more.
-    pub fn all_again(&mut self, sender: &EntityKey) {
+    pub fn resend_all(&mut self, sender: &EntityKey) {
         self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
@@ -121,7 +121,7 @@ impl Sender {
     /// Until when a copy that leaves now is valid; `None` when the epoch is over: the next one sends the row.
     async fn valid_until(&mut self) -> Option<UnixNanos> {
         let mut now = self.ctx.clocks.wall();
-        while now.saturating_sub(self.led_at) > nanos(SURE) {
+        while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
             match self.group.confirm(&self.epoch).await {
                 // However long that took, most of the copy's time is left.
                 Ok(()) => {
@@ -129,13 +129,13 @@ impl Sender {
                     break;
                 }
                 // The epoch may outlast this, and nobody else sends the row in it.
-                Err(ReadError::NoQuorum) => tokio::time::sleep(ASK_AGAIN).await,
+                Err(ReadError::NoQuorum) => tokio::time::sleep(QUORUM_RETRY_DELAY).await,
                 Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
             }
             now = self.ctx.clocks.wall();
         }
         // Should all clocks have been set back meanwhile, a copy is not valid for longer.
-        Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT)))
+        Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT_TIMEOUT)))
     }
 }
 
@@ -149,42 +149,42 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
     input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
     let Some(reply) = attempt(&mut from, &target, input).await else { return };
     let answer = Answer { sequence, run_id: send.run_id, reply: Some(reply.into()) };
-    let mut mail = Mail::unanswered(sender, input::Kind::Answer(answer));
-    while let Err(back) = from.mailbox.push(mail) {
-        mail = *back;
-        tokio::time::sleep(PAUSE_MAX).await;
+    let mut message = ShardMessage::one_way(sender, input::Kind::Answer(answer));
+    while let Err(back) = from.mailbox.push(message) {
+        message = *back;
+        tokio::time::sleep(BACKOFF_MAX).await;
     }
 }
 
 /// Tells a receiver that a row is gone.
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     let Some(cluster) = ctx.cluster.get() else { return };
-    tokio::time::sleep(KEPT).await;
+    tokio::time::sleep(RECEIPT_RETENTION).await;
     for _ in 0..FORGET_ATTEMPTS {
         let forget = Forget { sender: Some(sender.clone()), sequence };
         let input = Input { kind: Some(input::Kind::Forget(forget)), origin: None };
-        if cluster.deliver(&target, input, Instant::now() + ATTEMPT).await.is_ok() {
+        if cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
             return;
         }
-        tokio::time::sleep(PAUSE_MAX).await;
+        tokio::time::sleep(BACKOFF_MAX).await;
     }
 }
 
 async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
-    let mut pause = Duration::from_millis(50);
+    let mut backoff = Duration::from_millis(50);
     loop {
         let valid_until = from.valid_until().await?;
         if let Some(origin) = &mut input.origin {
             origin.valid_until = valid_until;
         }
         if let Some(cluster) = from.ctx.cluster.get()
-            && let Ok(reply) = cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT).await
+            && let Ok(reply) = cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT_TIMEOUT).await
             && !bristlecone_machine::is_for_later(&reply)
         {
             return Some(reply);
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -204,10 +204,10 @@ mod tests {
             outbox.added(&sender, sequence, Send { target: Some(target.clone()), ..Send::default() });
         }
         assert_eq!(sequences(&mut outbox), [1], "one after the other");
-        outbox.again(&sender, 1);
+        outbox.resend(&sender, 1);
         assert_eq!(sequences(&mut outbox), [1]);
         assert_eq!(outbox.removed(&sender, 1), Some(target));
-        outbox.again(&sender, 1);
+        outbox.resend(&sender, 1);
         assert_eq!(sequences(&mut outbox), [2], "the row of the first is gone");
     }
 }

@@ -18,11 +18,11 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 
-use super::actor::{Actor, Event, Over, explicit_run, is_wake, refuse};
-use super::commit::Release;
-use super::erase::{Erasure, Target};
-use super::live::Live;
-use super::mailbox::{Body, Mail, Respond};
+use super::actor::{Actor, Event, EpochEndReason, explicit_run, is_wake, reject};
+use super::commit::PostCommit;
+use super::erase::{ErasurePlan, Target};
+use super::cache::CachedEntity;
+use super::mailbox::{Body, ShardMessage, ReplyTo};
 use super::{CallError, EntityKey};
 
 /// Bytes that are kept of a reason.
@@ -40,7 +40,7 @@ pub struct Faults {
     /// The index of quarantined entities has its row.
     is_indexed: bool,
     /// The plan for the deletion that is next in line; void once the entity changes.
-    pub erasure: Option<Box<Erasure>>,
+    pub erasure: Option<Box<ErasurePlan>>,
 }
 
 /// A shard's quarantined entities.
@@ -82,7 +82,7 @@ impl Faults {
     }
 }
 
-impl Live {
+impl CachedEntity {
     /// Why the entity is quarantined, if it is.
     pub fn quarantine_reason(&self) -> Option<&str> {
         self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.entity))
@@ -92,77 +92,77 @@ impl Live {
 impl Actor {
     /// Deals with a message that the core must not see because its entity is quarantined or its run corrupt.
     /// Returns all others.
-    pub fn screen(&mut self, key: &EntityKey, mail: Mail) -> Option<Mail> {
-        let Some(live) = self.entities.loaded(key) else { return Some(mail) };
-        if let Some(reason) = live.quarantine_reason().map(str::to_string) {
+    pub fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
+        let Some(cached) = self.entities.loaded(key) else { return Some(message) };
+        if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
             // Found corrupt just now, or quarantined before there was an index.
-            if !live.faults.is_indexed {
+            if !cached.faults.is_indexed {
                 self.quarantine(key, &reason);
             }
-            return self.screen_quarantined(key, mail, reason);
+            return self.screen_quarantined(key, message, reason);
         }
-        if let Body::Input { input, .. } = &mail.body
+        if let Body::Input { input, .. } = &message.body
             && let Some(Kind::Quarantine(request)) = &input.kind
         {
-            let error = live.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
-            refuse(mail, error.unwrap_or(CallError::Busy));
+            let error = cached.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
+            reject(message, error.unwrap_or(CallError::Busy));
             return None;
         }
-        if live.faults.corrupt_runs.is_empty() {
-            return Some(mail);
+        if cached.faults.corrupt_runs.is_empty() {
+            return Some(message);
         }
-        let Some(reason) = explicit_run(&mail.body).and_then(|run_id| live.faults.corrupt_runs.get(&run_id).cloned())
+        let Some(reason) = explicit_run(&message.body).and_then(|run_id| cached.faults.corrupt_runs.get(&run_id).cloned())
         else {
-            return Some(mail);
+            return Some(message);
         };
-        match &mail.body {
-            body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, mail),
+        match &message.body {
+            body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
             // To the shard and to other entities, a closed run that cannot be read is the same as one that is gone.
             Body::Input { input, respond }
                 if input.origin.as_ref().is_some_and(|origin| origin.batch_job == 0)
-                    || !matches!(respond, Respond::To(_)) =>
+                    || !matches!(respond, ReplyTo::Caller(_)) =>
             {
-                return Some(mail);
+                return Some(message);
             }
-            _ => refuse(mail, CallError::Quarantined(reason)),
+            _ => reject(message, CallError::Quarantined(reason)),
         }
         None
     }
 
-    fn screen_quarantined(&mut self, key: &EntityKey, mail: Mail, reason: String) -> Option<Mail> {
-        let live = self.entities.loaded(key)?;
-        let is_corrupt = live.faults.corrupt.is_some();
-        if let Some(target) = Target::of_deletion(&mail.body) {
+    fn screen_quarantined(&mut self, key: &EntityKey, message: ShardMessage, reason: String) -> Option<ShardMessage> {
+        let cached = self.entities.loaded(key)?;
+        let is_corrupt = cached.faults.corrupt.is_some();
+        if let Some(target) = Target::of_deletion(&message.body) {
             // The core is tried first, because it notifies parents and children.
             let core_finds_it =
-                live.entity.current().is_some() || live.entity.schedule.is_some() || target.names_a_run();
+                cached.entity.current().is_some() || cached.entity.schedule.is_some() || target.names_a_run();
             let names_corrupt_run =
-                explicit_run(&mail.body).is_some_and(|run| live.faults.corrupt_runs.contains_key(&run));
-            if core_finds_it && !is_corrupt && !names_corrupt_run && live.faults.erasure.is_none() {
-                return Some(mail);
+                explicit_run(&message.body).is_some_and(|run| cached.faults.corrupt_runs.contains_key(&run));
+            if core_finds_it && !is_corrupt && !names_corrupt_run && cached.faults.erasure.is_none() {
+                return Some(message);
             }
-            self.erase(key, mail);
+            self.erase(key, message);
             return None;
         }
-        match mail.body {
-            Body::Input { respond: Respond::Claim(claim), .. } if claim.task.query_id == 0 => {
+        match message.body {
+            Body::Input { respond: ReplyTo::Claim(claim), .. } if claim.task.query_id == 0 => {
                 self.remove_tasks(key, vec![claim.task_key()]);
-                self.pending.release(Release::Claim { claim, outcome: Outcome::Stale, delivery: None });
+                self.pending.defer(PostCommit::Claim { claim, outcome: Outcome::Stale, delivery: None });
             }
-            Body::Input { input, respond: Respond::To(respond) }
+            Body::Input { input, respond: ReplyTo::Caller(respond) }
                 if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) =>
             {
                 let message = format!("the workflow cannot be released, only deleted: {reason}");
                 self.pending.reply(respond, reply::rejected(reply::failed_precondition(message)));
             }
-            Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(mail),
-            Body::Input { respond: Respond::Claim(_), .. }
+            Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(message),
+            Body::Input { respond: ReplyTo::Claim(_), .. }
             | Body::AnswerQuery { .. }
-            | Body::OfQuery { .. }
-            | Body::Mend { .. } => return Some(mail),
+            | Body::QueryEvent { .. }
+            | Body::Repair { .. } => return Some(message),
             _ => {
-                self.waking = self.waking.saturating_sub(usize::from(is_wake(&mail.body)));
-                refuse(mail, CallError::Quarantined(reason));
+                self.waking = self.waking.saturating_sub(usize::from(is_wake(&message.body)));
+                reject(message, CallError::Quarantined(reason));
             }
         }
         None
@@ -173,7 +173,7 @@ impl Actor {
         let reason = reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
         let error = CallError::Quarantined(reason.to_string());
         let limits = self.batch_limits();
-        let Some(live) = self.entities.loaded(key).filter(|live| !live.faults.is_indexed) else { return error };
+        let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed) else { return error };
         tracing::error!(
             namespace_id = key.namespace_id(),
             workflow = key.workflow_id(),
@@ -185,8 +185,8 @@ impl Actor {
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         batch.put(&index_key(slot, key.namespace_id(), key.workflow_id()), reason.as_bytes());
         // An own row that cannot be decoded is left as it is: it quarantines the entity at every load.
-        if live.entity.record.is_some() || live.faults.corrupt.is_none() {
-            let record = live.entity.record.get_or_insert_default();
+        if cached.entity.record.is_some() || cached.faults.corrupt.is_none() {
+            let record = cached.entity.record.get_or_insert_default();
             reason.clone_into(&mut record.quarantined);
             batch.put_row(slot, &Key::entity(key.namespace_id(), key.workflow_id(), keys::EntityRow::Record), record);
         }
@@ -194,28 +194,28 @@ impl Actor {
             tracing::error!(%error, "the quarantine cannot be stored; it lasts while the workflow is in memory");
             batch.roll_back(savepoint);
         }
-        live.faults.is_indexed = true;
-        live.in_flight = true;
-        live.drop_unwritten_state(&error);
-        let tasks = machine::waiting_tasks(&live.entity).into_iter().map(|(task, _)| task).collect();
+        cached.faults.is_indexed = true;
+        cached.in_flight = true;
+        cached.drop_unwritten_state(&error);
+        let tasks = machine::waiting_tasks(&cached.entity).into_iter().map(|(task, _)| task).collect();
         self.remove_tasks(key, tasks);
         self.reweigh(key, 0, 0);
         self.deadlines.set_soft(key, None);
         self.pending.touched.push(key.clone());
-        self.pending.release(Release::CountQuarantined);
+        self.pending.defer(PostCommit::CountQuarantined);
         error
     }
 
     /// The batch releases or deletes a quarantined entity: its timers and messages go on.
     pub fn quarantine_ended(&mut self, key: &EntityKey) {
         let now = self.now();
-        let Some(live) = self.entities.loaded(key) else { return };
-        live.faults.is_indexed = false;
+        let Some(cached) = self.entities.loaded(key) else { return };
+        cached.faults.is_indexed = false;
         self.pending.rows.delete(&index_key(key.slot(), key.namespace_id(), key.workflow_id()));
-        self.pending.release(Release::CountQuarantined);
-        self.deadlines.again(key, now);
-        self.outbox.all_again(key);
-        for (sequence, send) in live.entity.sends.iter() {
+        self.pending.defer(PostCommit::CountQuarantined);
+        self.deadlines.retry_at(key, now);
+        self.outbox.resend_all(key);
+        for (sequence, send) in cached.entity.sends.iter() {
             self.outbox.added(key, *sequence, send.clone());
         }
     }
@@ -223,12 +223,12 @@ impl Actor {
     /// Removes task rows, which would otherwise fill their queue's offer window for good.
     fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
         let limits = self.batch_limits();
-        let Some(live) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else { return };
         let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
         // If they are too many for this batch, each is removed when it is claimed.
-        if limits.append(key.slot(), &live.entity, &rows, &mut self.pending.rows).is_ok() {
+        if limits.append(key.slot(), &cached.entity, &rows, &mut self.pending.rows).is_ok() {
             for task in &tasks {
-                self.backlog.row(key.namespace_id(), task, None);
+                self.backlog.on_row(key.namespace_id(), task, None);
             }
         }
     }
@@ -244,7 +244,7 @@ impl Actor {
         self.read_rows(move |store| Event::Quarantined(scan_index(store, slots)));
     }
 
-    pub fn quarantined_counted(&mut self, found: Result<Quarantined, Error>) -> Result<(), Over> {
+    pub fn quarantined_counted(&mut self, found: Result<Quarantined, Error>) -> Result<(), EpochEndReason> {
         if std::mem::take(&mut self.recount) == Recount::Outdated {
             self.count_quarantined();
         }
@@ -253,7 +253,7 @@ impl Actor {
     }
 }
 
-impl Live {
+impl CachedEntity {
     /// Fails waiting callers and forgets what is only in memory, as a change of leader would. Otherwise a quarantined
     /// entity could never be evicted.
     fn drop_unwritten_state(&mut self, error: &CallError) {

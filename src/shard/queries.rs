@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::Instant;
 
 use super::actor::Actor;
-use super::mailbox::{Answer, Mail};
+use super::mailbox::{Responder, ShardMessage};
 
 /// Queries of one shard that wait at one time.
 pub const QUERIES_MAX: usize = 10_000;
@@ -35,7 +35,7 @@ pub struct WaitingQuery {
     pub id: u64,
     pub run_id: String,
     pub request: Box<QueryWorkflowRequest>,
-    pub respond: Answer,
+    pub respond: Responder,
     pub deadline: Instant,
     /// A worker has it, with the workflow task.
     pub with_task: bool,
@@ -43,19 +43,19 @@ pub struct WaitingQuery {
 
 /// A reader that waits for a run's history to grow.
 #[derive(Debug)]
-pub struct Waiter {
+pub struct HistoryWaiter {
     pub head: AwaitHistory,
-    pub respond: Answer,
+    pub respond: Responder,
     pub deadline: Instant,
 }
 
 /// A query that is offered to workers by itself.
 #[derive(Debug)]
-pub struct Direct {
+pub struct DirectQueryTask {
     pub entity: EntityId,
     pub run_id: String,
     pub request: Box<QueryWorkflowRequest>,
-    pub respond: Answer,
+    pub respond: Responder,
     pub deadline: Instant,
     pub route: DirectQuery,
     pub on_sticky: bool,
@@ -63,7 +63,7 @@ pub struct Direct {
     sticky_until: Instant,
     pub taken: bool,
     /// When to ask the queue's broker whether any worker polls it; `None` after the last time.
-    ask_at: Option<Instant>,
+    check_pollers_at: Option<Instant>,
 }
 
 /// What is to be done about queries that wait.
@@ -78,7 +78,7 @@ pub struct Expired {
 /// The queries of a shard that workers get by themselves.
 #[derive(Debug)]
 pub struct Queries {
-    direct: HashMap<u64, Direct>,
+    direct: HashMap<u64, DirectQueryTask>,
     last_id: u64,
 }
 
@@ -107,7 +107,7 @@ impl Queries {
         let sticky_for = bristlecone_machine::context::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
-        let direct = Direct {
+        let direct = DirectQueryTask {
             entity,
             run_id,
             request,
@@ -117,17 +117,17 @@ impl Queries {
             on_sticky,
             sticky_until,
             taken: false,
-            ask_at: Some((deadline - NO_POLLER_MARGIN).min(now + NO_POLLER_WAIT)),
+            check_pollers_at: Some((deadline - NO_POLLER_MARGIN).min(now + NO_POLLER_WAIT)),
         };
         self.direct.insert(id, direct);
         id
     }
 
-    pub fn get_mut(&mut self, id: u64) -> Option<&mut Direct> {
+    pub fn get_mut(&mut self, id: u64) -> Option<&mut DirectQueryTask> {
         self.direct.get_mut(&id)
     }
 
-    pub fn remove(&mut self, id: u64) -> Option<Direct> {
+    pub fn remove(&mut self, id: u64) -> Option<DirectQueryTask> {
         self.direct.remove(&id)
     }
 
@@ -175,20 +175,20 @@ impl Queries {
 
     /// Fails what nobody answered in time, and names what is to be done about others.
     pub fn expire(&mut self, now: Instant) -> Expired {
-        let mut over = Vec::new();
+        let mut finished = Vec::new();
         let mut expired = Expired::default();
         for (id, query) in &mut self.direct {
             let untaken_until = query.deadline - NO_POLLER_MARGIN;
             if query.deadline <= now || query.respond.is_closed() {
-                over.push(*id);
-            } else if !query.taken && query.ask_at.is_some_and(|at| at <= now) {
-                query.ask_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
+                finished.push(*id);
+            } else if !query.taken && query.check_pollers_at.is_some_and(|at| at <= now) {
+                query.check_pollers_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
                 expired.untaken.push((*id, query.entity.clone(), query.normal_queue()));
             } else if query.on_sticky && query.sticky_until <= now {
                 expired.off_sticky.push(*id);
             }
         }
-        for id in over {
+        for id in finished {
             self.fail(id, timed_out());
         }
         expired.off_sticky.retain(|id| self.leave_sticky(*id));
@@ -208,12 +208,12 @@ impl Queries {
         }
     }
 
-    pub fn drain(&mut self) -> impl Iterator<Item = Direct> {
+    pub fn drain(&mut self) -> impl Iterator<Item = DirectQueryTask> {
         std::mem::take(&mut self.direct).into_values()
     }
 }
 
-impl Direct {
+impl DirectQueryTask {
     /// The queue on which it is offered now.
     fn queue(&self) -> QueueKey {
         let normal = self.normal_queue();
@@ -237,7 +237,7 @@ impl Actor {
         let entity = query.entity.clone();
         let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: query.run_id.clone() };
         let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
-        self.admit(Mail::unanswered(entity, input::Kind::ResetSticky(reset)));
+        self.admit(ShardMessage::one_way(entity, input::Kind::ResetSticky(reset)));
     }
 }
 
@@ -276,7 +276,7 @@ mod tests {
     fn a_query_with_a_long_deadline_looks_for_pollers_after_29_seconds() {
         let (now, mut queries) = (Instant::now(), Queries::new(0));
         let at = |seconds| now + Duration::from_secs(seconds);
-        let (respond, _caller) = Answer::for_test();
+        let (respond, _caller) = Responder::for_test();
         let query = WaitingQuery {
             id: 1,
             run_id: String::new(),

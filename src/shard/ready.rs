@@ -15,7 +15,7 @@ use std::ops::Bound;
 
 use tokio::time::Instant;
 
-use super::mailbox::Mail;
+use super::mailbox::ShardMessage;
 
 /// Work units at which a batch is closed: about 20 ms of CPU.
 pub const BATCH_WORK: usize = 20_000;
@@ -25,13 +25,13 @@ const MESSAGE_WORK: usize = 10;
 const BYTES_PER_WORK: usize = 64;
 
 #[derive(Debug, Default)]
-pub struct Ready {
+pub struct ReadyQueue {
     /// Messages of all namespaces that are not deferred, in order of arrival.
-    shared: VecDeque<Mail>,
+    shared: VecDeque<ShardMessage>,
     /// By namespace id; no queue is empty.
-    deferred: BTreeMap<String, VecDeque<Mail>>,
+    deferred: BTreeMap<String, VecDeque<ShardMessage>>,
     /// The deferred namespace that was served last.
-    turn: String,
+    last_served: String,
     /// Whether the next batch is for the deferred namespaces, if there are any.
     deferred_next: bool,
     batch: Batch,
@@ -50,9 +50,9 @@ struct Batch {
     taken: Option<(Instant, usize)>,
 }
 
-impl Ready {
-    pub fn push_back(&mut self, mail: Mail) {
-        self.deferred.get_mut(&mail.entity.namespace_id).unwrap_or(&mut self.shared).push_back(mail);
+impl ReadyQueue {
+    pub fn push_back(&mut self, message: ShardMessage) {
+        self.deferred.get_mut(&message.entity.namespace_id).unwrap_or(&mut self.shared).push_back(message);
     }
 
     /// Number of messages that a newly arrived one has to wait for. Those of deferred namespaces do not count.
@@ -82,7 +82,7 @@ impl Ready {
     }
 
     /// The next message for the batch, whose rows now take `bytes` and which is closed at `full` bytes; `None` ends it.
-    pub fn next(&mut self, bytes: usize, full: usize, now: Instant) -> Option<Mail> {
+    pub fn next(&mut self, bytes: usize, full: usize, now: Instant) -> Option<ShardMessage> {
         let written = bytes.saturating_sub(std::mem::replace(&mut self.batch.bytes, bytes));
         self.charge(written / BYTES_PER_WORK);
         if let Some((taken_at, work_before)) = self.batch.taken.take() {
@@ -93,15 +93,15 @@ impl Ready {
             self.defer_heaviest();
             return None;
         }
-        let mail = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
-        self.batch.namespace.clone_from(&mail.entity.namespace_id);
+        let message = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
+        self.batch.namespace.clone_from(&message.entity.namespace_id);
         self.batch.taken = Some((now, self.batch.work));
         self.charge(MESSAGE_WORK);
-        Some(mail)
+        Some(message)
     }
 
     /// Charges work to the message that was taken last. Its time and the bytes of its rows are charged by
-    /// [`Ready::next`].
+    /// [`ReadyQueue::next`].
     pub fn charge(&mut self, work: usize) {
         let batch = &mut self.batch;
         batch.work += work;
@@ -112,21 +112,21 @@ impl Ready {
         }
     }
 
-    fn pop_deferred(&mut self) -> Option<Mail> {
-        let later = self.deferred.range::<str, _>((Bound::Excluded(self.turn.as_str()), Bound::Unbounded));
+    fn pop_deferred(&mut self) -> Option<ShardMessage> {
+        let later = self.deferred.range::<str, _>((Bound::Excluded(self.last_served.as_str()), Bound::Unbounded));
         let namespace = later.chain(&self.deferred).next()?.0;
-        self.turn.clone_from(namespace);
-        let queue = self.deferred.get_mut(&self.turn)?;
-        let mail = queue.pop_front();
+        self.last_served.clone_from(namespace);
+        let queue = self.deferred.get_mut(&self.last_served)?;
+        let message = queue.pop_front();
         if queue.is_empty() {
-            self.deferred.remove(&self.turn);
+            self.deferred.remove(&self.last_served);
         }
-        mail
+        message
     }
 
     fn defer_heaviest(&mut self) {
         let Some((namespace, _)) = self.batch.by_namespace.iter().max_by_key(|(_, work)| **work) else { return };
-        let is_heavy = |mail: &Mail| mail.entity.namespace_id == *namespace;
+        let is_heavy = |message: &ShardMessage| message.entity.namespace_id == *namespace;
         if self.batch.of_deferred || !self.shared.iter().any(is_heavy) {
             return;
         }
@@ -139,17 +139,17 @@ impl Ready {
     }
 }
 
-impl Extend<Mail> for Ready {
-    fn extend<I: IntoIterator<Item = Mail>>(&mut self, mails: I) {
-        for mail in mails {
-            self.push_back(mail);
+impl Extend<ShardMessage> for ReadyQueue {
+    fn extend<I: IntoIterator<Item = ShardMessage>>(&mut self, messages: I) {
+        for message in messages {
+            self.push_back(message);
         }
     }
 }
 
-impl IntoIterator for Ready {
-    type Item = Mail;
-    type IntoIter = std::collections::vec_deque::IntoIter<Mail>;
+impl IntoIterator for ReadyQueue {
+    type Item = ShardMessage;
+    type IntoIter = std::collections::vec_deque::IntoIter<ShardMessage>;
 
     fn into_iter(mut self) -> Self::IntoIter {
         self.shared.extend(self.deferred.into_values().flatten());
@@ -162,17 +162,17 @@ mod tests {
     use super::*;
     use bristlecone_proto::entity::{EntityId, Wake, input};
 
-    fn mail(namespace: &str, number: usize) -> Mail {
+    fn message(namespace: &str, number: usize) -> ShardMessage {
         let entity =
             EntityId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..EntityId::default() };
-        Mail::unanswered(entity, input::Kind::Wake(Wake {}))
+        ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
     /// Runs one batch in which each step of the namespaces `x` and `y` uses the whole budget.
-    fn batch(ready: &mut Ready) -> Vec<String> {
+    fn batch(ready: &mut ReadyQueue) -> Vec<String> {
         ready.begin_batch();
         let (mut decided, now) = (Vec::new(), Instant::now());
-        while let Some(Mail { entity, .. }) = ready.next(0, 1_000, now) {
+        while let Some(ShardMessage { entity, .. }) = ready.next(0, 1_000, now) {
             ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) { BATCH_WORK } else { 1 });
             decided.push(entity.namespace_id + &entity.workflow_id);
         }
@@ -181,13 +181,13 @@ mod tests {
 
     #[test]
     fn cheap_requests_wait_for_one_expensive_batch_and_expensive_ones_advance_in_order() {
-        let mut ready = Ready::default();
-        ready.extend((0..1_000).map(|number| mail("x", number)).chain([mail("a", 0), mail("b", 0)]));
+        let mut ready = ReadyQueue::default();
+        ready.extend((0..1_000).map(|number| message("x", number)).chain([message("a", 0), message("b", 0)]));
         assert_eq!(batch(&mut ready), ["x0"]);
         assert_eq!((ready.deferred(), ready.len(), ready.deferred_len()), (vec!["x"], 2, 999));
         assert_eq!(batch(&mut ready), ["a0", "b0"]);
         for number in 1..10 {
-            ready.extend([mail("a", number), mail("x", 1_000 + number)]);
+            ready.extend([message("a", number), message("x", 1_000 + number)]);
             assert_eq!(batch(&mut ready), [format!("x{number}")]);
             assert_eq!(batch(&mut ready), [format!("a{number}")]);
         }
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn deferred_namespaces_take_turns() {
-        let mut ready = Ready::default();
-        ready.extend(["x", "y"].into_iter().flat_map(|namespace| (0..3).map(move |number| mail(namespace, number))));
+        let mut ready = ReadyQueue::default();
+        ready.extend(["x", "y"].into_iter().flat_map(|namespace| (0..3).map(move |number| message(namespace, number))));
         let decided: Vec<String> = (0..6).flat_map(|_| batch(&mut ready)).collect();
         assert_eq!(decided, ["x0", "y0", "x1", "y1", "x2", "y2"]);
         assert!(ready.is_empty());
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_by_messages_and_by_bytes() {
-        let mut ready = Ready::default();
-        ready.extend((0..10_000).map(|number| mail("a", number)));
+        let mut ready = ReadyQueue::default();
+        ready.extend((0..10_000).map(|number| message("a", number)));
         assert_eq!(batch(&mut ready).len(), BATCH_WORK.div_ceil(MESSAGE_WORK + 1));
         ready.begin_batch();
         let now = Instant::now();
@@ -215,8 +215,8 @@ mod tests {
 
     #[test]
     fn work_that_is_not_counted_closes_the_batch_by_its_time() {
-        let mut ready = Ready::default();
-        ready.extend((0..1_000).map(|number| mail("slow", number)).chain([mail("a", 0)]));
+        let mut ready = ReadyQueue::default();
+        ready.extend((0..1_000).map(|number| message("slow", number)).chain([message("a", 0)]));
         ready.begin_batch();
         let begun = Instant::now();
         let times = (0..).map(|step| begun + std::time::Duration::from_millis(5 * step));

@@ -10,30 +10,30 @@ use tokio::sync::Notify;
 const QUEUES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
-pub struct Reoffers {
-    wanted: Mutex<Wanted>,
+pub struct ReofferRequests {
+    requested: Mutex<Requested>,
     notify: Notify,
 }
 
-/// What was requested since the last [`Reoffers::take`].
+/// What was requested since the last [`ReofferRequests::take`].
 #[derive(Debug, Default)]
-pub struct Wanted {
+pub struct Requested {
     pub all: bool,
     pub queues: HashSet<QueueKey>,
 }
 
-impl Reoffers {
+impl ReofferRequests {
     pub fn request_all(&self) {
-        self.wanted.lock().all = true;
+        self.requested.lock().all = true;
         self.notify.notify_one();
     }
 
     pub fn request(&self, queue: &QueueKey) {
-        let mut wanted = self.wanted.lock();
-        if wanted.queues.len() < QUEUES_MAX {
-            wanted.queues.insert(queue.clone());
+        let mut requested = self.requested.lock();
+        if requested.queues.len() < QUEUES_MAX {
+            requested.queues.insert(queue.clone());
         } else {
-            wanted.all = true;
+            requested.all = true;
         }
         self.notify.notify_one();
     }
@@ -43,7 +43,7 @@ impl Reoffers {
         self.notify.notified().await;
     }
 
-    pub fn take(&self) -> Wanted {
-        std::mem::take(&mut *self.wanted.lock())
+    pub fn take(&self) -> Requested {
+        std::mem::take(&mut *self.requested.lock())
     }
 }

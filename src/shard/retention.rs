@@ -15,16 +15,16 @@ use bristlecone_storage::state::keys::{self, Attribute, IndexValue, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use bytes::Bytes;
 
-use super::load;
+use crate::loader;
 
 /// How often a shard sweeps.
-pub const EVERY: Duration = Duration::from_secs(60);
+pub const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Where there are many namespaces a sweep takes long: it rests for so many times as long as it took.
-pub const REST: u32 = 100;
+pub const PAUSE_FACTOR: u32 = 100;
 /// But no longer than this: a disk that hung once says nothing of the next sweep.
-pub const REST_MAX: Duration = Duration::from_secs(3_600);
+pub const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 /// How soon it sweeps again when there was more than it takes at once.
-pub const AGAIN: Duration = Duration::from_secs(1);
+pub const CONTINUE_DELAY: Duration = Duration::from_secs(1);
 /// Runs that one sweep finds.
 pub const RUNS_MAX: usize = 1_000;
 
@@ -61,24 +61,24 @@ pub fn sweep(
 ) -> Result<Swept, Error> {
     let mut swept = Swept::default();
     let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return Ok(swept) };
-    let mut listings = rows.cursor(&keys::slot_range(*first, last + 1))?;
-    let mut room = RUNS_MAX;
+    let mut cursor = rows.cursor(&keys::slot_range(*first, last + 1))?;
+    let mut remaining = RUNS_MAX;
     for &slot in slots {
         for (namespace_id, retention) in retentions.iter().filter(|(_, retention)| **retention > 0) {
             if after.is_some_and(|after| (slot, namespace_id) < (after.slot, &after.namespace_id)) {
                 continue;
             }
-            let mut listing = keys::index_of(slot, namespace_id, &Attribute::All, &IndexValue::Absent);
-            if let Some(after) = after.filter(|after| listing.contains(&after.key)) {
-                listing.end = after.key.clone();
+            let mut range = keys::index_of(slot, namespace_id, &Attribute::All, &IndexValue::Absent);
+            if let Some(after) = after.filter(|after| range.contains(&after.key)) {
+                range.end = after.key.clone();
             }
             let oldest_kept = now.saturating_sub(*retention);
             let mut runs = Vec::new();
-            listings.scan(&listing, Direction::Reverse, &mut |key, _| match Key::parse(key) {
+            cursor.scan(&range, Direction::Reverse, &mut |key, _| match Key::parse(key) {
                 Ok((_, Key::Index { close, run, .. })) if close != keys::OPEN && close.0 < oldest_kept => {
                     runs.push(run.to_string());
-                    room -= 1;
-                    if room > 0 {
+                    remaining -= 1;
+                    if remaining > 0 {
                         return ControlFlow::Continue(());
                     }
                     let key = Bytes::copy_from_slice(key);
@@ -88,11 +88,11 @@ pub fn sweep(
                 _ => ControlFlow::Break(()),
             })?;
             for run_id in runs {
-                let Some(workflow_id) = load::listed_workflow(rows, slot, namespace_id, &run_id)? else { continue };
+                let Some(workflow_id) = loader::indexed_workflow_id(rows, slot, namespace_id, &run_id)? else { continue };
                 let entity = EntityId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
                 swept.expired.push(Expired { entity, run_id });
             }
-            if room == 0 {
+            if remaining == 0 {
                 return Ok(swept);
             }
         }
@@ -129,7 +129,7 @@ mod tests {
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         let mut batch = BatchBuilder::default();
         for (run_id, record) in [run(1, Some(100)), run(2, Some(500)), run(3, None), run(4, Some(50))] {
-            super::super::visibility::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
+            crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
         store.write(&[batch.finish().expect("a batch")]).expect("it applies");
         let found = |retention, now| {
@@ -151,7 +151,7 @@ mod tests {
         for number in 0..RUNS {
             let (run_id, record) = run(number, Some(100));
             let slot = if number < RUNS_MAX + 200 { 6 } else { 8 };
-            super::super::visibility::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
+            crate::visibility::index::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
         store.write(&[batch.finish().expect("a batch")]).expect("it applies");
         let retentions = BTreeMap::from([(NAMESPACE.to_string(), 1)]);

@@ -11,26 +11,16 @@ use bristlecone_proto::node;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, Text};
-use bytes::Bytes;
 use prost::Message;
 use prost::encoding::message;
 
-use super::visibility;
+use crate::loader::WrittenHistory;
+use crate::visibility::index;
 
 /// A run with fewer events than this has its history removed event by event.
 const FEW_EVENTS: i64 = 64;
 /// The same of its other rows: it has one for each signal that it took.
 const FEW_ROWS: usize = 64;
-
-/// A batch of events as it is stored.
-#[derive(Debug)]
-pub struct WrittenHistory {
-    pub run_id: String,
-    pub first_event_id: i64,
-    /// One past the last event.
-    pub end_event_id: i64,
-    pub bytes: Bytes,
-}
 
 /// Appends what a row comes to; a batch of events is handed back for the chain's recent history.
 pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
@@ -122,7 +112,7 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             put_or_delete(slot, &Key::entity(&id.namespace_id, &id.workflow_id, row), receipt.as_deref(), batch);
         }
         Row::Visibility { run_id, before, now } => {
-            visibility::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
+            index::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
         }
         Row::ForgetCounts => batch.delete_range(&keys::run_counts(slot, &id.namespace_id)),
         Row::PurgeRun { run_id } => {

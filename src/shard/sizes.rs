@@ -14,14 +14,14 @@ use tokio::time::Instant;
 
 use crate::config::Thresholds;
 
-const QUIET: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When a shard warned last, by the key of the threshold.
 #[derive(Debug, Default)]
 pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
 
 impl SizeWarnings {
-    pub fn look(&mut self, entity: &Entity, step: &Step, most: &Thresholds) {
+    pub fn check(&mut self, entity: &Entity, step: &Step, thresholds: &Thresholds) {
         let Some(run) = step.next.as_ref().and_then(Entity::current) else { return };
         let before = entity.runs.get(&run.id);
         let mut grown = |key, threshold: i64, size: fn(&Run) -> i64| {
@@ -29,23 +29,23 @@ impl SizeWarnings {
                 self.warn(entity, key, size(run));
             }
         };
-        grown("limit.historySize.warn", most.history_bytes, |run| run.head.history_size);
-        grown("limit.historyCount.warn", most.history_events, |run| run.head.next_event_id - 1);
-        grown("limit.mutableStateSize.warn", most.state_bytes, |run| run.head.state_bytes);
+        grown("limit.historySize.warn", thresholds.history_bytes, |run| run.head.history_size);
+        grown("limit.historyCount.warn", thresholds.history_events, |run| run.head.next_event_id - 1);
+        grown("limit.mutableStateSize.warn", thresholds.state_bytes, |run| run.head.state_bytes);
         // Measuring a memo takes time in proportion to its entries.
         if before.is_none_or(|before| !Arc::ptr_eq(&before.fields, &run.fields)) {
-            grown("limit.memoSize.warn", most.memo_bytes, |run| largest(&run.fields.memo));
+            grown("limit.memoSize.warn", thresholds.memo_bytes, |run| largest(&run.fields.memo));
         }
         let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
         for row in &step.rows {
             let (key, threshold, size) = match row {
                 // An event stands for its payloads. Few steps write so much that it is worth measuring them.
-                Row::History { events, .. } if added > most.blob_bytes => {
-                    ("limit.blobSize.warn", most.blob_bytes, largest(events))
+                Row::History { events, .. } if added > thresholds.blob_bytes => {
+                    ("limit.blobSize.warn", thresholds.blob_bytes, largest(events))
                 }
                 Row::Activity { activity: Some(activity), .. } => {
                     let size = largest(&activity.last_failure);
-                    ("limit.mutableStateActivityFailureSize.warn", most.activity_failure_bytes, size)
+                    ("limit.mutableStateActivityFailureSize.warn", thresholds.activity_failure_bytes, size)
                 }
                 _ => continue,
             };
@@ -56,7 +56,7 @@ impl SizeWarnings {
     }
 
     fn warn(&mut self, entity: &Entity, threshold: &'static str, size: i64) {
-        if self.0.get(threshold).is_none_or(|last| last.elapsed() >= QUIET) {
+        if self.0.get(threshold).is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             self.0.insert(threshold, Instant::now());
             let (namespace, workflow) = (&entity.id.namespace, &entity.id.workflow_id);
             tracing::warn!(namespace, workflow, threshold, size, "a workflow grows large");

@@ -24,7 +24,7 @@ const STRIDE: i64 = 633;
 pub type Row = (EntityKey, u64, Send);
 
 #[derive(Debug, Default)]
-pub struct StartRate {
+pub struct StartRateLimiter {
     /// By namespace name.
     namespaces: BTreeMap<String, Waiting>,
     next: Option<UnixNanos>,
@@ -37,7 +37,7 @@ struct Waiting {
     used: UnixNanos,
 }
 
-impl StartRate {
+impl StartRateLimiter {
     /// Holds back the scheduled starts among `rows` whose namespace has a limit, and returns the rows to send now:
     /// all others, and held ones whose turn has come.
     ///
@@ -75,7 +75,7 @@ impl StartRate {
         rows
     }
 
-    /// When [`StartRate::admit`] has to be called again; `None` while nothing is held.
+    /// When [`StartRateLimiter::admit`] has to be called again; `None` while nothing is held.
     pub fn next(&self) -> Option<UnixNanos> {
         self.next
     }
@@ -117,7 +117,7 @@ mod tests {
     fn all_shards_together_keep_to_the_rate() {
         let mut sent = Vec::new();
         for slots in [0..341, 341..682, 682..1_024] {
-            let (mut limiter, mut now, mut rows) = (StartRate::default(), START, starts("limited", 1_000));
+            let (mut limiter, mut now, mut rows) = (StartRateLimiter::default(), START, starts("limited", 1_000));
             let mut sequences = Vec::new();
             while now <= START + 29 * SECOND {
                 let due = limiter.admit(std::mem::take(&mut rows), (&slots, now), |_| 10.0, |_| true);
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn only_limited_starts_wait_and_lifting_the_limit_releases_those_that_still_exist() {
-        let mut limiter = StartRate::default();
+        let mut limiter = StartRateLimiter::default();
         let other = (EntityKey::new("n", "w"), 0, Send::default());
         let rows = [starts("limited", 5), starts("free", 5), vec![other]].concat();
         let rate_of = |namespace: &str| if namespace == "limited" { 1e-3 } else { 0.0 };

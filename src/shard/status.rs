@@ -12,29 +12,29 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
-use super::actor::Over;
+use super::actor::EpochEndReason;
 use super::quarantine::Quarantined;
 use crate::metadata::MetaView;
 
 /// How long a leader may be without an actor: as long as calls wait for a leader.
 const NO_ACTOR_MAX: Duration = Duration::from_secs(2);
 /// How long one turn of the actor may take. A commit times out well before.
-const TURN_MAX: Duration = Duration::from_secs(5);
+const ITERATION_MAX: Duration = Duration::from_secs(5);
 /// So many failed epochs within [`FAILURE_WINDOW`] mean that commits keep failing.
 const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
 /// The marks that a shard's actor leaves.
 #[derive(Debug, Default)]
-pub struct Monitor(Mutex<Marks>);
+pub struct Monitor(Mutex<Progress>);
 
 #[derive(Debug, Default)]
-struct Marks {
+struct Progress {
     has_actor: bool,
     /// When this node was first seen to lead without an actor.
     no_actor_since: Option<Instant>,
     /// `None` while the actor waits for work.
-    turn_began: Option<Instant>,
+    iteration_began: Option<Instant>,
     /// When the last [`FAILURES_MAX`] epochs failed.
     failures: VecDeque<Instant>,
     quarantined: Quarantined,
@@ -64,31 +64,31 @@ impl Shard {
 
 impl Monitor {
     pub fn epoch_began(&self) {
-        let mut marks = self.0.lock();
-        (marks.has_actor, marks.no_actor_since) = (true, None);
+        let mut progress = self.0.lock();
+        (progress.has_actor, progress.no_actor_since) = (true, None);
     }
 
-    pub fn epoch_ended(&self, group_id: u64, reason: Over) {
-        let mut marks = self.0.lock();
-        (marks.has_actor, marks.turn_began) = (false, None);
+    pub fn epoch_ended(&self, group_id: u64, reason: EpochEndReason) {
+        let mut progress = self.0.lock();
+        (progress.has_actor, progress.iteration_began) = (false, None);
         match reason {
-            Over::NotLeader | Over::Handover => {}
-            Over::Unknown | Over::Storage => {
+            EpochEndReason::NotLeader | EpochEndReason::LeadershipTransfer => {}
+            EpochEndReason::Unknown | EpochEndReason::Storage => {
                 metrics::counter!("shard_epochs_failed", "group" => group_id.to_string()).increment(1);
-                marks.failures.push_back(Instant::now());
-                if marks.failures.len() > FAILURES_MAX {
-                    marks.failures.pop_front();
+                progress.failures.push_back(Instant::now());
+                if progress.failures.len() > FAILURES_MAX {
+                    progress.failures.pop_front();
                 }
             }
         }
     }
 
-    pub fn turn_began(&self) {
-        self.0.lock().turn_began = Some(Instant::now());
+    pub fn iteration_began(&self) {
+        self.0.lock().iteration_began = Some(Instant::now());
     }
 
     pub fn idle(&self) {
-        self.0.lock().turn_began = None;
+        self.0.lock().iteration_began = None;
     }
 
     pub fn set_quarantined(&self, quarantined: Quarantined) {
@@ -96,19 +96,19 @@ impl Monitor {
     }
 
     fn problem(&self, leads: bool) -> Option<String> {
-        let mut marks = self.0.lock();
+        let mut progress = self.0.lock();
         if !leads {
-            marks.no_actor_since = None;
+            progress.no_actor_since = None;
             return None;
         }
-        if marks.failures.iter().filter(|at| at.elapsed() < FAILURE_WINDOW).count() >= FAILURES_MAX {
+        if progress.failures.iter().filter(|at| at.elapsed() < FAILURE_WINDOW).count() >= FAILURES_MAX {
             return Some(format!("at least {FAILURES_MAX} commits failed in the last {FAILURE_WINDOW:?}"));
         }
-        if marks.has_actor {
-            let stuck = marks.turn_began.map(|at| at.elapsed()).filter(|time| *time > TURN_MAX)?;
+        if progress.has_actor {
+            let stuck = progress.iteration_began.map(|at| at.elapsed()).filter(|time| *time > ITERATION_MAX)?;
             return Some(format!("its actor has made no progress for {} s", stuck.as_secs()));
         }
-        let waited = marks.no_actor_since.get_or_insert_with(Instant::now).elapsed();
+        let waited = progress.no_actor_since.get_or_insert_with(Instant::now).elapsed();
         (waited > NO_ACTOR_MAX).then(|| format!("its leader has had no actor for {} s", waited.as_secs()))
     }
 }
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(monitor.problem(true).as_deref(), Some("its leader has had no actor for 3 s"));
         assert_eq!(monitor.problem(false), None);
         monitor.epoch_began();
-        monitor.turn_began();
+        monitor.iteration_began();
         advance(Duration::from_secs(6)).await;
         assert_eq!(monitor.problem(true).as_deref(), Some("its actor has made no progress for 6 s"));
         monitor.idle();
@@ -138,7 +138,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn epochs_that_keep_failing_are_a_problem_until_that_stops() {
         let monitor = Monitor::default();
-        for reason in [Over::Unknown, Over::Handover, Over::NotLeader, Over::Storage, Over::Unknown] {
+        for reason in [EpochEndReason::Unknown, EpochEndReason::LeadershipTransfer, EpochEndReason::NotLeader, EpochEndReason::Storage, EpochEndReason::Unknown] {
             assert_eq!(monitor.problem(true), None);
             monitor.epoch_ended(2, reason);
             monitor.epoch_began();

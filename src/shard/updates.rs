@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::EntityKey;
 use super::actor::Actor;
-use super::commit::Release;
-use super::mailbox::{Answer, Body, Mail, Respond};
+use super::commit::PostCommit;
+use super::mailbox::{Responder, Body, ShardMessage, ReplyTo};
 
 /// Callers that wait for updates of one chain.
 const WAITING_MAX: usize = 10_000;
@@ -33,7 +33,7 @@ pub struct WaitingUpdate {
     start: Option<StartWorkflowExecutionResponse>,
     /// To be asked again, when another run follows.
     input: Input,
-    respond: Answer,
+    respond: Responder,
     until: Instant,
     deadline: Option<Instant>,
 }
@@ -62,7 +62,7 @@ impl UpdateWaits {
 }
 
 impl WaitingUpdate {
-    pub fn into_respond(self) -> Answer {
+    pub fn into_respond(self) -> Responder {
         self.respond
     }
 
@@ -75,23 +75,23 @@ impl WaitingUpdate {
         self.start.as_ref().is_some_and(|start| start.started)
     }
 
-    fn answered(self, status: UpdateStatus) -> Release {
+    fn answered(self, status: UpdateStatus) -> PostCommit {
         let kind = match self.start {
             Some(start) => {
                 ReplyKind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(status) })
             }
             None => ReplyKind::Update(status),
         };
-        Release::Reply { respond: self.respond, reply: Box::new(reply::of(kind)) }
+        PostCommit::Reply { respond: self.respond, reply: Box::new(reply::of(kind)) }
     }
 
-    fn failed(self, rejection: Rejection) -> Release {
+    fn failed(self, rejection: Rejection) -> PostCommit {
         let rejection = match &self.start {
             Some(start) if start.started => reply::multi_operation([None, Some(rejection)]),
             Some(_) => reply::multi_operation([Some(reply::operation_aborted()), Some(rejection)]),
             None => rejection,
         };
-        Release::Reply { respond: self.respond, reply: Box::new(reply::rejected(rejection)) }
+        PostCommit::Reply { respond: self.respond, reply: Box::new(reply::rejected(rejection)) }
     }
 }
 
@@ -103,9 +103,9 @@ impl Actor {
         key: &EntityKey,
         input: &Input,
         reply: &Reply,
-        respond: Answer,
+        respond: Responder,
         deadline: Option<Instant>,
-    ) -> Option<Answer> {
+    ) -> Option<Responder> {
         let (status, start) = match &reply.kind {
             Some(ReplyKind::Update(status)) => (status, None),
             Some(ReplyKind::UpdateWithStart(UpdateWithStartStatus { start, update: Some(status) })) => {
@@ -117,30 +117,30 @@ impl Actor {
         if status.stage() >= wanted {
             return Some(respond);
         }
-        let Some(live) = self.entities.loaded(key).filter(|live| live.updates.len() < WAITING_MAX) else {
+        let Some(cached) = self.entities.loaded(key).filter(|cached| cached.updates.len() < WAITING_MAX) else {
             return Some(respond);
         };
         // After so long the caller hears how far its update has come.
-        let wait_ms = self.ctx.dynamic.of(&live.entity.id.namespace).frontend.history_wait_ms;
+        let wait_ms = self.ctx.dynamic.of(&cached.entity.id.namespace).frontend.history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
         let (input, status) = (input.clone(), status.clone());
-        live.updates.push(WaitingUpdate { wanted, status, start, input, respond, until, deadline });
+        cached.updates.push(WaitingUpdate { wanted, status, start, input, respond, until, deadline });
         self.update_waits.ends.insert((until, key.clone()));
         None
     }
 
     /// Tells those who wait what became of their updates. The last word of each counts.
     pub fn settle_updates(&mut self, key: &EntityKey, entity: &EntityId, news: Vec<UpdateNews>) {
-        if self.entities.loaded(key).is_none_or(|live| live.updates.is_empty()) {
+        if self.entities.loaded(key).is_none_or(|cached| cached.updates.is_empty()) {
             return;
         }
         let last: BTreeMap<(String, String), UpdateNews> =
             news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
-        let Some(live) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else { return };
         let news_of =
             |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
-        let concerned: Vec<_> = live.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
+        let concerned: Vec<_> = cached.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
         for waiting in concerned {
             if let Some(news) = news_of(&waiting) {
                 self.settle_update(key, entity, waiting, &news.news);
@@ -154,45 +154,45 @@ impl Actor {
             News::Accepted => {
                 waiting.status.set_stage(Stage::Accepted);
                 if waiting.wanted > Stage::Accepted {
-                    if let Some(live) = self.entities.loaded(key) {
-                        live.updates.push(waiting);
+                    if let Some(cached) = self.entities.loaded(key) {
+                        cached.updates.push(waiting);
                     }
                     return;
                 }
                 let status = waiting.status.clone();
-                self.pending.release(waiting.answered(status));
+                self.pending.defer(waiting.answered(status));
             }
             News::Completed(outcome) => {
                 let stage = Stage::Completed.into();
                 let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
-                self.pending.release(waiting.answered(status));
+                self.pending.defer(waiting.answered(status));
             }
             // The workflow closed under an update that was to start it otherwise: now it may.
             News::Aborted(rejection) if asks_again && rejection.code == reply::code::NOT_FOUND => {
                 self.ask_again(entity, waiting);
             }
-            News::Aborted(rejection) => self.pending.release(waiting.failed(rejection.clone())),
+            News::Aborted(rejection) => self.pending.defer(waiting.failed(rejection.clone())),
             // Clients ask again by themselves, and find the run that follows.
             News::Continuing => {
                 let closing = "workflow operation can not be applied because workflow is closing";
-                self.pending.release(waiting.failed(reply::busy_workflow(closing)));
+                self.pending.defer(waiting.failed(reply::busy_workflow(closing)));
             }
         }
     }
 
     fn ask_again(&mut self, entity: &EntityId, waiting: WaitingUpdate) {
         let WaitingUpdate { input, respond, deadline, .. } = waiting;
-        let body = Body::Input { input: Box::new(input), respond: Respond::To(respond) };
-        self.ready.push_back(Mail { entity: entity.clone(), body, deadline });
+        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
+        self.ready.push_back(ShardMessage { entity: entity.clone(), body, deadline });
     }
 
     /// Answers those who have waited for long enough.
     pub fn expire_updates(&mut self, now: Instant) {
         for key in self.update_waits.take_due(now) {
-            let Some(live) = self.entities.loaded(&key) else { continue };
+            let Some(cached) = self.entities.loaded(&key) else { continue };
             let (over, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut live.updates).into_iter().partition(|waiting| waiting.until <= now);
-            live.updates = waiting;
+                std::mem::take(&mut cached.updates).into_iter().partition(|waiting| waiting.until <= now);
+            cached.updates = waiting;
             for waiting in over {
                 let release = if waiting.deadline.is_some_and(|deadline| deadline <= now) {
                     waiting.failed(reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded"))
@@ -200,7 +200,7 @@ impl Actor {
                     let status = waiting.status.clone();
                     waiting.answered(status)
                 };
-                self.pending.release(release);
+                self.pending.defer(release);
             }
         }
     }

@@ -86,7 +86,7 @@ impl Evicted {
 
 impl Backlog {
     /// A worker polls the queue: has its evicted tasks read back.
-    pub fn polled(&mut self, key: &QueueKey) {
+    pub fn on_poll(&mut self, key: &QueueKey) {
         if !self.evicted.may_contain(key) {
             return;
         }

@@ -12,7 +12,7 @@ use bristlecone_machine::context::UnixNanos;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 
-use super::Place;
+use super::TaskPosition;
 
 /// Tasks that wait in memory, shared among the flows; and the least share.
 pub(super) const WAITING_MAX: usize = 4_096;
@@ -35,7 +35,7 @@ pub(super) type FlowId = Option<Arc<str>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Level {
-    held: HashMap<Place, Held>,
+    held: HashMap<TaskPosition, Held>,
     /// None of them is empty.
     flows: BTreeMap<FlowId, Box<Flow>>,
     /// Rows that are not held. One that is written over meanwhile counts twice, until all are read.
@@ -44,7 +44,7 @@ pub(super) struct Level {
     added: u32,
     /// While rows are read: those that changed meanwhile, of which what is read may be out of date; with the task where
     /// it has to stand behind what is read.
-    meanwhile: Option<BTreeMap<Place, Option<Task>>>,
+    changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
     /// Memory is short: it holds and offers fewer tasks.
     is_narrow: bool,
 }
@@ -60,21 +60,21 @@ struct Held {
 
 #[derive(Debug, Default)]
 struct Flow {
-    offered: BTreeSet<Place>,
-    waiting: BTreeSet<Place>,
+    offered: BTreeSet<TaskPosition>,
+    waiting: BTreeSet<TaskPosition>,
     /// From where rows are being read, and from where they are still to be.
-    reading: Option<Place>,
-    unread: Option<Place>,
+    reading: Option<TaskPosition>,
+    unread: Option<TaskPosition>,
 }
 
 /// What is read for a flow.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct FlowRead {
     /// Its frontier, which the reader moves behind what it found; `None`: there are no more rows.
-    pub from: Option<Place>,
+    pub from: Option<TaskPosition>,
     /// How many rows; with 0 the flow is only named, so that no other takes its rows.
     pub rows: usize,
-    pub found: BTreeMap<Place, Task>,
+    pub found: BTreeMap<TaskPosition, Task>,
 }
 
 impl Level {
@@ -91,70 +91,70 @@ impl Level {
     }
 
     /// A row was written, or written over.
-    pub fn put(&mut self, place: Place, task: Task) {
-        self.outdate(&place);
-        if self.release(&place).is_some() {
-            self.hold(self.flow_of(&task), place, task);
+    pub fn put(&mut self, position: TaskPosition, task: Task) {
+        self.invalidate_read(&position);
+        if self.release(&position).is_some() {
+            self.hold(self.flow_of(&task), position, task);
         } else {
             self.added = self.added.saturating_add(1);
-            self.admit(place, task);
+            self.admit(position, task);
         }
     }
 
-    pub fn put_without_row(&mut self, place: Place, task: Task) {
-        self.release(&place);
+    pub fn put_without_row(&mut self, position: TaskPosition, task: Task) {
+        self.release(&position);
         self.added = self.added.saturating_add(1);
-        self.insert(place, Held { flow: self.flow_of(&task), task, has_row: false });
+        self.insert(position, Held { flow: self.flow_of(&task), task, has_row: false });
     }
 
-    pub fn remove(&mut self, place: &Place) {
-        self.outdate(place);
-        if self.release(place).is_none() {
+    pub fn remove(&mut self, position: &TaskPosition) {
+        self.invalidate_read(position);
+        if self.release(position).is_none() {
             self.unread = self.unread.saturating_sub(1);
         }
     }
 
     /// A worker has the task. It is held from `row` if it was not, so that no read offers it again. Whether it is held.
-    pub fn take(&mut self, place: &Place, row: Option<Task>) -> bool {
-        let held = self.release(place).or_else(|| row.map(|task| Held { task, flow: None, has_row: true }));
-        held.map(|held| self.held.insert(place.clone(), held)).is_some()
+    pub fn take(&mut self, position: &TaskPosition, row: Option<Task>) -> bool {
+        let held = self.release(position).or_else(|| row.map(|task| Held { task, flow: None, has_row: true }));
+        held.map(|held| self.held.insert(position.clone(), held)).is_some()
     }
 
     /// Drops a task that a worker has.
-    pub fn forget(&mut self, place: &Place) {
-        self.release(place);
+    pub fn forget(&mut self, position: &TaskPosition) {
+        self.release(position);
     }
 
-    pub fn give_back(&mut self, place: Place) {
-        if let Some(held) = self.release(&place) {
-            self.insert(place, Held { flow: self.flow_of(&held.task), ..held });
+    pub fn give_back(&mut self, position: TaskPosition) {
+        if let Some(held) = self.release(&position) {
+            self.insert(position, Held { flow: self.flow_of(&held.task), ..held });
         }
     }
 
     /// Has the row of a task read again, if this very task is on offer.
-    pub fn doubt(&mut self, place: Place, attempt: i32, stamp: i32) {
-        if let Some(held) = self.held.get(&place)
+    pub fn recheck(&mut self, position: TaskPosition, attempt: i32, stamp: i32) {
+        if let Some(held) = self.held.get(&position)
             && (held.task.attempt, held.task.stamp) == (attempt, stamp)
             && let Some(flow) = self.flows.get_mut(&held.flow)
-            && flow.offered.remove(&place)
+            && flow.offered.remove(&position)
         {
-            self.held.remove(&place);
+            self.held.remove(&position);
             self.unread += 1;
-            flow.leave_unread(place);
+            flow.leave_unread(position);
         }
     }
 
     /// Shows the tasks for which there is room on offer.
-    pub fn offer(&mut self, mut show: impl FnMut(&Place, &Task)) {
+    pub fn offer(&mut self, mut visit: impl FnMut(&TaskPosition, &Task)) {
         let shares = self.shares();
         for (id, flow) in &mut self.flows {
             while flow.offered.len() < shares.offered(id)
-                && let Some(place) = flow.waiting.pop_first()
+                && let Some(position) = flow.waiting.pop_first()
             {
-                if let Some(held) = self.held.get(&place) {
-                    show(&place, &held.task);
+                if let Some(held) = self.held.get(&position) {
+                    visit(&position, &held.task);
                 }
-                flow.offered.insert(place);
+                flow.offered.insert(position);
             }
         }
     }
@@ -171,49 +171,49 @@ impl Level {
         let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
         let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
         let oldest =
-            firsts.flatten().map(|place| place.scheduled).filter(|at| *at != UnixNanos::MIN).min().unwrap_or_default();
+            firsts.flatten().map(|position| position.scheduled).filter(|at| *at != UnixNanos::MIN).min().unwrap_or_default();
         LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
     }
 
     /// What is to be read, once a flow has used up half of its share. Others that have room go along: the reader passes
     /// their rows anyway.
-    pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, Wanted>> {
+    pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, FlowRead>> {
         let shares = self.shares();
-        let most = |id: &FlowId| shares.waiting(id);
-        let is_hungry = |id: &FlowId, flow: &Flow| flow.unread.is_some() && flow.waiting.len() <= most(id) / 2;
-        if self.meanwhile.is_some() || !self.flows.iter().any(|(id, flow)| is_hungry(id, flow)) {
+        let limit = |id: &FlowId| shares.waiting(id);
+        let needs_refill = |id: &FlowId, flow: &Flow| flow.unread.is_some() && flow.waiting.len() <= limit(id) / 2;
+        if self.changed_while_reading.is_some() || !self.flows.iter().any(|(id, flow)| needs_refill(id, flow)) {
             return None;
         }
-        self.meanwhile = Some(BTreeMap::new());
+        self.changed_while_reading = Some(BTreeMap::new());
         let unread = self.flows.iter_mut().filter(|(_, flow)| flow.unread.is_some());
         let wanted = unread.map(|(id, flow)| {
             flow.reading = flow.unread.take();
-            let rows = most(id).saturating_sub(flow.waiting.len());
-            (id.clone(), Wanted { from: flow.reading.clone(), rows, found: BTreeMap::new() })
+            let rows = limit(id).saturating_sub(flow.waiting.len());
+            (id.clone(), FlowRead { from: flow.reading.clone(), rows, found: BTreeMap::new() })
         });
         Some(wanted.collect())
     }
 
-    pub fn end_reading(&mut self, read: BTreeMap<FlowId, Wanted>) {
-        let meanwhile = self.meanwhile.take().unwrap_or_default();
-        for (id, Wanted { from, found, .. }) in read {
+    pub fn end_reading(&mut self, read: BTreeMap<FlowId, FlowRead>) {
+        let changed_while_reading = self.changed_while_reading.take().unwrap_or_default();
+        for (id, FlowRead { from, found, .. }) in read {
             let flow = self.flows.entry(id.clone()).or_default();
             flow.reading = None;
             if let Some(rest) = from {
                 flow.leave_unread(rest);
             }
-            for (place, task) in found {
-                if !meanwhile.contains_key(&place) && !self.held.contains_key(&place) {
+            for (position, task) in found {
+                if !changed_while_reading.contains_key(&position) && !self.held.contains_key(&position) {
                     self.unread = self.unread.saturating_sub(1);
-                    self.hold(id.clone(), place, task);
+                    self.hold(id.clone(), position, task);
                 }
             }
         }
         self.flows.retain(|_, flow| !flow.is_empty());
-        for (place, task) in meanwhile {
+        for (position, task) in changed_while_reading {
             if let Some(task) = task {
                 self.unread = self.unread.saturating_sub(1);
-                self.admit(place, task);
+                self.admit(position, task);
             }
         }
         if self.flows.values().all(|flow| flow.unread.is_none()) {
@@ -222,18 +222,18 @@ impl Level {
     }
 
     /// A row that is not held: it is, unless older ones of its flow are not, or there is no room.
-    pub fn admit(&mut self, place: Place, task: Task) {
+    pub fn admit(&mut self, position: TaskPosition, task: Task) {
         let id = self.flow_of(&task);
-        let most = self.shares().waiting(&id);
-        let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= place);
-        let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= most) else {
-            return self.hold(id, place, task);
+        let limit = self.shares().waiting(&id);
+        let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= position);
+        let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= limit) else {
+            return self.hold(id, position, task);
         };
         self.unread += 1;
-        match &mut self.meanwhile {
+        match &mut self.changed_while_reading {
             // Or a flow to which tasks keep coming would never be done with reading.
-            Some(meanwhile) if flow.reading.is_some() => drop(meanwhile.insert(place, Some(task))),
-            _ => flow.leave_unread(place),
+            Some(changed_while_reading) if flow.reading.is_some() => drop(changed_while_reading.insert(position, Some(task))),
+            _ => flow.leave_unread(position),
         }
     }
 
@@ -241,8 +241,8 @@ impl Level {
     pub fn keep_oldest(&mut self) {
         for flow in self.flows.values_mut() {
             let Some(frontier) = &flow.unread else { continue };
-            for place in flow.waiting.split_off(frontier) {
-                self.held.remove(&place);
+            for position in flow.waiting.split_off(frontier) {
+                self.held.remove(&position);
                 self.unread += 1;
             }
         }
@@ -254,13 +254,13 @@ impl Level {
         let shares = self.shares();
         for (id, flow) in &mut self.flows {
             let excess = flow.waiting.iter().skip(shares.waiting(id));
-            let excess: Vec<Place> =
+            let excess: Vec<TaskPosition> =
                 excess.filter(|at| self.held.get(at).is_some_and(|it| it.has_row)).cloned().collect();
-            for place in excess {
-                flow.waiting.remove(&place);
-                self.held.remove(&place);
+            for position in excess {
+                flow.waiting.remove(&position);
+                self.held.remove(&position);
                 self.unread += 1;
-                flow.leave_unread(place);
+                flow.leave_unread(position);
             }
         }
         self.held.shrink_to_fit();
@@ -279,7 +279,7 @@ impl Level {
     }
 
     pub fn is_reading(&self) -> bool {
-        self.meanwhile.is_some()
+        self.changed_while_reading.is_some()
     }
 
     /// Forgets all rows except those of tasks that workers have; [`Level::reload`] finds them again. Not while reading.
@@ -287,11 +287,11 @@ impl Level {
         self.unread = 0;
         for flow in self.flows.values_mut() {
             flow.unread = None;
-            for places in [&mut flow.offered, &mut flow.waiting] {
-                places.retain(|place| {
-                    let stays = self.held.get(place).is_some_and(|held| !held.has_row);
+            for positions in [&mut flow.offered, &mut flow.waiting] {
+                positions.retain(|position| {
+                    let stays = self.held.get(position).is_some_and(|held| !held.has_row);
                     if !stays {
-                        self.held.remove(place);
+                        self.held.remove(position);
                     }
                     stays
                 });
@@ -304,13 +304,13 @@ impl Level {
     /// Has all rows read that are not held, the oldest first whatever their fairness keys.
     pub fn reload(&mut self) {
         self.is_narrow = true;
-        self.flows.entry(None).or_default().leave_unread(Place::first());
+        self.flows.entry(None).or_default().leave_unread(TaskPosition::first());
     }
 
     /// Bytes in memory.
     pub fn bytes(&self) -> usize {
         let tasks: usize = self.held.values().map(|held| task_bytes(&held.task)).sum();
-        let table = self.held.capacity().next_power_of_two() * size_of::<(Place, Held)>();
+        let table = self.held.capacity().next_power_of_two() * size_of::<(TaskPosition, Held)>();
         LEVEL_BYTES + self.flows.len() * FLOW_BYTES + table + tasks
     }
 
@@ -326,19 +326,19 @@ impl Level {
         }
     }
 
-    fn hold(&mut self, flow: FlowId, place: Place, task: Task) {
-        self.insert(place, Held { task, flow, has_row: true });
+    fn hold(&mut self, flow: FlowId, position: TaskPosition, task: Task) {
+        self.insert(position, Held { task, flow, has_row: true });
     }
 
-    fn insert(&mut self, place: Place, held: Held) {
-        self.flows.entry(held.flow.clone()).or_default().waiting.insert(place.clone());
-        self.held.insert(place, held);
+    fn insert(&mut self, position: TaskPosition, held: Held) {
+        self.flows.entry(held.flow.clone()).or_default().waiting.insert(position.clone());
+        self.held.insert(position, held);
     }
 
-    fn release(&mut self, place: &Place) -> Option<Held> {
-        let held = self.held.remove(place)?;
+    fn release(&mut self, position: &TaskPosition) -> Option<Held> {
+        let held = self.held.remove(position)?;
         if let Some(flow) = self.flows.get_mut(&held.flow)
-            && (flow.offered.remove(place) || flow.waiting.remove(place))
+            && (flow.offered.remove(position) || flow.waiting.remove(position))
             && flow.is_empty()
         {
             self.flows.remove(&held.flow);
@@ -346,9 +346,9 @@ impl Level {
         Some(held)
     }
 
-    fn outdate(&mut self, place: &Place) {
-        if let Some(meanwhile) = &mut self.meanwhile {
-            meanwhile.insert(place.clone(), None);
+    fn invalidate_read(&mut self, position: &TaskPosition) {
+        if let Some(changed_while_reading) = &mut self.changed_while_reading {
+            changed_while_reading.insert(position.clone(), None);
         }
     }
 
@@ -363,12 +363,12 @@ impl Flow {
         self.offered.is_empty() && self.waiting.is_empty() && self.frontier().is_none()
     }
 
-    fn frontier(&self) -> Option<&Place> {
+    fn frontier(&self) -> Option<&TaskPosition> {
         self.reading.iter().chain(&self.unread).min()
     }
 
-    fn leave_unread(&mut self, place: Place) {
-        self.unread = self.unread.take().into_iter().chain([place]).min();
+    fn leave_unread(&mut self, position: TaskPosition) {
+        self.unread = self.unread.take().into_iter().chain([position]).min();
     }
 }
 
@@ -397,7 +397,7 @@ impl Shares {
 
 /// The most bytes that one more task adds, amortized: it may need a level, a flow and a table of its own.
 pub(super) fn added_bytes(task: &Task) -> usize {
-    LEVEL_BYTES + FLOW_BYTES + 4 * size_of::<(Place, Held)>() + task_bytes(task)
+    LEVEL_BYTES + FLOW_BYTES + 4 * size_of::<(TaskPosition, Held)>() + task_bytes(task)
 }
 
 fn task_bytes(task: &Task) -> usize {

@@ -13,17 +13,17 @@ use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use prost::Message;
 
-use super::level::{FlowId, Wanted, added_bytes};
-use super::{Backlog, Place};
+use super::level::{FlowId, FlowRead, added_bytes};
+use super::{Backlog, TaskPosition};
 use crate::memory::CacheShare;
-use crate::shard::load::report_undecodable;
+use crate::loader::report_undecodable;
 
 /// Rows of one priority of a queue that are wanted, and then those that were found.
 #[derive(Debug)]
 pub struct Refill {
     pub(super) queue: QueueKey,
     pub(super) priority: u8,
-    pub(super) flows: BTreeMap<FlowId, Wanted>,
+    pub(super) flows: BTreeMap<FlowId, FlowRead>,
 }
 
 impl Backlog {
@@ -37,8 +37,8 @@ impl Backlog {
                     && let Some(task) = decode(value)
                 {
                     let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
-                    let place = Place { scheduled, run_id: run.to_string().into(), event };
-                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, priority, place, task);
+                    let position = TaskPosition { scheduled, run_id: run.to_string().into(), event };
+                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, priority, position, task);
                 }
                 ControlFlow::Continue(())
             })?;
@@ -52,14 +52,14 @@ impl Backlog {
         Ok(backlog)
     }
 
-    fn recover(&mut self, key: QueueKey, priority: u8, place: Place, task: Task) {
+    fn recover(&mut self, key: QueueKey, priority: u8, position: TaskPosition, task: Task) {
         let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
             && self.evicted.priorities(&key).any(|evicted| evicted == priority);
         if is_evicted && key.name != bristlecone_machine::validate::OWN_QUEUE {
             return;
         }
         self.share.grow(added_bytes(&task));
-        self.level(key, priority).admit(place, task);
+        self.level(key, priority).admit(position, task);
         // It would otherwise name every queue, evicted or not.
         self.changed.clear();
         self.trim();
@@ -69,7 +69,7 @@ impl Backlog {
 impl Refill {
     /// Finds the oldest rows of each flow, over all slots. After an error the frontiers stand where they stood.
     pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
-        let Some(first) = self.hungry().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
+        let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
         // Not from the beginning: rows that went leave something behind until files are compacted.
         let from = (self.priority, first.scheduled);
         let kind = u8::try_from(self.queue.kind).unwrap_or_default();
@@ -87,7 +87,7 @@ impl Refill {
                         if priority == self.priority && scheduled <= until =>
                     {
                         if let Some(task) = decode(value) {
-                            self.meet(Place { scheduled, run_id: run.to_string().into(), event }, task);
+                            self.consider(TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
                         }
                         ControlFlow::Continue(())
                     }
@@ -97,31 +97,31 @@ impl Refill {
         }
         for wanted in self.flows.values_mut().filter(|wanted| wanted.rows > 0) {
             let next = if wanted.found.len() > wanted.rows { wanted.found.pop_last() } else { None };
-            wanted.from = next.map(|(place, _)| place);
+            wanted.from = next.map(|(position, _)| position);
         }
         Ok(())
     }
 
-    fn hungry(&self) -> impl Iterator<Item = &Wanted> {
+    fn active_reads(&self) -> impl Iterator<Item = &FlowRead> {
         self.flows.values().filter(|wanted| wanted.rows > 0)
     }
 
     /// Of what was scheduled later no flow wants anything: each has found enough that is older.
     fn until(&self) -> UnixNanos {
-        let of_flow = |wanted: &Wanted| match wanted.found.last_key_value() {
+        let of_flow = |wanted: &FlowRead| match wanted.found.last_key_value() {
             Some((last, _)) if wanted.found.len() > wanted.rows => last.scheduled,
             _ => UnixNanos::MAX,
         };
-        self.hungry().map(of_flow).max().unwrap_or(UnixNanos::MIN)
+        self.active_reads().map(of_flow).max().unwrap_or(UnixNanos::MIN)
     }
 
     /// A flow keeps one row more than it wants: its next frontier.
-    fn meet(&mut self, place: Place, task: Task) {
+    fn consider(&mut self, position: TaskPosition, task: Task) {
         for id in [Some(task.fairness_key.as_str().into()), None] {
-            let is_unread = |wanted: &&mut Wanted| wanted.from.as_ref().is_some_and(|from| *from <= place);
+            let is_unread = |wanted: &&mut FlowRead| wanted.from.as_ref().is_some_and(|from| *from <= position);
             let Some(wanted) = self.flows.get_mut(&id).filter(is_unread) else { continue };
             if wanted.rows > 0 {
-                wanted.found.insert(place, task);
+                wanted.found.insert(position, task);
             }
             if wanted.found.len() > wanted.rows + 1 {
                 wanted.found.pop_last();

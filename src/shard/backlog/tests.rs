@@ -23,7 +23,7 @@ struct Shard {
     store: RocksStore,
     backlog: Backlog,
     /// Read, and not yet handed in.
-    under_way: Vec<Refill>,
+    in_flight_refills: Vec<Refill>,
     reported: BTreeMap<u32, LevelBacklog>,
     bytes_max: usize,
 }
@@ -41,7 +41,7 @@ impl Shard {
     fn within(bytes_max: usize) -> Self {
         let backlog = Backlog { share: CacheShare::alone(bytes_max), ..Backlog::default() };
         let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
-        Self { store, backlog, under_way: Vec::new(), reported: BTreeMap::new(), bytes_max }
+        Self { store, backlog, in_flight_refills: Vec::new(), reported: BTreeMap::new(), bytes_max }
     }
 
     fn write(&mut self, priority: u8, number: i64, fairness_key: Option<&str>) {
@@ -51,7 +51,7 @@ impl Shard {
 
     fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
         let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
-        self.backlog.row(namespace, &key, task.clone());
+        self.backlog.on_row(namespace, &key, task.clone());
         let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
         rows::write((number % i64::from(SLOTS)) as Slot, &entity, &Row::Task { key, task }, &mut batch);
         self.store.write(&[batch.finish().unwrap()]).unwrap();
@@ -62,19 +62,19 @@ impl Shard {
     }
 
     fn fail_over(&mut self) {
-        self.under_way.clear();
+        self.in_flight_refills.clear();
         self.backlog =
             Backlog::read(&self.store, &Vec::from_iter(0..SLOTS), CacheShare::alone(self.bytes_max)).unwrap();
     }
 
     /// What is offered after one batch. Rows that are read now come with the next.
     fn step(&mut self) -> Vec<OfferedTask> {
-        for refill in self.under_way.drain(..) {
+        for refill in self.in_flight_refills.drain(..) {
             self.backlog.refilled(refill);
         }
-        let (offers, refills) = self.backlog.pursue(1);
-        self.under_way = refills;
-        for refill in &mut self.under_way {
+        let (offers, refills) = self.backlog.take_work(1);
+        self.in_flight_refills = refills;
+        for refill in &mut self.in_flight_refills {
             refill.read(&self.store, 0..SLOTS).unwrap();
         }
         if let Some(offer) = offers.last() {
@@ -86,7 +86,7 @@ impl Shard {
     /// What is offered until nothing more is read.
     fn offers(&mut self) -> Vec<OfferedTask> {
         let mut tasks = self.step();
-        while !self.under_way.is_empty() {
+        while !self.in_flight_refills.is_empty() {
             tasks.extend(self.step());
         }
         tasks
@@ -184,7 +184,7 @@ fn what_is_not_offered_is_counted_by_priority() {
 fn a_speculative_task_is_not_forgotten_in_a_long_queue() {
     let mut shard = Shard::new();
     shard.fill(3, 0..MANY, "");
-    shard.backlog.speculative("n", &key(3, MANY), Some(record::Task::default()));
+    shard.backlog.on_speculative("n", &key(3, MANY), Some(record::Task::default()));
     assert!(shard.drain().contains(&MANY));
 }
 
@@ -223,7 +223,7 @@ fn every_row_is_offered_and_nothing_else() {
             for number in shard.step().iter().map(|task| task.scheduled_event_id) {
                 assert!(rows.contains(&number), "{number} is offered and has no row");
                 match rng.random_range(0..50) {
-                    0 => shard.backlog.stale("n", &key(3, number), 0, 0),
+                    0 => shard.backlog.on_stale_claim("n", &key(3, number), 0, 0),
                     1..20 => {
                         rows.remove(&number);
                         shard.write(3, number, None);
@@ -246,19 +246,19 @@ async fn many_queues_are_offered_again_a_few_at_a_time_and_namespaces_take_turns
     for (namespace, queues) in [("busy", 1_000), ("quiet", 3)] {
         for number in 0..queues {
             let key = TaskKey { queue: number.to_string(), ..key(3, number) };
-            backlog.row(namespace, &key, Some(record::Task::default()));
+            backlog.on_row(namespace, &key, Some(record::Task::default()));
         }
     }
-    assert_eq!(backlog.pursue(1).0.len(), 1_003, "new tasks are offered at once");
+    assert_eq!(backlog.take_work(1).0.len(), 1_003, "new tasks are offered at once");
     backlog.reoffer();
-    let first = backlog.pursue(1).0;
+    let first = backlog.take_work(1).0;
     let quiet = first.iter().filter(|offer| offer.queue.as_ref().unwrap().namespace_id == "quiet");
     assert_eq!((first.len(), quiet.count()), (REOFFER_QUEUES, 3));
-    assert!(backlog.pursue(1).0.is_empty(), "the next ones wait");
+    assert!(backlog.take_work(1).0.is_empty(), "the next ones wait");
     let mut offered = vec![first.len()];
     while let Some(at) = backlog.next_reoffer() {
         tokio::time::sleep_until(at).await;
-        offered.push(backlog.pursue(1).0.len());
+        offered.push(backlog.take_work(1).0.len());
     }
     assert_eq!(offered, [256, 256, 256, 235]);
 }
@@ -290,7 +290,7 @@ async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled
         assert_eq!(shard.backlog.take_announcement(), ["n"]);
         for number in 1..600 {
             shard.backlog.reoffer_queue(&queue("n", &name(number)));
-            shard.backlog.polled(&queue("n", &name(number)));
+            shard.backlog.on_poll(&queue("n", &name(number)));
             assert_eq!(shard.numbers(), [number]);
         }
     }
@@ -317,7 +317,7 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
     for number in 0..1_500 {
         shard.write(1 + (number % 2) as u8, number, Some(&(number % 700).to_string()));
     }
-    shard.backlog.speculative("n", &key(3, 1_500), Some(record::Task::default()));
+    shard.backlog.on_speculative("n", &key(3, 1_500), Some(record::Task::default()));
     let mut claimed = BTreeSet::new();
     loop {
         let tasks = shard.offers();
@@ -327,7 +327,7 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
         for task in tasks {
             let (priority, number) = (task.priority as u8, task.scheduled_event_id);
             assert!(claimed.insert(number), "{number} is offered again after its start");
-            shard.backlog.polled(&queue("n", "q"));
+            shard.backlog.on_poll(&queue("n", "q"));
             if number % 10 == 0 {
                 shard.backlog.take("n", key(priority, number), || Some(record::Task::default()));
             } else {

@@ -22,14 +22,14 @@ pub(super) struct Near {
     pub bytes: usize,
     bytes_max: usize,
     /// The first row of each slot that was evicted, and the earliest time among those.
-    rest: BTreeMap<Slot, Row>,
-    rest_due: Option<UnixNanos>,
+    evicted: BTreeMap<Slot, Row>,
+    evicted_due: Option<UnixNanos>,
     pub evictions: u64,
 }
 
 impl Near {
     pub fn new(bytes_max: usize) -> Self {
-        Self { rows: BTreeSet::new(), bytes: 0, bytes_max, rest: BTreeMap::new(), rest_due: None, evictions: 0 }
+        Self { rows: BTreeSet::new(), bytes: 0, bytes_max, evicted: BTreeMap::new(), evicted_due: None, evictions: 0 }
     }
 
     pub fn rows(&self) -> &BTreeSet<Row> {
@@ -59,7 +59,7 @@ impl Near {
         {
             self.bytes -= row_bytes(&row);
             self.evictions += 1;
-            self.leave(row);
+            self.mark_evicted(row);
         }
     }
 
@@ -67,31 +67,31 @@ impl Near {
         for row in other.rows {
             self.insert(row);
         }
-        for row in other.rest.into_values() {
-            self.leave(row);
+        for row in other.evicted.into_values() {
+            self.mark_evicted(row);
         }
     }
 
-    pub fn has_rest_in(&self, slot: Slot) -> bool {
-        self.rest.contains_key(&slot)
+    pub fn has_evicted_in(&self, slot: Slot) -> bool {
+        self.evicted.contains_key(&slot)
     }
 
     /// Whether evicted rows have to be read: there is room for them, or they are due before all that are held.
-    pub fn wants_rest(&self) -> bool {
+    pub fn needs_reload(&self) -> bool {
         let is_next = |due| self.rows.first().is_none_or(|(first, _)| due < *first);
-        self.rest_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
+        self.evicted_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
     }
 
-    pub fn take_rest(&mut self) -> BTreeMap<Slot, Row> {
-        self.rest_due = None;
-        std::mem::take(&mut self.rest)
+    pub fn take_evicted(&mut self) -> BTreeMap<Slot, Row> {
+        self.evicted_due = None;
+        std::mem::take(&mut self.evicted)
     }
 
-    fn leave(&mut self, row: Row) {
-        self.rest_due = Some(self.rest_due.map_or(row.0, |due| due.min(row.0)));
+    fn mark_evicted(&mut self, row: Row) {
+        self.evicted_due = Some(self.evicted_due.map_or(row.0, |due| due.min(row.0)));
         let slot = row.1.slot();
-        if self.rest.get(&slot).is_none_or(|first| row < *first) {
-            self.rest.insert(slot, row);
+        if self.evicted.get(&slot).is_none_or(|first| row < *first) {
+            self.evicted.insert(slot, row);
         }
     }
 }

@@ -9,7 +9,7 @@ use bristlecone_proto::record;
 
 use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
-use crate::shard::commit::{Delivery, Release};
+use crate::shard::commit::{Delivery, PostCommit};
 use crate::shard::mailbox::Claim;
 
 impl Actor {
@@ -17,10 +17,10 @@ impl Actor {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
-        self.backlog.polled(&claim.queue);
+        self.backlog.on_poll(&claim.queue);
         let Ok((reply, _)) = self.step(key, &entity, input, 0) else {
             let outcome = Outcome::Retry;
-            return self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery: None });
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
@@ -35,12 +35,12 @@ impl Actor {
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
             _ => {
                 let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
-                self.backlog.stale(&entity.namespace_id, &claim.task_key(), attempt, stamp);
+                self.backlog.on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
             }
         };
         let delivery = delivery.map(|delivery| self.with_events_at_hand(key, delivery));
-        self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery });
+        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
     }
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
@@ -67,7 +67,7 @@ impl Actor {
         });
         let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
         let delivery = delivery.map(|delivery| self.with_events_at_hand(key, delivery));
-        self.pending.release(Release::Claim { claim: Box::new(claim), outcome, delivery });
+        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
     }
 }
 

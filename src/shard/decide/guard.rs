@@ -10,7 +10,7 @@ use crate::shard::actor::Actor;
 use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
 use crate::shard::memory::check_growth;
-use crate::shard::rows::WrittenHistory;
+use crate::loader::WrittenHistory;
 use crate::shard::{CallError, EntityKey};
 
 /// Failed steps, with no successful write in between, after which an entity is quarantined.
@@ -31,12 +31,12 @@ impl Actor {
         input: &Input,
         stamp: &StepContext<'_>,
     ) -> Result<Step, CallError> {
-        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = input.kind.as_ref().is_some_and(machine::ends_quarantine);
-        let is_checked = !is_exempt && (live.failures > 0 || is_sampled(&live.entity, stamp.seed));
+        let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, stamp.seed));
         let attempt = || {
-            let step = machine::step(&live.entity, input, stamp);
+            let step = machine::step(&cached.entity, input, stamp);
             match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
                 Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
                 Some(Ok(())) | None => Ok(step),
@@ -49,8 +49,8 @@ impl Actor {
         };
         tracing::error!(namespace_id = key.namespace_id(), workflow = key.workflow_id(), reason, "step failed");
         metrics::counter!("shard_steps_failed").increment(1);
-        live.failures += 1;
-        if live.failures < FAILURES_MAX && Target::of_input(input).is_none() {
+        cached.failures += 1;
+        if cached.failures < FAILURES_MAX && Target::of_input(input).is_none() {
             return Err(CallError::Busy);
         }
         Err(self.quarantine(key, &reason))
@@ -70,14 +70,14 @@ impl Actor {
             return Ok((step, Vec::new()));
         }
         let limits = self.batch_limits();
-        let Some(live) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let batch = &mut self.pending.rows;
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
-        let error = match limits.append(key.slot(), &live.entity, &step.rows, batch) {
+        let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(written) => {
                 // Clients and outboxes retry. The shard's own inputs bring no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
-                if let Err(error) = check_growth(&self.ctx.memory, live, &step, batch.bytes_len() - start)
+                if let Err(error) = check_growth(&self.ctx.memory, cached, &step, batch.bytes_len() - start)
                     && is_retried
                 {
                     batch.roll_back(savepoint);
@@ -89,7 +89,7 @@ impl Actor {
             Err(error) => error,
         };
         metrics::counter!("shard_steps_over_limit").increment(1);
-        if live.entity.record.is_some() && input.kind.as_ref().is_some_and(cannot_be_rejected) {
+        if cached.entity.record.is_some() && input.kind.as_ref().is_some_and(cannot_be_rejected) {
             return Err(self.quarantine(key, &format!("a step exceeds a storage limit: {error}")));
         }
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
@@ -99,8 +99,8 @@ impl Actor {
             }
             _ => format!("The request exceeds a storage limit ({error})."),
         });
-        let mut step = machine::reject(&live.entity, input, rejection);
-        if limits.append(key.slot(), &live.entity, &step.rows, &mut self.pending.rows).is_err() {
+        let mut step = machine::reject(&cached.entity, input, rejection);
+        if limits.append(key.slot(), &cached.entity, &step.rows, &mut self.pending.rows).is_err() {
             // Not even the receipt fits, so every redelivery is rejected as well.
             (step.next, step.rows) = (None, Vec::new());
         }

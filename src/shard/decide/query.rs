@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::{Noted, millis};
 use crate::shard::actor::Actor;
-use crate::shard::commit::Release;
-use crate::shard::mailbox::Answer;
+use crate::shard::commit::PostCommit;
+use crate::shard::mailbox::Responder;
 use crate::shard::queries::{self, WaitingQuery};
 use crate::shard::{CallError, EntityKey};
 
@@ -44,14 +44,14 @@ impl Actor {
                     return drop(query.respond.send(Err(CallError::Busy)));
                 }
                 let id = self.queries.add(query, entity.clone(), route, Instant::now());
-                self.pending.release(Release::OfferQuery(id));
+                self.pending.defer(PostCommit::OfferQuery(id));
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
                 let limit = self.ctx.dynamic.all().core.buffered_queries_max;
-                let Some(live) = self.entities.loaded(key) else { return };
+                let Some(cached) = self.entities.loaded(key) else { return };
                 // Whoever has given up takes no room.
-                live.queries.retain(|query| !query.respond.is_closed());
-                if live.queries.len() >= limit.max(1) {
+                cached.queries.retain(|query| !query.respond.is_closed());
+                if cached.queries.len() >= limit.max(1) {
                     let reply = reply::rejected(reply::busy_workflow(
                         "consistent query buffer is full, this may be caused by too many queries and workflow not able \
                          to process query fast enough",
@@ -63,17 +63,17 @@ impl Actor {
                     execution.run_id.clone_from(&query.run_id);
                 }
                 query.request.set_query_reject_condition(QueryRejectCondition::None);
-                live.queries.push(query);
+                cached.queries.push(query);
             }
         }
     }
 
     /// The queries of a run that go with its workflow task.
     pub(super) fn attach_queries(&mut self, key: &EntityKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
-        let Some(live) = self.entities.loaded(key) else { return Default::default() };
-        live.queries.retain(|query| !query.respond.is_closed());
+        let Some(cached) = self.entities.loaded(key) else { return Default::default() };
+        cached.queries.retain(|query| !query.respond.is_closed());
         let mut attached = BTreeMap::new();
-        for query in live.queries.iter_mut().filter(|query| query.run_id == run_id) {
+        for query in cached.queries.iter_mut().filter(|query| query.run_id == run_id) {
             query.with_task = true;
             attached.insert(query.id.to_string(), query.request.query.clone().unwrap_or_default());
         }
@@ -90,8 +90,8 @@ impl Actor {
         reply: &Reply,
         noted: &Noted,
     ) {
-        let Some(live) = self.entities.loaded(key) else { return };
-        if live.queries.is_empty() {
+        let Some(cached) = self.entities.loaded(key) else { return };
+        if cached.queries.is_empty() {
             return;
         }
         // What a worker says with a task that fails comes from a state that is not kept: the next task answers.
@@ -101,9 +101,9 @@ impl Actor {
         {
             let results = complete.request.as_mut().map(|r| std::mem::take(&mut r.query_results)).unwrap_or_default();
             let (answered, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut live.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
-            live.queries = waiting;
-            let settings = self.ctx.dynamic.of(&live.entity.id.namespace);
+                std::mem::take(&mut cached.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
+            cached.queries = waiting;
+            let settings = self.ctx.dynamic.of(&cached.entity.id.namespace);
             for query in answered {
                 let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
                 let reply = answer_of(result, &settings.core);
@@ -113,14 +113,14 @@ impl Actor {
         if !noted.task_closed {
             return;
         }
-        let Some(live) = self.entities.loaded(key) else { return };
-        for query in std::mem::take(&mut live.queries) {
+        let Some(cached) = self.entities.loaded(key) else { return };
+        for query in std::mem::take(&mut cached.queries) {
             let query = WaitingQuery { with_task: false, ..query };
             self.route_query(key, entity, query);
         }
     }
 
-    pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Answer) {
+    pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Responder) {
         let reply = match self.queries.remove(id) {
             Some(query) => {
                 let result = answer.completed_type();

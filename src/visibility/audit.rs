@@ -7,17 +7,14 @@
 //! deleted has no record any more; then its older runs are known by being listed.
 //!
 //! # Used by
-//! `src/routing/check.rs` (to find), `mend.rs` (what the rows should be).
-
-#[cfg(test)]
-mod tests;
+//! `src/routing/check.rs` (to find), `repair.rs` (what the rows should be).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::{listing_of_run, listing_of_schedule};
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::node::ListingFaults;
+use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_proto::record::{Head, Visibility};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -26,23 +23,23 @@ use bristlecone_storage::state::{Direction, Error, Read};
 use bytes::Bytes;
 use prost::Message;
 
-use super::load::{self, LoadError};
-use super::visibility;
+use crate::loader::{self, LoadError};
+use super::index;
 
 /// Listings that one audit names for mending.
-const NAMED_MAX: usize = 1_000;
+const SUSPECTS_MAX: usize = 1_000;
 
 /// What an audit found, and where.
 #[derive(Debug, Default, PartialEq)]
 pub struct Audit {
-    pub faults: ListingFaults,
+    pub faults: VisibilityFaults,
     /// What to mend first; it may be a part.
-    pub named: Vec<Listing>,
+    pub suspects: Vec<Suspect>,
 }
 
 /// The rows of one run, or schedule, behind listings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Listing {
+pub struct Suspect {
     pub namespace_id: String,
     /// Empty when nothing tells it.
     pub workflow_id: String,
@@ -54,7 +51,7 @@ pub struct Listing {
 /// Looks at a slot. `namespaces` are the ids of all that there are, `only` is one of them or empty.
 pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> Result<Audit, Error> {
     let mut auditor =
-        Auditor { rows, slot, namespaces, only, faults: ListingFaults::default(), suspects: BTreeMap::new() };
+        Auditor { rows, slot, namespaces, only, faults: VisibilityFaults::default(), suspects: BTreeMap::new() };
     let mut counts = BTreeMap::new();
     for entity in auditor.schedules()? {
         auditor.check_schedule(&entity, &mut counts)?;
@@ -68,25 +65,25 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
         auditor.check_counts(namespace_id, &counts)?;
     }
     let Auditor { faults, suspects, .. } = auditor;
-    let named = suspects.into_iter().map(|((namespace_id, run_id), (workflow_id, strays))| Listing {
+    let suspects = suspects.into_iter().map(|((namespace_id, run_id), (workflow_id, strays))| Suspect {
         namespace_id,
         workflow_id,
         run_id,
         strays,
     });
-    Ok(Audit { faults, named: named.collect() })
+    Ok(Audit { faults, suspects: suspects.collect() })
 }
 
 /// What a listing has to show of a run or schedule; `None` when there is none of this chain.
 pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
-    if let Some((run, _)) = load::run_in_any_namespace(rows, slot, entity, run_id)? {
+    if let Some((run, _)) = loader::run_in_any_namespace(rows, slot, entity, run_id)? {
         let is_owned = match run.head.namespace_id.as_str() {
             "" => owns(rows, slot, entity, run_id)?,
             owner => owner == entity.namespace_id,
         };
         return Ok(is_owned.then(|| listing_of_run(entity, &run)));
     }
-    let schedule = load::entity(rows, slot, entity)?.schedule;
+    let schedule = loader::entity(rows, slot, entity)?.schedule;
     let schedule = schedule.filter(|schedule| schedule.definition.run_id == run_id);
     Ok(schedule.map(|schedule| listing_of_schedule(entity, &schedule)))
 }
@@ -108,7 +105,7 @@ pub fn record(rows: &dyn Read, slot: Slot, namespace_id: &str, run_id: &str) -> 
 pub type Counts = BTreeMap<Vec<u8>, i64>;
 
 pub fn count(counts: &mut Counts, slot: Slot, namespace_id: &str, listed: &Visibility) {
-    *counts.entry(visibility::counter(namespace_id, listed).encode(slot)).or_default() += 1;
+    *counts.entry(index::counter(namespace_id, listed).encode(slot)).or_default() += 1;
 }
 
 /// The counters of a namespace that are not as they should be, each with the number that it should have.
@@ -133,7 +130,7 @@ struct Auditor<'a> {
     slot: Slot,
     namespaces: &'a [String],
     only: &'a str,
-    faults: ListingFaults,
+    faults: VisibilityFaults,
     /// By namespace and run: the workflow id, and index rows that may be wrong.
     suspects: BTreeMap<(String, String), (String, Vec<Bytes>)>,
 }
@@ -146,14 +143,14 @@ impl<'a> Auditor<'a> {
 
     fn suspect(&mut self, namespace_id: &str, workflow_id: &str, run_id: &str, stray: Option<&[u8]>) {
         let key = (namespace_id.to_owned(), run_id.to_owned());
-        if self.suspects.len() >= NAMED_MAX && !self.suspects.contains_key(&key) {
+        if self.suspects.len() >= SUSPECTS_MAX && !self.suspects.contains_key(&key) {
             return;
         }
         let (known, strays) = self.suspects.entry(key).or_default();
         if known.is_empty() {
             workflow_id.clone_into(known);
         }
-        if strays.len() < NAMED_MAX {
+        if strays.len() < SUSPECTS_MAX {
             strays.extend(stray.map(Bytes::copy_from_slice));
         }
     }
@@ -184,16 +181,16 @@ impl<'a> Auditor<'a> {
     }
 
     fn check_schedule(&mut self, entity: &EntityId, counts: &mut Counts) -> Result<(), Error> {
-        match load::entity(self.rows, self.slot, entity) {
+        match loader::entity(self.rows, self.slot, entity) {
             Ok(loaded) => {
                 if let Some(schedule) = loaded.schedule {
                     let listed = listing_of_schedule(entity, &schedule);
-                    self.check_listed(entity, &listed, counts)?;
+                    self.check_rows(entity, &listed, counts)?;
                 }
                 Ok(())
             }
             Err(LoadError::Store(error)) => Err(error),
-            Err(LoadError::Damaged(_)) => {
+            Err(LoadError::Corrupt(_)) => {
                 self.faults.unreadable += 1;
                 Ok(())
             }
@@ -208,10 +205,10 @@ impl<'a> Auditor<'a> {
         if !self.only.is_empty() && entity.namespace_id != self.only {
             return Ok(());
         }
-        match load::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
-            Ok(Some((run, _))) => self.check_listed(&entity, &listing_of_run(&entity, &run), counts),
+        match loader::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
+            Ok(Some((run, _))) => self.check_rows(&entity, &listing_of_run(&entity, &run), counts),
             Err(LoadError::Store(error)) => Err(error),
-            Ok(None) | Err(LoadError::Damaged(_)) => {
+            Ok(None) | Err(LoadError::Corrupt(_)) => {
                 self.faults.unreadable += 1;
                 Ok(())
             }
@@ -240,18 +237,18 @@ impl<'a> Auditor<'a> {
         }
         // The rare case of one id and one slot in two namespaces: what is listed tells.
         if owners.len() > 1 {
-            let mut listing = Vec::new();
+            let mut has_record = Vec::new();
             for owner in &owners {
-                listing.push(record(self.rows, self.slot, owner, run_id)?.is_some());
+                has_record.push(record(self.rows, self.slot, owner, run_id)?.is_some());
             }
-            let mut listing = listing.into_iter();
-            owners.retain(|_| listing.next().unwrap_or(false));
+            let mut has_record = has_record.into_iter();
+            owners.retain(|_| has_record.next().unwrap_or(false));
         }
         Ok(owners.first().map(|namespace_id| entity_id(namespace_id, &workflow_id)))
     }
 
     /// Holds the rows of a run or schedule against what they should be.
-    fn check_listed(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
+    fn check_rows(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
         let EntityId { namespace_id, workflow_id, .. } = entity;
         self.faults.checked += 1;
         count(counts, self.slot, namespace_id, listed);
@@ -262,7 +259,7 @@ impl<'a> Auditor<'a> {
             Some(stored) if stored != listed => self.faults.different += 1,
             Some(_) => wrong = false,
         }
-        let index: Vec<Vec<u8>> = visibility::index_rows(namespace_id, &listed.run_id, listed)
+        let index: Vec<Vec<u8>> = index::index_rows(namespace_id, &listed.run_id, listed)
             .iter()
             .map(|row| row.encode(self.slot))
             .collect();
@@ -289,7 +286,7 @@ impl<'a> Auditor<'a> {
         })?;
         for (workflow_id, run_id) in records {
             match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), &run_id) {
-                Ok(Some(_)) | Err(LoadError::Damaged(_)) => {}
+                Ok(Some(_)) | Err(LoadError::Corrupt(_)) => {}
                 Ok(None) => {
                     self.faults.superfluous += 1;
                     self.suspect(namespace_id, &workflow_id, &run_id, None);
@@ -311,7 +308,7 @@ impl<'a> Auditor<'a> {
                 Ok(None) => {}
                 Err(error) => failed = Some(error),
             }
-            if failed.is_none() && strays.len() < NAMED_MAX {
+            if failed.is_none() && strays.len() < SUSPECTS_MAX {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
@@ -335,8 +332,8 @@ impl<'a> Auditor<'a> {
         let Some(record) = record(self.rows, self.slot, namespace_id, &run_id)? else {
             return Ok(Some((String::new(), run_id)));
         };
-        let demanded = visibility::index_rows(namespace_id, &run_id, &record).contains(&row);
-        Ok((!demanded).then_some((record.workflow_id, run_id)))
+        let is_expected = index::index_rows(namespace_id, &run_id, &record).contains(&row);
+        Ok((!is_expected).then_some((record.workflow_id, run_id)))
     }
 
     fn check_counts(&mut self, namespace_id: &str, counts: &Counts) -> Result<(), Error> {
@@ -346,6 +343,6 @@ impl<'a> Auditor<'a> {
     }
 }
 
-fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
+pub(crate) fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
     EntityId { namespace_id: namespace_id.to_owned(), workflow_id: workflow_id.to_owned(), namespace: String::new() }
 }

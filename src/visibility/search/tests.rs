@@ -8,7 +8,7 @@ use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore};
 use proptest::prelude::*;
 
 use super::*;
-use crate::shard::visibility;
+use crate::visibility::index;
 
 const NAMESPACE: &str = "0192f1a0-0000-7000-8000-000000000001";
 const SLOTS: Range<Slot> = 10..14;
@@ -97,7 +97,7 @@ fn run() -> impl Strategy<Value = Visibility> {
     )
 }
 
-const TESTS: [&str; 50] = [
+const PREDICATES: [&str; 50] = [
     "WorkflowId = 'w1'",
     "WorkflowId IN ('w1', 'w2')",
     "WorkflowId STARTS_WITH 'w'",
@@ -163,7 +163,7 @@ const ORDERS: [&str; 9] = [
 ];
 
 fn query() -> impl Strategy<Value = String> {
-    let test = proptest::sample::select(&TESTS[..]).prop_map(str::to_owned);
+    let test = proptest::sample::select(&PREDICATES[..]).prop_map(str::to_owned);
     test.prop_recursive(3, 8, 3, |inner| {
         prop_oneof![
             3 => proptest::collection::vec(inner.clone(), 2..4).prop_map(|all| format!("({})", all.join(" AND "))),
@@ -175,7 +175,7 @@ fn query() -> impl Strategy<Value = String> {
 
 const LONG: Duration = Duration::from_secs(30);
 
-fn answer(store: &dyn StateStore, filter: &Filter, list: &ListShards) -> ListPage {
+fn run_search(store: &dyn StateStore, filter: &Filter, list: &ListShards) -> ListPage {
     search(store, SLOTS, filter, list, LONG).expect("it answers")
 }
 
@@ -186,12 +186,12 @@ fn fill(runs: &[Visibility]) -> RocksStore {
         let slot = SLOTS.start + Slot::try_from(at).expect("few") % 4;
         // As it comes about: first open, then what it is.
         let open = Visibility { status: Status::Running.into(), close_time: None, ..run.clone() };
-        visibility::write(slot, NAMESPACE, &run.run_id, None, Some(&open), &mut batch);
-        visibility::write(slot, NAMESPACE, &run.run_id, Some(&open), Some(run), &mut batch);
+        index::write(slot, NAMESPACE, &run.run_id, None, Some(&open), &mut batch);
+        index::write(slot, NAMESPACE, &run.run_id, Some(&open), Some(run), &mut batch);
         // Another that is gone again.
         let gone = uuid::Uuid::from_u128(u128::MAX - at as u128).to_string();
-        visibility::write(slot, NAMESPACE, &gone, None, Some(run), &mut batch);
-        visibility::write(slot, NAMESPACE, &gone, Some(run), None, &mut batch);
+        index::write(slot, NAMESPACE, &gone, None, Some(run), &mut batch);
+        index::write(slot, NAMESPACE, &gone, Some(run), None, &mut batch);
     }
     store.write(&[batch.finish().expect("a small batch")]).expect("it is written");
     store
@@ -205,7 +205,7 @@ fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> List
 fn sort_key(filter: &Filter, run: &Visibility) -> Vec<u8> {
     let mut key = filter.sort_values(run);
     let (close, start) = order_of(run);
-    listing_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
+    default_sort_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
     key
 }
 
@@ -223,7 +223,7 @@ proptest! {
             let mut expected: Vec<&Visibility> = runs.iter().filter(|run| filter.matches(run)).collect();
             expected.sort_by_key(|run| sort_key(&filter, run));
 
-            let counted = answer(&store, &filter, &list(&filter, 0, Bytes::new(), true));
+            let counted = run_search(&store, &filter, &list(&filter, 0, Bytes::new(), true));
             prop_assert_eq!(counted.count, i64::try_from(expected.len()).expect("few"), "count of {}", query);
             let mut groups = BTreeMap::new();
             for run in &expected {
@@ -234,7 +234,7 @@ proptest! {
             let mut found = Vec::new();
             let mut after = Bytes::new();
             loop {
-                let page = answer(&store, &filter, &list(&filter, page_size, after, false));
+                let page = run_search(&store, &filter, &list(&filter, page_size, after, false));
                 prop_assert!(page.rows.len() <= page_size as usize);
                 let Some(last) = page.rows.last() else { break };
                 after = last.sort_key.clone();
@@ -263,7 +263,7 @@ proptest! {
             let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
             while from.slot < SLOTS.end.into() {
                 let scan = Some(Scan { from: Some(from), end_slot: keys::SLOTS.into(), every_run, started_until: 15 });
-                let page = answer(&store, &filter, &ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) });
+                let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) });
                 prop_assert!(page.rows.len() < 2 * page_size as usize);
                 from = page.next.expect("the slot is the shard's");
                 found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
@@ -285,14 +285,14 @@ fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     for run in (0..7).map(run) {
         let mut batch = BatchBuilder::new();
-        visibility::write(SLOTS.start, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
+        index::write(SLOTS.start, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
         store.write(&[batch.finish().expect("one record")]).expect("it is written");
     }
     let (filter, mut found) = (Filter::default(), 0);
     let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
     while from.slot < SLOTS.end.into() {
         let scan = Some(Scan { from: Some(from), end_slot: SLOTS.end.into(), ..Scan::default() });
-        let page = answer(&store, &filter, &ListShards { scan, ..list(&filter, 50, Bytes::new(), false) });
+        let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, 50, Bytes::new(), false) });
         found += page.rows.len();
         from = page.next.expect("the slot is the shard's");
     }
@@ -310,7 +310,7 @@ fn a_long_list_costs_no_more_than_the_rows_there_are() {
         let search_attributes = Some(SearchAttributes { indexed_fields });
         let run =
             Visibility { workflow_id: workflow_id(at), run_id: run_id(at), search_attributes, ..Visibility::default() };
-        visibility::write(
+        index::write(
             keys::slot_of(NAMESPACE, &run.workflow_id),
             NAMESPACE,
             &run.run_id,
@@ -349,7 +349,7 @@ fn what_is_sorted_by_is_in_order_and_the_missing_come_last() {
     let store = fill(&[run(1, Some(5)), run(2, None), run(3, Some(-7)), run(4, Some(12)), run(5, None)]);
     let ids = |order: &str| {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
-        let page = answer(&store, &filter, &list(&filter, 10, Bytes::new(), false));
+        let page = run_search(&store, &filter, &list(&filter, 10, Bytes::new(), false));
         page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.workflow_id).collect::<Vec<_>>()
     };
     assert_eq!(ids("ORDER BY Size"), ["w3", "w1", "w4", "w5", "w2"]);
@@ -377,7 +377,7 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
         let (mut found, mut after) = (Vec::new(), Bytes::new());
         loop {
-            let page = answer(&store, &filter, &list(&filter, 100, after, false));
+            let page = run_search(&store, &filter, &list(&filter, 100, after, false));
             assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
             found.extend(page.rows.iter().map(|row| row.sort_key.to_vec()));
             let Some(last) = page.rows.last().filter(|_| page.is_cut) else { break };

@@ -22,15 +22,15 @@ static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// What the steps of one batch count: the counter's name, the namespace, and by how much.
 #[derive(Debug, Default)]
-pub struct Tally(Vec<(&'static str, String, u64)>);
+pub struct BatchMetrics(Vec<(&'static str, String, u64)>);
 
-impl Tally {
-    pub fn note(&mut self, namespace: &str, step: &Step) {
+impl BatchMetrics {
+    pub fn record(&mut self, namespace: &str, step: &Step) {
         let ends = step.rows.iter().filter_map(|row| match row {
-            Row::History { events, .. } => of_end(events.last()?.event_type()),
+            Row::History { events, .. } => close_counter(events.last()?.event_type()),
             _ => None,
         });
-        for name in ends.chain(step.missed.iter().copied().map(of_missed)) {
+        for name in ends.chain(step.missed.iter().copied().map(missed_counter)) {
             match self.0.last_mut() {
                 Some((last, of, count)) if *last == name && of == namespace => *count += 1,
                 _ => self.0.push((name, namespace.to_owned(), 1)),
@@ -47,8 +47,8 @@ impl Tally {
 
 /// Shows the counters of missed actions before there is one: a series that begins with 1 has no increase to alert on.
 pub fn announce_counters(namespace: &str) {
-    for why in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Refused] {
-        counter(of_missed(why), namespace.to_owned()).increment(0);
+    for reason in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Refused] {
+        counter(missed_counter(reason), namespace.to_owned()).increment(0);
     }
 }
 
@@ -69,8 +69,8 @@ fn label(labels: &RwLock<BTreeSet<String>>, namespace: String) -> String {
     namespace
 }
 
-fn of_missed(why: Missed) -> &'static str {
-    match why {
+fn missed_counter(reason: Missed) -> &'static str {
+    match reason {
         Missed::Late => "schedule_missed_catchup_window",
         Missed::Overlap => "schedule_overlap_skipped",
         Missed::BufferFull => "schedule_buffer_overruns",
@@ -78,7 +78,7 @@ fn of_missed(why: Missed) -> &'static str {
     }
 }
 
-fn of_end(last: EventType) -> Option<&'static str> {
+fn close_counter(last: EventType) -> Option<&'static str> {
     Some(match last {
         EventType::WorkflowExecutionCompleted => "workflow_success",
         EventType::WorkflowExecutionFailed => "workflow_failed",

@@ -30,7 +30,7 @@ pub(super) fn scan(
     scan: &Scan,
     time_max: Duration,
 ) -> Result<ListPage, SearchError> {
-    let give_up = Instant::now() + time_max;
+    let deadline = Instant::now() + time_max;
     let from = scan.from.clone().unwrap_or_default();
     let Some(first) = Slot::try_from(from.slot).ok().filter(|slot| slots.contains(slot)) else {
         return Ok(ListPage::default());
@@ -48,8 +48,8 @@ pub(super) fn scan(
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
 
     let rows = store.view();
-    let plan = choose(&*rows, &(first..first + 1), &filter, &list, give_up)?;
-    let new_search = || Search::new(&*rows, &filter, &list, page_size, give_up);
+    let plan = choose(&*rows, &(first..first + 1), &filter, &list, deadline)?;
+    let new_search = || Search::new(&*rows, &filter, &list, page_size, deadline);
     let lookup = Lookup::new(&new_search(), &plan);
     let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
     let mut page = ListPage::default();
@@ -69,7 +69,7 @@ pub(super) fn scan(
             break;
         }
         page.next = Some(ScanPosition { slot: u32::from(slot) + 1, ..ScanPosition::default() });
-        if page.rows.len() >= page_size || Instant::now() > give_up {
+        if page.rows.len() >= page_size || Instant::now() > deadline {
             break;
         }
     }

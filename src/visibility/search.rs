@@ -28,12 +28,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use self::lookup::Lookup;
-use super::visibility::order_of;
+use super::index::order_of;
 use crate::memory::weigh_encoded;
 use crate::query::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 
 /// Ranges and rows between two looks at the clock.
-const ROWS_A_LOOK: u32 = 256;
+const ROWS_PER_DEADLINE_CHECK: u32 = 256;
 /// Bytes of a page's rows, by [`page_bytes`]; one larger row still goes, alone. Clients take 4 MiB by default, and a
 /// response repeats some fields of its rows.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -70,11 +70,11 @@ pub fn search(
     if list.count_only && filter.is_about_counters() {
         return Ok(count_by_counters(store, slots, filter, &list.namespace_id)?);
     }
-    let give_up = Instant::now() + time_max;
+    let deadline = Instant::now() + time_max;
     let rows = store.view();
-    let plan = choose(&*rows, &slots, filter, list, give_up)?;
+    let plan = choose(&*rows, &slots, filter, list, deadline)?;
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
-    let mut search = Search::new(&*rows, filter, list, page_size, give_up);
+    let mut search = Search::new(&*rows, filter, list, page_size, deadline);
     search.slots(slots.clone(), &slots, &plan)?;
     let row = |(key, (run, _))| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
     search.page.rows = search.best.into_iter().map(row).collect();
@@ -102,7 +102,7 @@ pub fn page_bytes(sort_key: &[u8], record: &[u8]) -> usize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
     /// As index rows sort.
-    Listing,
+    Default,
     StartTime {
         descending: bool,
     },
@@ -112,7 +112,7 @@ enum Order {
 
 fn order(filter: &Filter) -> Order {
     match filter.order_by.as_slice() {
-        [] => Order::Listing,
+        [] => Order::Default,
         [sort] if sort.attribute.name == "StartTime" => Order::StartTime { descending: sort.descending },
         _ => Order::Other,
     }
@@ -132,15 +132,15 @@ struct Search<'a> {
     /// The first row that was left out because the page would be too large: the page ends before it.
     cut: Option<(Vec<u8>, Visibility)>,
     page: ListPage,
-    give_up: Instant,
-    looked_at: u32,
+    deadline: Instant,
+    visited: u32,
     cost: u64,
     /// At this cost it ends with what it has.
     cost_max: u64,
     /// Of a count, to learn what it costs: no record is read.
     rows_only: bool,
     /// Nothing matches whose index rows are marked.
-    passes_marked: bool,
+    skips_marked: bool,
 }
 
 /// The times (Unix nanoseconds) by which a listing places a run.
@@ -151,7 +151,7 @@ struct Position {
 }
 
 impl<'a> Search<'a> {
-    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a ListShards, rows_max: usize, give_up: Instant) -> Self {
+    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a ListShards, rows_max: usize, deadline: Instant) -> Self {
         let order = order(filter);
         Self {
             store,
@@ -164,12 +164,12 @@ impl<'a> Search<'a> {
             best_bytes: 0,
             cut: None,
             page: ListPage::default(),
-            give_up,
-            looked_at: 0,
+            deadline,
+            visited: 0,
             cost: 0,
             cost_max: u64::MAX,
             rows_only: false,
-            passes_marked: filter.is_without_divisions(),
+            skips_marked: filter.is_without_divisions(),
         }
     }
 
@@ -203,7 +203,7 @@ impl<'a> Search<'a> {
             }
             self.cost += SEEK_COST;
             // Many values may be asked for of which none is here.
-            self.look_at_clock()?;
+            self.check_deadline()?;
             let mut failed = None;
             cursor.scan(&rows.range, rows.direction, &mut |key, value| match self.row(
                 slot,
@@ -235,10 +235,10 @@ impl<'a> Search<'a> {
         seen: Option<&mut BTreeSet<Id<'static>>>,
     ) -> Result<ControlFlow<()>, SearchError> {
         self.cost += 1;
-        self.look_at_clock()?;
+        self.check_deadline()?;
         let next = ControlFlow::Continue(());
         let (place, run) = match Key::parse(key) {
-            Ok((_, Key::Index { .. })) if self.passes_marked && !value.is_empty() => return Ok(next),
+            Ok((_, Key::Index { .. })) if self.skips_marked && !value.is_empty() => return Ok(next),
             Ok((
                 _,
                 Key::Index {
@@ -262,10 +262,10 @@ impl<'a> Search<'a> {
         };
         if !self.list.count_only {
             match place {
-                Place::Shown => return Ok(next),
-                Place::Beyond { all_after: true } => return Ok(ControlFlow::Break(())),
-                Place::Beyond { .. } => return Ok(next),
-                Place::Open => {}
+                Placement::EarlierPage => return Ok(next),
+                Placement::LaterPage { all_after: true } => return Ok(ControlFlow::Break(())),
+                Placement::LaterPage { .. } => return Ok(next),
+                Placement::Candidate => {}
             }
         }
         if seen.is_some_and(|seen| !seen.insert(run.clone().into_owned())) {
@@ -284,29 +284,29 @@ impl<'a> Search<'a> {
 
     /// Where a row in the order of start times stands to the page in the making: it need not know when its run closed,
     /// by which runs with one start time are told apart.
-    fn place_by_start(&self, start: i64) -> Place {
+    fn place_by_start(&self, start: i64) -> Placement {
         let key = self.sort_values_of_start(start);
         let before = |other: &[u8]| key.as_slice() < other.get(..key.len()).unwrap_or(other);
         let after = |other: &[u8]| other.get(..key.len()).is_some_and(|other| key.as_slice() > other);
         if before(&self.list.after) {
-            return Place::Shown;
+            return Placement::EarlierPage;
         }
         match self.bound() {
-            Some((worst, _)) if after(worst) => Place::Beyond { all_after: true },
-            _ => Place::Open,
+            Some((worst, _)) if after(worst) => Placement::LaterPage { all_after: true },
+            _ => Placement::Candidate,
         }
     }
 
     /// The same for a row of the workflow id index, when its order is the one asked for.
-    fn place_by_id(&self, workflow_id: &str, close: i64, start: i64, run: &Id<'_>) -> Place {
+    fn place_by_id(&self, workflow_id: &str, close: i64, start: i64, run: &Id<'_>) -> Placement {
         let mut key = self.filter.sort_values(&Visibility { workflow_id: workflow_id.into(), ..Visibility::default() });
-        listing_key(close, start, run, &mut key);
+        default_sort_key(close, start, run, &mut key);
         if key.as_slice() <= &self.list.after[..] {
-            return Place::Shown;
+            return Placement::EarlierPage;
         }
         match self.bound() {
-            Some((worst, _)) if key > *worst => Place::Beyond { all_after: true },
-            _ => Place::Open,
+            Some((worst, _)) if key > *worst => Placement::LaterPage { all_after: true },
+            _ => Placement::Candidate,
         }
     }
 
@@ -322,45 +322,45 @@ impl<'a> Search<'a> {
     }
 
     /// Where an index row stands to the page in the making.
-    fn place(&self, close: i64, start: i64, run: &Id<'_>, sorted: Sorted) -> Place {
+    fn place(&self, close: i64, start: i64, run: &Id<'_>, sorted: Sorted) -> Placement {
         let mut key = match self.order {
-            Order::Listing => Vec::with_capacity(64),
+            Order::Default => Vec::with_capacity(64),
             Order::StartTime { .. } => self.sort_values_of_start(start),
-            Order::Other => return Place::Open,
+            Order::Other => return Placement::Candidate,
         };
-        listing_key(close, start, run, &mut key);
+        default_sort_key(close, start, run, &mut key);
         if key.as_slice() <= &self.list.after[..] {
-            return Place::Shown;
+            return Placement::EarlierPage;
         }
         let Some((worst, run)) = self.bound() else {
-            return Place::Open;
+            return Placement::Candidate;
         };
         if key < *worst {
-            return Place::Open;
+            return Placement::Candidate;
         }
         let all_after = match (sorted, self.order) {
-            (Sorted::Listing | Sorted::Open, Order::Listing) => true,
+            (Sorted::DefaultOrder | Sorted::Open, Order::Default) => true,
             (Sorted::Open, Order::StartTime { descending }) => descending,
             // What closed before the last of the page started has started before it, too.
-            (Sorted::Listing, Order::StartTime { descending }) => descending && close < order_of(run).1.0,
+            (Sorted::DefaultOrder, Order::StartTime { descending }) => descending && close < order_of(run).1.0,
             (Sorted::No | Sorted::Starts, _) | (_, Order::Other) => false,
         };
-        Place::Beyond { all_after }
+        Placement::LaterPage { all_after }
     }
 
-    fn look_at_clock(&mut self) -> Result<(), SearchError> {
-        self.looked_at += 1;
-        let is_late = self.looked_at.is_multiple_of(ROWS_A_LOOK) && Instant::now() > self.give_up;
+    fn check_deadline(&mut self) -> Result<(), SearchError> {
+        self.visited += 1;
+        let is_late = self.visited.is_multiple_of(ROWS_PER_DEADLINE_CHECK) && Instant::now() > self.deadline;
         if is_late { Err(SearchError::TooLong) } else { Ok(()) }
     }
 
     fn candidate(&mut self, record: &[u8]) -> Result<(), SearchError> {
         self.cost += RECORD_COST;
         // A large filter can take milliseconds for one record.
-        if Instant::now() > self.give_up {
+        if Instant::now() > self.deadline {
             return Err(SearchError::TooLong);
         }
-        let decoded = Visibility::decode(record).map_err(|error| super::load::report_undecodable("visibility", &error));
+        let decoded = Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
         let Ok(run) = decoded else { return Ok(()) };
         if !self.filter.matches(&run) {
             return Ok(());
@@ -371,7 +371,7 @@ impl<'a> Search<'a> {
         }
         let (close, start) = order_of(&run);
         let mut key = self.filter.sort_values(&run);
-        listing_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
+        default_sort_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
         if key.as_slice() > &self.list.after[..] && self.bound().is_none_or(|(bound, _)| key < *bound) {
             let bytes = page_bytes(&key, record);
             self.keep(key, run, bytes);
@@ -397,13 +397,13 @@ impl<'a> Search<'a> {
     }
 }
 
-enum Place {
+enum Placement {
     /// On a page before.
-    Shown,
+    EarlierPage,
     /// Perhaps on this page.
-    Open,
+    Candidate,
     /// On a page to come; `all_after`: and so is all that follows in the order of index rows.
-    Beyond { all_after: bool },
+    LaterPage { all_after: bool },
 }
 
 fn count(page: &mut ListPage, status: Status, runs: i64) {
@@ -412,7 +412,7 @@ fn count(page: &mut ListPage, status: Status, runs: i64) {
 }
 
 /// Sorts as a listing does: the latest close first (open ones before all), then the latest start.
-fn listing_key(close: i64, start: i64, run: &Id<'_>, key: &mut Vec<u8>) {
+fn default_sort_key(close: i64, start: i64, run: &Id<'_>, key: &mut Vec<u8>) {
     key.extend_from_slice(&(!(close.cast_unsigned() ^ (1 << 63))).to_be_bytes());
     key.extend_from_slice(&(!(start.cast_unsigned() ^ (1 << 63))).to_be_bytes());
     run.write(key);
@@ -421,7 +421,7 @@ fn listing_key(close: i64, start: i64, run: &Id<'_>, key: &mut Vec<u8>) {
 /// Where the page before ended, as far as the order of index rows knows it.
 fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     let sort_values = match order {
-        Order::Listing => 0,
+        Order::Default => 0,
         Order::StartTime { .. } => {
             let start_time = Some(bristlecone_machine::context::timestamp(0));
             filter.sort_values(&Visibility { start_time, ..Visibility::default() }).len()
@@ -440,7 +440,7 @@ fn choose(
     slots: &Range<Slot>,
     filter: &Filter,
     list: &ListShards,
-    give_up: Instant,
+    deadline: Instant,
 ) -> Result<Vec<Access>, SearchError> {
     let mut plans = filter.plans();
     if !list.count_only {
@@ -451,7 +451,7 @@ fn choose(
     let sampled = || slots.clone().step_by(step).take(SAMPLED_SLOTS);
     let page = usize::try_from(list.page_size).unwrap_or(usize::MAX).saturating_mul(sampled().count());
     let cost = |plan: &[Access], budget: u64| {
-        let mut search = Search::new(store, filter, list, page.div_ceil(slots.len().max(1)).max(1), give_up);
+        let mut search = Search::new(store, filter, list, page.div_ceil(slots.len().max(1)).max(1), deadline);
         search.cost_max = budget;
         search.rows_only = list.count_only;
         search.slots(sampled(), slots, plan).map(|()| search.cost)
@@ -476,7 +476,7 @@ fn choose(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sorted {
     /// Of one value, each run once, as a listing is sorted: open runs first, then the latest closed, then the latest started.
-    Listing,
+    DefaultOrder,
     /// Likewise, open runs alone: the latest started first.
     Open,
     /// By start time, in the direction that is asked for.
@@ -513,7 +513,7 @@ impl Search<'_> {
             Access::Closed { from, to } => {
                 let to = (*to).min(OPEN.0 - 1);
                 let range = keys::index_closed(slot, namespace_id, &all.0, &all.1, *from, to);
-                vec![Rows::forward(self.rest(slot, &all, range), Sorted::Listing)]
+                vec![Rows::forward(self.rest(slot, &all, range), Sorted::DefaultOrder)]
             }
             Access::Started { status, from, to, descending } => {
                 let shown = self.from.map(|from| from.start);
@@ -535,7 +535,7 @@ impl Search<'_> {
     fn rest(&self, slot: Slot, (attribute, value): &(Attribute<'_>, IndexValue<'_>), range: KeyRange) -> KeyRange {
         let namespace_id = self.list.namespace_id.as_str();
         match (self.from, self.order) {
-            (Some(from), Order::Listing) => {
+            (Some(from), Order::Default) => {
                 range.within(&keys::index_from(slot, namespace_id, attribute, value, from.close, from.start))
             }
             _ => range,
@@ -567,15 +567,15 @@ impl Search<'_> {
     /// Open and closed runs apart: by start time, each may end early.
     fn of_value(&self, slot: Slot, attribute: &Attribute<'_>, value: IndexValue<'_>) -> Vec<Rows> {
         let namespace_id = self.list.namespace_id.as_str();
-        if let Order::Listing | Order::Other = self.order {
+        if let Order::Default | Order::Other = self.order {
             let range = keys::index_of(slot, namespace_id, attribute, &value);
             let range = self.rest(slot, &(attribute.clone(), value), range);
-            return vec![Rows::forward(range, Sorted::Listing)];
+            return vec![Rows::forward(range, Sorted::DefaultOrder)];
         }
         let closed = |from, to| keys::index_closed(slot, namespace_id, attribute, &value, from, to);
         vec![
             Rows::forward(closed(OPEN.0, OPEN.0), Sorted::Open),
-            Rows::forward(closed(i64::MIN, OPEN.0 - 1), Sorted::Listing),
+            Rows::forward(closed(i64::MIN, OPEN.0 - 1), Sorted::DefaultOrder),
         ]
     }
 }

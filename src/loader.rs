@@ -20,7 +20,15 @@ use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
 
-use super::rows::WrittenHistory;
+/// A batch of events as it is stored.
+#[derive(Debug)]
+pub struct WrittenHistory {
+    pub run_id: String,
+    pub first_event_id: i64,
+    /// One past the last event.
+    pub end_event_id: i64,
+    pub bytes: Bytes,
+}
 
 /// Why a chain cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +37,7 @@ pub enum LoadError {
     Store(#[from] Error),
     /// The rows contradict each other or cannot be decoded: the entity is quarantined.
     #[error("corrupt rows: {0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// The chain itself, without its runs.
@@ -64,7 +72,7 @@ pub fn run(
     let is_owned = match &found {
         Ok(None) | Err(LoadError::Store(_)) => return found,
         Ok(Some((run, _))) if !run.head.namespace_id.is_empty() => run.head.namespace_id == id.namespace_id,
-        Ok(Some(_)) | Err(LoadError::Damaged(_)) => owns(rows, slot, id, run_id)?,
+        Ok(Some(_)) | Err(LoadError::Corrupt(_)) => owns(rows, slot, id, run_id)?,
     };
     if is_owned || planted::has(Bug::RunOwnerUnchecked) { found } else { Ok(None) }
 }
@@ -75,7 +83,7 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str
     if record(rows, slot, id)?.is_some_and(|record| record.current_run_id == run_id) {
         return Ok(true);
     }
-    Ok(listed_workflow(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.workflow_id))
+    Ok(indexed_workflow_id(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.workflow_id))
 }
 
 /// The entity's own row; `None` if it is absent or cannot be decoded.
@@ -86,7 +94,7 @@ pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
 
 /// The workflow id under which a namespace lists a run. If the visibility record cannot be decoded, the keys of the
 /// index by workflow id tell it.
-pub fn listed_workflow(
+pub fn indexed_workflow_id(
     rows: &(impl Read + ?Sized),
     slot: Slot,
     namespace_id: &str,
@@ -122,7 +130,7 @@ pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
 }
 
 /// As [`run`], without checking the namespace. Never for a run id that comes from a request.
-pub(super) fn run_in_any_namespace(
+pub(crate) fn run_in_any_namespace(
     rows: &(impl Read + ?Sized),
     slot: Slot,
     id: &EntityId,
@@ -130,7 +138,7 @@ pub(super) fn run_in_any_namespace(
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
     let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else { return Ok(None) };
     // Decoded from a slice, payloads are copied: the start event must not keep the rest of its batch alive.
-    let events = History::decode(&bytes[..]).map_err(|error| damaged("history", &error))?.events;
+    let events = History::decode(&bytes[..]).map_err(|error| corrupt("history", &error))?.events;
     let end_event_id = 1 + events.len() as i64;
     let first = WrittenHistory { run_id: run_id.to_string(), first_event_id: 1, end_event_id, bytes };
     let mut loader = Loader::new(id.clone());
@@ -143,7 +151,7 @@ pub(super) fn run_in_any_namespace(
     })?;
     let mut entity = assemble(loader)?;
     let Some(run) = entity.runs.remove(run_id) else {
-        return Err(LoadError::Damaged(format!(
+        return Err(LoadError::Corrupt(format!(
             "run {run_id} has a history and no head, or does not begin with its start"
         )));
     };
@@ -156,10 +164,10 @@ pub(super) fn run_in_any_namespace(
 /// leads the shard.
 fn assemble(loader: Loader) -> Result<Entity, LoadError> {
     catch_unwind(AssertUnwindSafe(|| loader.finish()))
-        .map_err(|panic| LoadError::Damaged(format!("loading panicked: {}", panic_message(&*panic))))
+        .map_err(|panic| LoadError::Corrupt(format!("loading panicked: {}", panic_message(&*panic))))
 }
 
-pub(super) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
+pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
     let Key::Entity { row, .. } = key else { return Ok(Row::Entity(None)) };
     Ok(match row {
         EntityRow::Record => Row::Entity(Some(record::Entity::decode(value)?)),
@@ -218,8 +226,8 @@ fn scan(
     let mut failed = None;
     rows.scan(range, Direction::Forward, &mut |key, value| {
         let outcome = match Key::parse(key) {
-            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)).map_err(|error| damaged(table, &error)),
-            Err(error) => Err(LoadError::Damaged(error.to_string())),
+            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)).map_err(|error| corrupt(table, &error)),
+            Err(error) => Err(LoadError::Corrupt(error.to_string())),
         };
         match outcome {
             Ok(()) => ControlFlow::Continue(()),
@@ -232,6 +240,6 @@ fn scan(
     failed.map_or(Ok(()), Err)
 }
 
-fn damaged(table: &'static str, error: &DecodeError) -> LoadError {
-    LoadError::Damaged(report_undecodable(table, error))
+fn corrupt(table: &'static str, error: &DecodeError) -> LoadError {
+    LoadError::Corrupt(report_undecodable(table, error))
 }

@@ -12,12 +12,12 @@ use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::EntityId;
 use bytes::Bytes;
 
-use super::history::covered;
-use super::mailbox::Mail;
+use super::history::page_from_cache;
+use super::mailbox::ShardMessage;
 use super::memory::Weight;
 use super::quarantine::Faults;
-use super::queries::{Waiter, WaitingQuery};
-use super::rows::WrittenHistory;
+use super::queries::{HistoryWaiter, WaitingQuery};
+use crate::loader::WrittenHistory;
 use super::updates::WaitingUpdate;
 use super::{CallError, EntityKey};
 
@@ -30,21 +30,21 @@ const UNKNOWN_RUNS_MAX: usize = 32;
 
 /// One chain in memory.
 #[derive(Debug)]
-pub struct Live {
+pub struct CachedEntity {
     pub entity: Entity,
-    pub recent: Recent,
+    pub recent: RecentEvents,
     /// Queries that ride with the next workflow task, or are with the current one.
     pub queries: Vec<WaitingQuery>,
     /// Callers that wait for updates.
     pub updates: Vec<WaitingUpdate>,
     /// Readers that wait for more events.
-    pub waiters: Vec<Waiter>,
+    pub waiters: Vec<HistoryWaiter>,
     /// Steps of this chain that failed one after another.
     pub failures: u32,
     /// Changed by a batch that is not applied yet.
     pub in_flight: bool,
     /// A message is ready that it was loaded for: forgotten before that is decided, it would be loaded again and again.
-    pub awaited: bool,
+    pub has_ready_message: bool,
     /// Run ids that were looked for and do not exist.
     pub unknown_runs: BTreeSet<String>,
     pub faults: Faults,
@@ -53,17 +53,17 @@ pub struct Live {
     pub weight: Weight,
 }
 
-impl Live {
+impl CachedEntity {
     pub fn new(entity: Entity) -> Self {
         Self {
             entity,
-            recent: Recent::default(),
+            recent: RecentEvents::default(),
             queries: Vec::new(),
             updates: Vec::new(),
             waiters: Vec::new(),
             failures: 0,
             in_flight: false,
-            awaited: true,
+            has_ready_message: true,
             unknown_runs: BTreeSet::new(),
             faults: Faults::default(),
             passed_barrier: false,
@@ -104,7 +104,7 @@ impl Live {
 
     fn is_in_use(&self) -> bool {
         self.in_flight
-            || self.awaited
+            || self.has_ready_message
             // Callers who have gone keep nothing here.
             || self.queries.iter().any(|query| !query.respond.is_closed())
             || !self.updates.is_empty()
@@ -121,14 +121,14 @@ impl Live {
 
 /// The last batches of events that were written, so that a worker's next task needs no disk.
 #[derive(Debug, Default)]
-pub struct Recent {
+pub struct RecentEvents {
     run_id: String,
     /// By first event id: one past the last event, and the encoded batch.
     batches: BTreeMap<i64, (i64, Bytes)>,
     bytes: usize,
 }
 
-impl Recent {
+impl RecentEvents {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -151,37 +151,37 @@ impl Recent {
         if self.run_id != run_id {
             return None;
         }
-        covered(&self.batches, first, end, max_events)
+        page_from_cache(&self.batches, first, end, max_events)
     }
 }
 
 /// A chain's place in memory.
 #[derive(Debug, Default)]
 pub struct Entry {
-    pub live: Option<Box<Live>>,
+    pub cached: Option<Box<CachedEntity>>,
     /// Set while a reader task fetches rows: the inputs that wait for them, in order.
-    pub waiting: Option<VecDeque<Mail>>,
+    pub waiting: Option<VecDeque<ShardMessage>>,
 }
 
 impl Entry {
     fn is_needed(&self) -> bool {
-        self.waiting.is_some() || self.live.as_ref().is_some_and(|live| live.is_needed())
+        self.waiting.is_some() || self.cached.as_ref().is_some_and(|cached| cached.is_needed())
     }
 }
 
 /// The chains of one shard.
 #[derive(Debug)]
-pub struct Entities {
+pub struct EntityCache {
     young: HashMap<EntityKey, Entry>,
     old: HashMap<EntityKey, Entry>,
     max: usize,
     /// With so many chains the young generation is full.
     full_at: usize,
     /// Readers of the histories of entities that were evicted.
-    parked: HashMap<EntityKey, Vec<Waiter>>,
+    parked: HashMap<EntityKey, Vec<HistoryWaiter>>,
 }
 
-impl Entities {
+impl EntityCache {
     pub fn new(max: usize) -> Self {
         let max = max.max(2);
         Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, parked: HashMap::new() }
@@ -196,20 +196,20 @@ impl Entities {
         self.young.get_mut(key)
     }
 
-    pub fn loaded(&mut self, key: &EntityKey) -> Option<&mut Live> {
-        self.get(key)?.live.as_deref_mut()
+    pub fn loaded(&mut self, key: &EntityKey) -> Option<&mut CachedEntity> {
+        self.get(key)?.cached.as_deref_mut()
     }
 
     /// Events of a chain were read or written.
     pub fn push_recent(&mut self, key: &EntityKey, written: WrittenHistory) {
-        if let Some(live) = self.loaded(key) {
-            live.recent.push(written);
+        if let Some(cached) = self.loaded(key) {
+            cached.recent.push(written);
         }
     }
 
     /// Takes the readers that wait for the entity's histories to grow.
-    pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<Waiter> {
-        let mut waiters = self.loaded(key).map(|live| std::mem::take(&mut live.waiters)).unwrap_or_default();
+    pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<HistoryWaiter> {
+        let mut waiters = self.loaded(key).map(|cached| std::mem::take(&mut cached.waiters)).unwrap_or_default();
         if !self.parked.is_empty() {
             waiters.extend(self.parked.remove(key).into_iter().flatten());
         }
@@ -220,10 +220,10 @@ impl Entities {
     pub fn evict(&mut self, bytes: usize) -> usize {
         let mut freed = 0;
         let mut is_enough = |generation: &mut HashMap<EntityKey, Entry>| {
-            unload(generation, &mut self.parked, "entities", |live| {
-                let goes = freed < bytes && !live.is_pinned();
-                freed += if goes { live.weight.bytes() } else { 0 };
-                goes
+            unload(generation, &mut self.parked, "entities", |cached| {
+                let should_evict = freed < bytes && !cached.is_pinned();
+                freed += if should_evict { cached.weight.bytes() } else { 0 };
+                should_evict
             });
             freed >= bytes
         };
@@ -238,10 +238,10 @@ impl Entities {
 
     /// Drops the messages of callers that have gone; with `evicts_abandoned` also the updates that they left.
     pub fn sweep(&mut self, evicts_abandoned: bool) {
-        for live in self.lives() {
-            live.waiters.retain(|waiter| !waiter.respond.is_closed());
-            live.queries.retain(|query| !query.respond.is_closed());
-            live.updates.retain(|update| !update.is_abandoned());
+        for cached in self.all_loaded() {
+            cached.waiters.retain(|waiter| !waiter.respond.is_closed());
+            cached.queries.retain(|query| !query.respond.is_closed());
+            cached.updates.retain(|update| !update.is_abandoned());
         }
         self.parked.retain(|_, waiters| {
             waiters.retain(|waiter| !waiter.respond.is_closed());
@@ -249,23 +249,23 @@ impl Entities {
         });
         if evicts_abandoned {
             for generation in [&mut self.old, &mut self.young] {
-                unload(generation, &mut self.parked, "pinned", Live::is_abandoned);
+                unload(generation, &mut self.parked, "pinned", CachedEntity::is_abandoned);
             }
         }
     }
 
     /// Tells callers to retry whose queries and updates keep an entity of more than `bytes` in memory.
     pub fn reject_callers_of_large(&mut self, bytes: usize) {
-        for live in self.lives().filter(|live| live.weight.bytes() > bytes) {
-            let queries = live.queries.drain(..).map(|query| query.respond);
-            for respond in queries.chain(live.updates.drain(..).map(WaitingUpdate::into_respond)) {
+        for cached in self.all_loaded().filter(|cached| cached.weight.bytes() > bytes) {
+            let queries = cached.queries.drain(..).map(|query| query.respond);
+            for respond in queries.chain(cached.updates.drain(..).map(WaitingUpdate::into_respond)) {
                 drop(respond.send(Err(CallError::Busy)));
             }
         }
     }
 
-    fn lives(&mut self) -> impl Iterator<Item = &mut Live> {
-        self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.live.as_deref_mut())
+    fn all_loaded(&mut self) -> impl Iterator<Item = &mut CachedEntity> {
+        self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.cached.as_deref_mut())
     }
 
     pub fn insert(&mut self, key: EntityKey, entry: Entry) {
@@ -285,10 +285,10 @@ impl Entities {
 
     /// Runs whose durable workflow tasks are soft-started: the run's id and the chain's.
     pub fn soft_starts(&self) -> Vec<(String, EntityId)> {
-        let live = self.young.values().chain(self.old.values()).filter_map(|entry| entry.live.as_deref());
-        let runs = live.flat_map(|live| live.entity.runs.values().map(move |run| (live, run)));
+        let cached = self.young.values().chain(self.old.values()).filter_map(|entry| entry.cached.as_deref());
+        let runs = cached.flat_map(|cached| cached.entity.runs.values().map(move |run| (cached, run)));
         runs.filter(|(_, run)| run.soft_start.is_some() && run.speculative.is_none())
-            .map(|(live, run)| (run.id.clone(), live.entity.id.clone()))
+            .map(|(cached, run)| (run.id.clone(), cached.entity.id.clone()))
             .collect()
     }
 
@@ -300,21 +300,21 @@ impl Entities {
     }
 }
 
-/// Removes the entities that `goes` picks, unless they are being loaded, and parks their readers.
+/// Removes the entities that `should_evict` picks, unless they are being loaded, and parks their readers.
 fn unload(
     generation: &mut HashMap<EntityKey, Entry>,
-    parked: &mut HashMap<EntityKey, Vec<Waiter>>,
+    parked: &mut HashMap<EntityKey, Vec<HistoryWaiter>>,
     account: &'static str,
-    mut goes: impl FnMut(&Live) -> bool,
+    mut should_evict: impl FnMut(&CachedEntity) -> bool,
 ) {
     let before = generation.len();
     generation.retain(|key, entry| {
-        let (Some(live), None) = (&mut entry.live, &entry.waiting) else { return true };
-        if !goes(live) {
+        let (Some(cached), None) = (&mut entry.cached, &entry.waiting) else { return true };
+        if !should_evict(cached) {
             return true;
         }
-        if !live.waiters.is_empty() {
-            parked.entry(key.clone()).or_default().append(&mut live.waiters);
+        if !cached.waiters.is_empty() {
+            parked.entry(key.clone()).or_default().append(&mut cached.waiters);
         }
         false
     });
@@ -327,10 +327,10 @@ mod tests {
 
     #[test]
     fn what_is_needed_takes_no_room_from_what_is_new() {
-        let mut entities = Entities::new(8);
+        let mut entities = EntityCache::new(8);
         let key = |id: u32| EntityKey::new("n", &id.to_string());
         for id in 0..100 {
-            entities.insert(key(id), Entry { live: None, waiting: Some(VecDeque::new()) });
+            entities.insert(key(id), Entry { cached: None, waiting: Some(VecDeque::new()) });
         }
         for id in 100..103 {
             entities.insert(key(id), Entry::default());
@@ -345,17 +345,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_outlives_the_eviction_of_its_entity_until_its_caller_goes() {
-        let (mut entities, key) = (Entities::new(8), EntityKey::new("n", "w"));
-        let mut live = Box::new(Live { awaited: false, ..Live::new(Entity::new(EntityId::default())) });
-        let [stays, goes] = [(); 2].map(|()| {
-            let (respond, caller) = crate::shard::mailbox::Answer::for_test();
-            live.waiters.push(Waiter { head: Default::default(), respond, deadline: tokio::time::Instant::now() });
+        let (mut entities, key) = (EntityCache::new(8), EntityKey::new("n", "w"));
+        let mut cached = Box::new(CachedEntity { has_ready_message: false, ..CachedEntity::new(Entity::new(EntityId::default())) });
+        let [stays, should_evict] = [(); 2].map(|()| {
+            let (respond, caller) = crate::shard::mailbox::Responder::for_test();
+            cached.waiters.push(HistoryWaiter { head: Default::default(), respond, deadline: tokio::time::Instant::now() });
             caller
         });
-        entities.insert(key.clone(), Entry { live: Some(live), waiting: None });
+        entities.insert(key.clone(), Entry { cached: Some(cached), waiting: None });
         entities.evict(1);
         assert!(entities.get(&key).is_none());
-        drop(goes);
+        drop(should_evict);
         entities.sweep(false);
         assert_eq!(entities.take_waiters(&key).len(), 1);
         drop(stays);
@@ -363,25 +363,25 @@ mod tests {
 
     #[test]
     fn unknown_runs_are_not_remembered_without_limit() {
-        let mut live = Live::new(Entity::new(EntityId::default()));
+        let mut cached = CachedEntity::new(Entity::new(EntityId::default()));
         for id in (0..1_000).map(|id| id.to_string()) {
-            live.forget_runs_except(&["0".to_owned()]);
-            live.unknown_runs.insert(id);
+            cached.forget_runs_except(&["0".to_owned()]);
+            cached.unknown_runs.insert(id);
         }
-        assert!(live.unknown_runs.len() <= UNKNOWN_RUNS_MAX + 1);
-        assert!(live.unknown_runs.contains("0"), "the message that is being decided needs it");
+        assert!(cached.unknown_runs.len() <= UNKNOWN_RUNS_MAX + 1);
+        assert!(cached.unknown_runs.contains("0"), "the message that is being decided needs it");
     }
 
     #[test]
     fn what_was_loaded_for_a_message_stays_until_that_is_decided() {
-        let mut entities = Entities::new(2);
+        let mut entities = EntityCache::new(2);
         let key = |id: u32| EntityKey::new("n", &id.to_string());
-        let live = Some(Box::new(Live::new(Entity::new(EntityId::default()))));
-        entities.insert(key(0), Entry { live, waiting: None });
+        let cached = Some(Box::new(CachedEntity::new(Entity::new(EntityId::default()))));
+        entities.insert(key(0), Entry { cached, waiting: None });
         for id in 1..100 {
             entities.insert(key(id), Entry::default());
         }
-        entities.loaded(&key(0)).expect("it is awaited").awaited = false;
+        entities.loaded(&key(0)).expect("it is awaited").has_ready_message = false;
         for id in 100..200 {
             entities.insert(key(id), Entry::default());
         }

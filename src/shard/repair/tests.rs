@@ -2,16 +2,21 @@
 
 use std::sync::Arc;
 
-use bristlecone_proto::record;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::node::VisibilityFaults;
+use bristlecone_proto::record::{self, Head, Visibility};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bytes::Bytes;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
-use bristlecone_storage::state::keys::Attribute;
+use bristlecone_storage::state::keys::{self, Attribute, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore, state_hash};
 use bristlecone_storage::vfs::ModelVfs;
 
-use super::*;
-use crate::shard::{mend, rows};
+use crate::visibility::audit::{Audit, audit, entity_id, expected, record};
+use crate::shard::rows;
+use crate::visibility::{index, repair};
 use bristlecone_machine::Row;
 use bristlecone_machine::context::timestamp;
 
@@ -83,13 +88,13 @@ fn stored() -> ModelStore {
         }
     });
     for run_id in [OPEN_RUN, CLOSED_RUN] {
-        let listed = expected(&store, slot(), &entity(), run_id).expect("read").expect("it is there");
-        write(&store, |batch| visibility::write(slot(), NAMESPACE, run_id, None, Some(&listed), batch));
+        let record = expected(&store, slot(), &entity(), run_id).expect("read").expect("it is there");
+        write(&store, |batch| index::write(slot(), NAMESPACE, run_id, None, Some(&record), batch));
     }
     store
 }
 
-fn look(store: &ModelStore) -> Audit {
+fn run_audit(store: &ModelStore) -> Audit {
     audit(store, slot(), &[NAMESPACE.to_owned(), OTHER.to_owned()], "").expect("it is read")
 }
 
@@ -98,28 +103,28 @@ fn hash(store: &ModelStore) -> u64 {
 }
 
 /// Damages the rows, expects the faults, mends, and expects the rows as they were.
-fn is_found_and_mended(damage: impl FnOnce(&ModelStore, &mut BatchBuilder), faults: ListingFaults) {
+fn assert_found_and_repaired(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilder), faults: VisibilityFaults) {
     let store = stored();
-    let whole = hash(&store);
-    write(&store, |batch| damage(&store, batch));
-    let found = look(&store);
-    assert_eq!(found.faults, ListingFaults { checked: 2, ..faults });
+    let intact = hash(&store);
+    write(&store, |batch| corrupt(&store, batch));
+    let found = run_audit(&store);
+    assert_eq!(found.faults, VisibilityFaults { checked: 2, ..faults });
     write(&store, |batch| {
-        for listing in &found.named {
-            mend::listed(&store, slot(), listing, batch).expect("it is mended");
+        for suspect in &found.suspects {
+            repair::record(&store, slot(), suspect, batch).expect("it is mended");
         }
     });
-    write(&store, |batch| mend::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
-    assert_eq!(look(&store), Audit { faults: ListingFaults { checked: 2, ..ListingFaults::default() }, named: vec![] });
-    assert_eq!(hash(&store), whole);
+    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
+    assert_eq!(run_audit(&store), Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, suspects: vec![] });
+    assert_eq!(hash(&store), intact);
 }
 
-fn listed(store: &ModelStore, run_id: &str) -> Visibility {
+fn record_of(store: &ModelStore, run_id: &str) -> Visibility {
     record(store, slot(), NAMESPACE, run_id).expect("read").expect("it is listed")
 }
 
-fn index_row(listed: &Visibility, attribute: &Attribute<'_>) -> Vec<u8> {
-    let rows = visibility::index_rows(NAMESPACE, &listed.run_id, listed);
+fn index_row(record: &Visibility, attribute: &Attribute<'_>) -> Vec<u8> {
+    let rows = index::index_rows(NAMESPACE, &record.run_id, record);
     let of = |row: &&Key<'_>| matches!(row, Key::Index { attribute: known, .. } if known == attribute);
     rows.iter().find(of).expect("an index row").encode(slot())
 }
@@ -127,65 +132,65 @@ fn index_row(listed: &Visibility, attribute: &Attribute<'_>) -> Vec<u8> {
 #[test]
 fn what_the_engine_writes_has_no_faults() {
     let nothing = Key::Visibility { namespace: Id::new(OTHER), run: Id::new(OPEN_RUN) };
-    is_found_and_mended(|_, batch| batch.delete_row(slot(), &nothing), ListingFaults::default());
+    assert_found_and_repaired(|_, batch| batch.delete_row(slot(), &nothing), VisibilityFaults::default());
 }
 
 #[test]
 fn a_run_that_is_not_listed() {
-    let damage = |store: &ModelStore, batch: &mut BatchBuilder| {
-        visibility::write(slot(), NAMESPACE, OPEN_RUN, Some(&listed(store, OPEN_RUN)), None, batch);
+    let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
+        index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(store, OPEN_RUN)), None, batch);
     };
-    is_found_and_mended(damage, ListingFaults { missing: 1, unindexed: 1, miscounted: 1, ..Default::default() });
+    assert_found_and_repaired(corrupt, VisibilityFaults { missing: 1, unindexed: 1, miscounted: 1, ..Default::default() });
 }
 
 #[test]
 fn a_record_that_is_lost_though_its_index_rows_are_there() {
     let key = Key::Visibility { namespace: Id::new(NAMESPACE), run: Id::new(CLOSED_RUN) };
-    let strays = visibility::index_rows(NAMESPACE, CLOSED_RUN, &listed(&stored(), CLOSED_RUN)).len() as u64;
-    let faults = ListingFaults { missing: 1, misindexed: strays, ..ListingFaults::default() };
-    is_found_and_mended(|_, batch| batch.delete_row(slot(), &key), faults);
+    let strays = index::index_rows(NAMESPACE, CLOSED_RUN, &record_of(&stored(), CLOSED_RUN)).len() as u64;
+    let faults = VisibilityFaults { missing: 1, misindexed: strays, ..VisibilityFaults::default() };
+    assert_found_and_repaired(|_, batch| batch.delete_row(slot(), &key), faults);
 }
 
 #[test]
 fn a_run_that_is_listed_as_it_is_not() {
-    let damage = |store: &ModelStore, batch: &mut BatchBuilder| {
-        let now = listed(store, CLOSED_RUN);
+    let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
+        let now = record_of(store, CLOSED_RUN);
         let other = Visibility { status: Status::Failed.into(), workflow_type: "Other".into(), ..now.clone() };
-        visibility::write(slot(), NAMESPACE, CLOSED_RUN, Some(&now), Some(&other), batch);
+        index::write(slot(), NAMESPACE, CLOSED_RUN, Some(&now), Some(&other), batch);
     };
-    is_found_and_mended(damage, ListingFaults { different: 1, unindexed: 1, miscounted: 2, ..Default::default() });
+    assert_found_and_repaired(corrupt, VisibilityFaults { different: 1, unindexed: 1, miscounted: 2, ..Default::default() });
 }
 
 #[test]
 fn what_is_listed_and_does_not_exist() {
-    let damage = |store: &ModelStore, batch: &mut BatchBuilder| {
+    let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         let gone = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b8ff";
-        let listed = Visibility { run_id: gone.into(), ..listed(store, OPEN_RUN) };
-        visibility::write(slot(), NAMESPACE, gone, None, Some(&listed), batch);
+        let record = Visibility { run_id: gone.into(), ..record_of(store, OPEN_RUN) };
+        index::write(slot(), NAMESPACE, gone, None, Some(&record), batch);
     };
-    is_found_and_mended(damage, ListingFaults { superfluous: 1, miscounted: 1, ..Default::default() });
+    assert_found_and_repaired(corrupt, VisibilityFaults { superfluous: 1, miscounted: 1, ..Default::default() });
 }
 
 #[test]
 fn index_rows_that_are_lost_or_wrong() {
     let color = Attribute::Named { name: "Color".into() };
     let lost = |store: &ModelStore, batch: &mut BatchBuilder| {
-        batch.delete(&index_row(&listed(store, OPEN_RUN), &color));
+        batch.delete(&index_row(&record_of(store, OPEN_RUN), &color));
     };
-    is_found_and_mended(lost, ListingFaults { unindexed: 1, ..ListingFaults::default() });
+    assert_found_and_repaired(lost, VisibilityFaults { unindexed: 1, ..VisibilityFaults::default() });
     let wrong = |store: &ModelStore, batch: &mut BatchBuilder| {
-        let other = Visibility { workflow_type: "Other".into(), ..listed(store, CLOSED_RUN) };
+        let other = Visibility { workflow_type: "Other".into(), ..record_of(store, CLOSED_RUN) };
         batch.put(&index_row(&other, &Attribute::WorkflowType), b"");
     };
-    is_found_and_mended(wrong, ListingFaults { misindexed: 1, ..ListingFaults::default() });
+    assert_found_and_repaired(wrong, VisibilityFaults { misindexed: 1, ..VisibilityFaults::default() });
 }
 
 #[test]
 fn counters_that_are_off() {
-    let damage = |store: &ModelStore, batch: &mut BatchBuilder| {
-        batch.add_to_row(slot(), &visibility::counter(NAMESPACE, &listed(store, OPEN_RUN)), 3);
+    let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
+        batch.add_to_row(slot(), &index::counter(NAMESPACE, &record_of(store, OPEN_RUN)), 3);
     };
-    is_found_and_mended(damage, ListingFaults { miscounted: 1, ..ListingFaults::default() });
+    assert_found_and_repaired(corrupt, VisibilityFaults { miscounted: 1, ..VisibilityFaults::default() });
 }
 
 #[test]
@@ -193,28 +198,28 @@ fn only_the_namespace_that_is_asked_for_is_looked_at() {
     let store = stored();
     let namespaces = [NAMESPACE.to_owned(), OTHER.to_owned()];
     let checked = |only: &str| audit(&store, slot(), &namespaces, only).expect("it is read").faults;
-    assert_eq!(checked(OTHER), ListingFaults::default());
-    assert_eq!(checked(NAMESPACE), ListingFaults { checked: 2, ..ListingFaults::default() });
+    assert_eq!(checked(OTHER), VisibilityFaults::default());
+    assert_eq!(checked(NAMESPACE), VisibilityFaults { checked: 2, ..VisibilityFaults::default() });
 }
 
 #[test]
 fn older_runs_are_their_entities_when_the_latest_was_deleted() {
     let store = stored();
     write(&store, |batch| {
-        visibility::write(slot(), NAMESPACE, OPEN_RUN, Some(&listed(&store, OPEN_RUN)), None, batch);
+        index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(&store, OPEN_RUN)), None, batch);
         for row in [Row::PurgeRun { run_id: OPEN_RUN.into() }, Row::Entity(None)] {
             rows::write(slot(), &entity(), &row, batch);
         }
     });
-    let whole = hash(&store);
-    assert_eq!(look(&store), Audit { faults: ListingFaults { checked: 1, ..Default::default() }, named: vec![] });
-    let damage = Visibility { workflow_type: "Other".into(), ..listed(&store, CLOSED_RUN) };
+    let intact = hash(&store);
+    assert_eq!(run_audit(&store), Audit { faults: VisibilityFaults { checked: 1, ..Default::default() }, suspects: vec![] });
+    let corrupt = Visibility { workflow_type: "Other".into(), ..record_of(&store, CLOSED_RUN) };
     write(&store, |batch| {
-        visibility::write(slot(), NAMESPACE, CLOSED_RUN, Some(&listed(&store, CLOSED_RUN)), Some(&damage), batch);
+        index::write(slot(), NAMESPACE, CLOSED_RUN, Some(&record_of(&store, CLOSED_RUN)), Some(&corrupt), batch);
     });
-    let found = look(&store);
-    assert_eq!(found.named.len(), 1);
-    write(&store, |batch| mend::listed(&store, slot(), &found.named[0], batch).expect("it is mended"));
-    write(&store, |batch| mend::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
-    assert_eq!(hash(&store), whole);
+    let found = run_audit(&store);
+    assert_eq!(found.suspects.len(), 1);
+    write(&store, |batch| repair::record(&store, slot(), &found.suspects[0], batch).expect("it is mended"));
+    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
+    assert_eq!(hash(&store), intact);
 }

@@ -85,7 +85,7 @@ impl<'a> Lookup<'a> {
                 break;
             }
             search.cost += SEEK_COST;
-            search.look_at_clock()?;
+            search.check_deadline()?;
             let mut found = None;
             let range = KeyRange::new(in_slot(&first.start), in_slot(self.reach(last)));
             cursor.scan(&range, Direction::Forward, &mut |key, _| {

@@ -8,7 +8,7 @@
 //! division, status and type.
 //!
 //! # Used by
-//! `rows.rs` (writes), `search.rs` (reads), `audit.rs` and `mend.rs` (checks and corrects).
+//! `rows.rs` (writes), `search.rs` (reads), `audit.rs` and `repair.rs` (checks and corrects).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -58,8 +58,8 @@ pub fn write(
 /// The value of a run's index rows. Schedules and standalone activities stand in divisions of their own: listings of
 /// workflows pass over them without reading their records. Rows of earlier versions have no mark.
 pub fn mark(run: &Visibility) -> &'static [u8] {
-    let is_apart = [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
-    if is_apart { b"\x01" } else { b"" }
+    let is_separate = [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
+    if is_separate { b"\x01" } else { b"" }
 }
 
 /// The order in which a listing shows a run: open ones first, then the latest closed, then the latest started.
