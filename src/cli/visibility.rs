@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_proto::admin::CheckVisibilityRequest;
-use bristlecone_proto::node::ListingFaults;
+use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_storage::state::keys::SLOTS;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 
 async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     let bar = ProgressBar::new(SLOTS.into()).with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} slots")?);
-    let (mut found, mut left) = (ListingFaults::default(), ListingFaults::default());
+    let (mut found, mut left) = (VisibilityFaults::default(), VisibilityFaults::default());
     let mut slot = 0;
     while slot < u32::from(SLOTS) {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
@@ -65,7 +65,7 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     Ok(if kinds(&left).iter().all(|(_, runs)| *runs == 0) { Outcome::Done } else { Outcome::Unhealthy })
 }
 
-fn add(sum: &mut ListingFaults, more: &ListingFaults) {
+fn add(sum: &mut VisibilityFaults, more: &VisibilityFaults) {
     sum.checked += more.checked;
     sum.missing += more.missing;
     sum.different += more.different;
@@ -76,7 +76,7 @@ fn add(sum: &mut ListingFaults, more: &ListingFaults) {
     sum.unreadable += more.unreadable;
 }
 
-fn kinds(faults: &ListingFaults) -> [(&'static str, u64); 7] {
+fn kinds(faults: &VisibilityFaults) -> [(&'static str, u64); 7] {
     [
         ("missing", faults.missing),
         ("different", faults.different),
@@ -88,8 +88,9 @@ fn kinds(faults: &ListingFaults) -> [(&'static str, u64); 7] {
     ]
 }
 
-fn print(output: Output, rebuild: bool, found: &ListingFaults, left: &ListingFaults) {
-    let object = |faults: &ListingFaults| -> Value { kinds(faults).into_iter().map(|(k, n)| (k, json!(n))).collect() };
+fn print(output: Output, rebuild: bool, found: &VisibilityFaults, left: &VisibilityFaults) {
+    let object =
+        |faults: &VisibilityFaults| -> Value { kinds(faults).into_iter().map(|(k, n)| (k, json!(n))).collect() };
     match output {
         Output::Json => {
             let shown = match rebuild {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{Frontend, Result, errors};
-use crate::shard::rows_in_page;
 use crate::token::NamePageToken;
+use crate::visibility::rows_in_page;
 
 impl Frontend {
     /// The name that the page before ended with; empty for the first page.

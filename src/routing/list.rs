@@ -21,7 +21,7 @@ use super::route::unavailable;
 use super::{Cluster, Result};
 use crate::memory::{self, Charge, Priority, Tenant};
 use crate::query::Filter;
-use crate::shard::{SearchError, page_bytes, rows_in_page, search};
+use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
 
 /// How long a shard may be without a leader before a listing fails.
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
@@ -179,7 +179,7 @@ impl Cluster {
     pub(super) async fn serve_rows(&self, question: request::Kind, deadline: Instant) -> response::Kind {
         match question {
             request::Kind::List(list) => self.serve_list(list, deadline).await,
-            request::Kind::CheckListings(check) => self.serve_check(check, deadline).await,
+            request::Kind::AuditVisibility(check) => self.serve_check(check, deadline).await,
             _ => response::Kind::Failed(reply::invalid_argument("not a question about rows")),
         }
     }

@@ -58,7 +58,7 @@ use crate::health::{Clocks, Disk, Health};
 use crate::matching::Queues;
 use crate::memory::{self, Budget};
 use crate::metadata::{Meta, MetaView};
-use crate::shard::history::{ReadError, Wanted, find_event};
+use crate::shard::history::{EventRange, ReadError, find_event};
 use crate::shard::{CallError, EventReader, ShardContext, Shards};
 use crate::token::Tokens;
 use crate::transport::{PeerError, Peers};
@@ -272,7 +272,7 @@ impl Cluster {
     async fn read_events_here(&self, read: &HistoryRead) -> Result<EventPage> {
         let entity = read.entity.clone().unwrap_or_default();
         let reader = EventReader { store: Arc::clone(&self.inner.store), tasks: self.inner.tasks.clone() };
-        let wanted = Wanted {
+        let wanted = EventRange {
             run_id: read.run_id.clone(),
             first: read.first_event_id,
             end: read.end_event_id,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::route::unavailable;
 use super::{Cluster, Result};
-use crate::shard::load;
+use crate::loader;
 
 /// How long a fence waits for its shard: long enough for a failover.
 const FENCE_TIME: Duration = Duration::from_secs(8);
@@ -85,7 +85,8 @@ pub(super) fn remains(
             if page.rows.len() + run_ids.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         for run_id in run_ids {
-            let workflow_id = load::listed_workflow(store, slot, &list.namespace_id, &run_id)?.unwrap_or_default();
+            let workflow_id =
+                loader::indexed_workflow_id(store, slot, &list.namespace_id, &run_id)?.unwrap_or_default();
             // Only the ids: with their memos so many runs could be too large to be sent.
             let visibility = Some(Visibility { workflow_id, run_id, ..Visibility::default() });
             page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility });

@@ -161,7 +161,7 @@ impl Cluster {
                 let outcome = self.inner.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
             }
-            question @ (request::Kind::List(_) | request::Kind::CheckListings(_)) => {
+            question @ (request::Kind::List(_) | request::Kind::AuditVisibility(_)) => {
                 self.serve_rows(question, deadline).await
             }
             request::Kind::Meta(call) => {

@@ -350,6 +350,6 @@ fn normal_queue(name: String) -> TaskQueue {
 }
 
 pub(super) fn damaged(error: &prost::DecodeError) -> bristlecone_proto::entity::Rejection {
-    let reason = crate::shard::load::report_undecodable("history", error);
+    let reason = crate::loader::report_undecodable("history", error);
     reply::plain(reply::code::DATA_LOSS, reason)
 }

@@ -19,27 +19,27 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::backlog::{Backlog, Refill};
+use super::cache::{CachedEntity, EntityCache, Entry};
 use super::commit::PendingBatch;
 use super::deadlines::{self, Deadlines};
 use super::erase::ErasurePlan;
-use super::cache::{EntityCache, Entry, CachedEntity};
-use crate::loader::{self, LoadError};
-use super::mailbox::{Responder, Body, Lane, ShardMessage, Mailbox, QueryEvent, ReplyTo};
+use super::mailbox::{Body, Lane, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
 use super::memory::{LOADED_BYTES_MAX, ShardMemory, weigh_entity, weigh_run};
-use crate::visibility::Repair;
 use super::outbox::Outbox;
 use super::quarantine::{Faults, Quarantined, Recount};
 use super::queries::{self, Queries};
 use super::ready::ReadyQueue;
 use super::reoffer::ReofferRequests;
 use super::retention::{self, Expired, Swept};
-use crate::loader::WrittenHistory;
 use super::sizes::SizeWarnings;
 use super::start_rate::{self, StartRateLimiter};
 use super::status::Monitor;
 use super::updates::UpdateWaits;
 use super::{CallError, EntityKey, ShardContext};
+use crate::loader::WrittenHistory;
+use crate::loader::{self, LoadError};
 use crate::memory::Charge;
+use crate::visibility::Repair;
 
 /// Inputs taken from each lane for one batch.
 const TAKE: [(Lane, usize); 4] =

@@ -17,9 +17,9 @@ use super::mailbox::ShardMessage;
 use super::memory::Weight;
 use super::quarantine::Faults;
 use super::queries::{HistoryWaiter, WaitingQuery};
-use crate::loader::WrittenHistory;
 use super::updates::WaitingUpdate;
 use super::{CallError, EntityKey};
+use crate::loader::WrittenHistory;
 
 /// Bytes of recent events kept for one chain.
 const RECENT_MAX: usize = 64 << 10;
@@ -346,10 +346,15 @@ mod tests {
     #[tokio::test]
     async fn a_reader_outlives_the_eviction_of_its_entity_until_its_caller_goes() {
         let (mut entities, key) = (EntityCache::new(8), EntityKey::new("n", "w"));
-        let mut cached = Box::new(CachedEntity { has_ready_message: false, ..CachedEntity::new(Entity::new(EntityId::default())) });
+        let mut cached =
+            Box::new(CachedEntity { has_ready_message: false, ..CachedEntity::new(Entity::new(EntityId::default())) });
         let [stays, should_evict] = [(); 2].map(|()| {
             let (respond, caller) = crate::shard::mailbox::Responder::for_test();
-            cached.waiters.push(HistoryWaiter { head: Default::default(), respond, deadline: tokio::time::Instant::now() });
+            cached.waiters.push(HistoryWaiter {
+                head: Default::default(),
+                respond,
+                deadline: tokio::time::Instant::now(),
+            });
             caller
         });
         entities.insert(key.clone(), Entry { cached: Some(cached), waiting: None });

@@ -17,11 +17,11 @@ use bristlecone_storage::state::keys::Slot;
 use tokio::time::Instant;
 
 use super::actor::{Actor, EpochEndReason, reject};
-use super::history::{EventReader, ReadError, EventRange, find_event};
-use crate::loader::report_undecodable;
-use super::mailbox::{Responder, Body, Claim, ShardMessage};
+use super::history::{EventRange, EventReader, ReadError, find_event};
+use super::mailbox::{Body, Claim, Responder, ShardMessage};
 use super::metrics::BatchMetrics;
 use super::{CallError, EntityKey, ShardContext, outbox};
+use crate::loader::report_undecodable;
 
 /// Events of the first page that a worker gets with its task.
 pub const PAGE_EVENTS: i64 = 256;
@@ -73,7 +73,7 @@ pub enum Delivery {
 }
 
 impl PendingBatch {
-    pub fn release(&mut self, release: PostCommit) {
+    pub fn defer(&mut self, release: PostCommit) {
         self.releases.push(release);
     }
 
@@ -81,7 +81,7 @@ impl PendingBatch {
         if let Err(exhausted) = respond.charge_reply(&reply) {
             return drop(respond.send(Err(CallError::OverBudget(exhausted))));
         }
-        self.release(PostCommit::Reply { respond, reply: Box::new(reply) });
+        self.defer(PostCommit::Reply { respond, reply: Box::new(reply) });
     }
 
     pub fn bytes(&self) -> usize {
@@ -100,7 +100,8 @@ impl Actor {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let PendingBatch { rows, releases, touched, grown, forgets, tally, meta_index } = std::mem::take(&mut self.pending);
+        let PendingBatch { rows, releases, touched, grown, forgets, tally, meta_index } =
+            std::mem::take(&mut self.pending);
         let asked_at = self.ctx.clocks.wall();
         let confirmed = if rows.is_empty() && meta_index == 0 {
             let (group, epoch) = (self.group.clone(), self.epoch);
@@ -136,7 +137,11 @@ impl Actor {
         }
     }
 
-    async fn propose(&mut self, mutations: bristlecone_storage::state::Batch, meta_index: u64) -> Result<(), EpochEndReason> {
+    async fn propose(
+        &mut self,
+        mutations: bristlecone_storage::state::Batch,
+        meta_index: u64,
+    ) -> Result<(), EpochEndReason> {
         self.number += 1;
         let decision = Decision {
             number: self.number,
@@ -288,7 +293,10 @@ impl Actor {
                         // If the mailbox is full, the task's next attempt fails the same way.
                         Err(reason) => {
                             drop(
-                                mailbox.push(ShardMessage::one_way(entity, input::Kind::Quarantine(Quarantine { reason }))),
+                                mailbox.push(ShardMessage::one_way(
+                                    entity,
+                                    input::Kind::Quarantine(Quarantine { reason }),
+                                )),
                             );
                         }
                     }

@@ -16,13 +16,13 @@ use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::actor::{Actor, Fetch, is_wake, reject};
+use super::cache::Entry;
 use super::erase::Target;
 use super::freshness::Lookup;
-use super::cache::Entry;
-use super::mailbox::{Body, ShardMessage, QueryEvent, ReplyTo};
+use super::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage};
 use super::queries::{HistoryWaiter, WaitingQuery};
-use crate::loader::WrittenHistory;
 use super::{CallError, EntityKey, memory};
+use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
 
 /// Readers that wait for one chain's histories to grow.
@@ -118,7 +118,9 @@ impl Actor {
         };
         let missing: Vec<String> = needed
             .iter()
-            .filter(|run| !run.is_empty() && !cached.entity.runs.contains_key(*run) && !cached.unknown_runs.contains(*run))
+            .filter(|run| {
+                !run.is_empty() && !cached.entity.runs.contains_key(*run) && !cached.unknown_runs.contains(*run)
+            })
             .cloned()
             .collect();
         if missing.is_empty() {

@@ -20,10 +20,10 @@ use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read}
 use bytes::Bytes;
 use prost::Message;
 
-use super::actor::{Actor, Event, EpochEndReason, reject};
+use super::actor::{Actor, EpochEndReason, Event, reject};
 use super::commit::PostCommit;
 use super::limits::Unwritable;
-use super::mailbox::{Body, ShardMessage, ReplyTo};
+use super::mailbox::{Body, ReplyTo, ShardMessage};
 use super::{CallError, EntityKey, rows};
 use crate::loader;
 use crate::visibility::{audit, index};
@@ -106,7 +106,11 @@ impl Actor {
         });
     }
 
-    pub fn erasure_planned(&mut self, key: &EntityKey, erasure: Result<Box<ErasurePlan>, Error>) -> Result<(), EpochEndReason> {
+    pub fn erasure_planned(
+        &mut self,
+        key: &EntityKey,
+        erasure: Result<Box<ErasurePlan>, Error>,
+    ) -> Result<(), EpochEndReason> {
         let Some(entry) = self.entities.get(key) else { return Ok(()) };
         let waiting = entry.waiting.take().unwrap_or_default();
         let erasure = erasure.map_err(|error| self.storage(&error))?;

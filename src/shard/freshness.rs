@@ -19,7 +19,7 @@ use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 
 use super::actor::{Actor, Event, is_wake};
-use super::mailbox::{Body, ShardMessage, ReplyTo};
+use super::mailbox::{Body, ReplyTo, ShardMessage};
 use super::{CallError, EntityKey};
 use crate::metadata::{Meta, MetaView};
 

@@ -15,14 +15,13 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::actor::{Actor, FAILOVER_TIMER_GRACE, EpochEndReason, ShardTime, reject};
+use super::actor::{Actor, EpochEndReason, FAILOVER_TIMER_GRACE, ShardTime, reject};
 use super::backlog::Backlog;
+use super::cache::EntityCache;
 use super::commit::PendingBatch;
 use super::deadlines::{self, Deadlines};
 use super::freshness::is_behind_fence;
-use super::cache::EntityCache;
-use crate::loader::report_undecodable;
-use super::mailbox::{ShardMessage, Mailbox};
+use super::mailbox::{Mailbox, ShardMessage};
 use super::memory::ShardMemory;
 use super::outbox::Outbox;
 use super::queries::Queries;
@@ -31,6 +30,7 @@ use super::retention;
 use super::sizes::SizeWarnings;
 use super::status::Monitor;
 use super::{CallError, EntityKey, Shard, ShardContext};
+use crate::loader::report_undecodable;
 use crate::memory::CacheShare;
 
 /// Runs the epochs of one replica.
@@ -126,7 +126,9 @@ impl Host {
         self.monitor.epoch_ended(self.group.id(), over);
         tracing::info!(group = self.group.id(), reason = %over, "the epoch is over");
         let outcome = match over {
-            EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader => CallError::NotLeader { hint: self.group.leadership().borrow().leader },
+            EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader => {
+                CallError::NotLeader { hint: self.group.leadership().borrow().leader }
+            }
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
         actor.fail(&outcome);

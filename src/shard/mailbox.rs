@@ -21,8 +21,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::CallError;
-use crate::visibility::Repair;
 use crate::memory::{Budget, Charge, Exhausted, Priority, weigh};
+use crate::visibility::Repair;
 
 /// Messages that one lane holds.
 const LANE_MAX: usize = 8_192;
@@ -139,10 +139,10 @@ impl Responder {
 /// What happens with the reply once it may leave.
 #[derive(Debug)]
 pub enum ReplyTo {
-    To(Responder),
+    Caller(Responder),
     /// The start of a task that a broker matched with a poll: it goes straight to the poll's node.
     Claim(Box<Claim>),
-    Nobody,
+    Discard,
 }
 
 #[derive(Debug)]
@@ -265,7 +265,8 @@ impl Mailbox {
         }
         let mut skipped = VecDeque::new();
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
-            (skipped, queue.rotation) = queue.rotation.drain(..).partition(|namespace| excluded.contains(&namespace.as_str()));
+            (skipped, queue.rotation) =
+                queue.rotation.drain(..).partition(|namespace| excluded.contains(&namespace.as_str()));
         }
         self.take(lane, max, into);
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
@@ -528,8 +529,10 @@ mod tests {
         mailbox.push(wake("busy", 0)).expect_err("the lane is full");
         let mut taken = VecDeque::new();
         mailbox.take(Lane::Completions, 5, &mut taken);
-        let order: Vec<_> =
-            taken.iter().map(|message| (message.entity.namespace_id.as_str(), message.entity.workflow_id.as_str())).collect();
+        let order: Vec<_> = taken
+            .iter()
+            .map(|message| (message.entity.namespace_id.as_str(), message.entity.workflow_id.as_str()))
+            .collect();
         assert_eq!(order, [("busy", "0"), ("quiet", "0"), ("busy", "1"), ("quiet", "1"), ("busy", "2")]);
         assert_eq!(mailbox.drain().len(), LANE_MAX - 5);
         assert!(mailbox.drain().is_empty());

@@ -30,6 +30,7 @@
 mod actor;
 mod backlog;
 mod client;
+mod cache;
 mod commit;
 mod deadlines;
 mod decide;
@@ -38,21 +39,20 @@ pub(crate) mod freshness;
 pub mod history;
 mod host;
 mod limits;
-mod cache;
 mod mailbox;
 mod memory;
-mod repair;
+mod metrics;
 mod outbox;
 mod quarantine;
 mod queries;
 mod ready;
 mod reoffer;
+mod repair;
 mod retention;
 pub mod rows;
 mod sizes;
 mod start_rate;
 mod status;
-mod metrics;
 mod updates;
 
 use std::collections::BTreeMap;
@@ -72,9 +72,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
 pub use history::EventReader;
-pub use self::metrics::announce_counters;
 
 use crate::config::Dynamic;
 use crate::health::Clocks;
@@ -82,7 +82,7 @@ use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::{Meta, MetaView};
 use crate::visibility::Repair;
-use mailbox::{Responder, Body, ShardMessage, Mailbox, QueryEvent, ReplyTo};
+use mailbox::{Body, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
 
 /// Names a chain within its shard; clones share the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -256,7 +256,12 @@ impl Shard {
 
     /// The way back for a message of `bytes`, which stay charged for as long as the actor keeps the message, even if its
     /// caller has gone.
-    fn responder(&self, entity: &EntityId, bytes: usize, priority: Priority) -> Result<(Responder, ReplyReceiver), CallError> {
+    fn responder(
+        &self,
+        entity: &EntityId,
+        bytes: usize,
+        priority: Priority,
+    ) -> Result<(Responder, ReplyReceiver), CallError> {
         let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MESSAGE_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
         Ok((Responder::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
@@ -375,7 +380,11 @@ impl LocalShards for Shards {
         let Some((shard, task)) = self.get(result.group_id).zip(result.task) else { return };
         let entity = task.entity.unwrap_or_default();
         if task.query_id != 0 {
-            drop(shard.send(entity, Body::QueryEvent { query_id: task.query_id, event: QueryEvent::StickyUnclaimed }, None));
+            drop(shard.send(
+                entity,
+                Body::QueryEvent { query_id: task.query_id, event: QueryEvent::StickyUnclaimed },
+                None,
+            ));
             return;
         }
         let unavailable = StickyUnavailable {

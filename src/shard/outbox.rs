@@ -23,7 +23,7 @@ use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
-use super::mailbox::{ShardMessage, Mailbox};
+use super::mailbox::{Mailbox, ShardMessage};
 use super::{EntityKey, ShardContext};
 
 /// How long one attempt may take.

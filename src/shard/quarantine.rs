@@ -18,11 +18,11 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 
-use super::actor::{Actor, Event, EpochEndReason, explicit_run, is_wake, reject};
+use super::actor::{Actor, EpochEndReason, Event, explicit_run, is_wake, reject};
+use super::cache::CachedEntity;
 use super::commit::PostCommit;
 use super::erase::{ErasurePlan, Target};
-use super::cache::CachedEntity;
-use super::mailbox::{Body, ShardMessage, ReplyTo};
+use super::mailbox::{Body, ReplyTo, ShardMessage};
 use super::{CallError, EntityKey};
 
 /// Bytes that are kept of a reason.
@@ -111,7 +111,8 @@ impl Actor {
         if cached.faults.corrupt_runs.is_empty() {
             return Some(message);
         }
-        let Some(reason) = explicit_run(&message.body).and_then(|run_id| cached.faults.corrupt_runs.get(&run_id).cloned())
+        let Some(reason) =
+            explicit_run(&message.body).and_then(|run_id| cached.faults.corrupt_runs.get(&run_id).cloned())
         else {
             return Some(message);
         };

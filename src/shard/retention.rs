@@ -88,7 +88,9 @@ pub fn sweep(
                 _ => ControlFlow::Break(()),
             })?;
             for run_id in runs {
-                let Some(workflow_id) = loader::indexed_workflow_id(rows, slot, namespace_id, &run_id)? else { continue };
+                let Some(workflow_id) = loader::indexed_workflow_id(rows, slot, namespace_id, &run_id)? else {
+                    continue;
+                };
                 let entity = EntityId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
                 swept.expired.push(Expired { entity, run_id });
             }

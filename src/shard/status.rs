@@ -138,7 +138,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn epochs_that_keep_failing_are_a_problem_until_that_stops() {
         let monitor = Monitor::default();
-        for reason in [EpochEndReason::Unknown, EpochEndReason::LeadershipTransfer, EpochEndReason::NotLeader, EpochEndReason::Storage, EpochEndReason::Unknown] {
+        for reason in [
+            EpochEndReason::Unknown,
+            EpochEndReason::LeadershipTransfer,
+            EpochEndReason::NotLeader,
+            EpochEndReason::Storage,
+            EpochEndReason::Unknown,
+        ] {
             assert_eq!(monitor.problem(true), None);
             monitor.epoch_ended(2, reason);
             monitor.epoch_began();

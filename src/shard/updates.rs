@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::EntityKey;
 use super::actor::Actor;
 use super::commit::PostCommit;
-use super::mailbox::{Responder, Body, ShardMessage, ReplyTo};
+use super::mailbox::{Body, ReplyTo, Responder, ShardMessage};
 
 /// Callers that wait for updates of one chain.
 const WAITING_MAX: usize = 10_000;

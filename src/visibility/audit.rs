@@ -23,8 +23,8 @@ use bristlecone_storage::state::{Direction, Error, Read};
 use bytes::Bytes;
 use prost::Message;
 
-use crate::loader::{self, LoadError};
 use super::index;
+use crate::loader::{self, LoadError};
 
 /// Listings that one audit names for mending.
 const SUSPECTS_MAX: usize = 1_000;
@@ -259,10 +259,8 @@ impl<'a> Auditor<'a> {
             Some(stored) if stored != listed => self.faults.different += 1,
             Some(_) => wrong = false,
         }
-        let index: Vec<Vec<u8>> = index::index_rows(namespace_id, &listed.run_id, listed)
-            .iter()
-            .map(|row| row.encode(self.slot))
-            .collect();
+        let index: Vec<Vec<u8>> =
+            index::index_rows(namespace_id, &listed.run_id, listed).iter().map(|row| row.encode(self.slot)).collect();
         let keys: Vec<&[u8]> = index.iter().map(Vec::as_slice).collect();
         if self.rows.multi_get(&keys)?.iter().any(Option::is_none) {
             self.faults.unindexed += 1;

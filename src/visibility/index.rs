@@ -58,7 +58,8 @@ pub fn write(
 /// The value of a run's index rows. Schedules and standalone activities stand in divisions of their own: listings of
 /// workflows pass over them without reading their records. Rows of earlier versions have no mark.
 pub fn mark(run: &Visibility) -> &'static [u8] {
-    let is_separate = [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
+    let is_separate =
+        [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
     if is_separate { b"\x01" } else { b"" }
 }
 

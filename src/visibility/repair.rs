@@ -16,8 +16,8 @@ use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read}
 use prost::Message;
 
 use super::audit::{self, Counts, Suspect};
-use crate::loader::LoadError;
 use super::index;
+use crate::loader::LoadError;
 
 /// Listings that are mended in one turn of the actor.
 pub const RECORDS_MAX: usize = 64;

@@ -360,7 +360,8 @@ impl<'a> Search<'a> {
         if Instant::now() > self.deadline {
             return Err(SearchError::TooLong);
         }
-        let decoded = Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
+        let decoded =
+            Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
         let Ok(run) = decoded else { return Ok(()) };
         if !self.filter.matches(&run) {
             return Ok(());

@@ -30,6 +30,6 @@ pub(crate) async fn check_visibility(
         known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()
     };
     let (slots, next) =
-        admin.cluster.check_listings(&namespace_id, first, rebuild, by.min(Instant::now() + GO_ON), by).await?;
+        admin.cluster.audit_visibility(&namespace_id, first, rebuild, by.min(Instant::now() + GO_ON), by).await?;
     Ok(CheckVisibilityResponse { slots, next_slot: next.into() })
 }

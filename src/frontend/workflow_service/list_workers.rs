@@ -7,8 +7,8 @@ use prost::Message;
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, workers};
-use crate::shard::rows_in_page;
 use crate::token::NamePageToken;
+use crate::visibility::rows_in_page;
 
 pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

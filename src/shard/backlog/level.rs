@@ -170,8 +170,12 @@ impl Level {
     pub fn report(&mut self) -> LevelBacklog {
         let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
         let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
-        let oldest =
-            firsts.flatten().map(|position| position.scheduled).filter(|at| *at != UnixNanos::MIN).min().unwrap_or_default();
+        let oldest = firsts
+            .flatten()
+            .map(|position| position.scheduled)
+            .filter(|at| *at != UnixNanos::MIN)
+            .min()
+            .unwrap_or_default();
         LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
     }
 
@@ -232,7 +236,9 @@ impl Level {
         self.unread += 1;
         match &mut self.changed_while_reading {
             // Or a flow to which tasks keep coming would never be done with reading.
-            Some(changed_while_reading) if flow.reading.is_some() => drop(changed_while_reading.insert(position, Some(task))),
+            Some(changed_while_reading) if flow.reading.is_some() => {
+                drop(changed_while_reading.insert(position, Some(task)))
+            }
             _ => flow.leave_unread(position),
         }
     }

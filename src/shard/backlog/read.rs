@@ -15,8 +15,8 @@ use prost::Message;
 
 use super::level::{FlowId, FlowRead, added_bytes};
 use super::{Backlog, TaskPosition};
-use crate::memory::CacheShare;
 use crate::loader::report_undecodable;
+use crate::memory::CacheShare;
 
 /// Rows of one priority of a queue that are wanted, and then those that were found.
 #[derive(Debug)]

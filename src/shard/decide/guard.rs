@@ -6,11 +6,11 @@ use bristlecone_machine::{self as machine, Entity, Step, StepContext, reply};
 use bristlecone_proto::entity::{Input, input::Kind};
 use bristlecone_storage::runtime::panic_message;
 
+use crate::loader::WrittenHistory;
 use crate::shard::actor::Actor;
 use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
 use crate::shard::memory::check_growth;
-use crate::loader::WrittenHistory;
 use crate::shard::{CallError, EntityKey};
 
 /// Failed steps, with no successful write in between, after which an entity is quarantined.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_proto::record::{self, Head, Visibility};
-use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bytes::Bytes;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionStatus as Status};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_storage::state::keys::{self, Attribute, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore, state_hash};
 use bristlecone_storage::vfs::ModelVfs;
+use bytes::Bytes;
 
-use crate::visibility::audit::{Audit, audit, entity_id, expected, record};
 use crate::shard::rows;
+use crate::visibility::audit::{Audit, audit, entity_id, expected, record};
 use crate::visibility::{index, repair};
 use bristlecone_machine::Row;
 use bristlecone_machine::context::timestamp;
@@ -115,7 +115,10 @@ fn assert_found_and_repaired(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilder
         }
     });
     write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
-    assert_eq!(run_audit(&store), Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, suspects: vec![] });
+    assert_eq!(
+        run_audit(&store),
+        Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, suspects: vec![] }
+    );
     assert_eq!(hash(&store), intact);
 }
 
@@ -140,7 +143,10 @@ fn a_run_that_is_not_listed() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(store, OPEN_RUN)), None, batch);
     };
-    assert_found_and_repaired(corrupt, VisibilityFaults { missing: 1, unindexed: 1, miscounted: 1, ..Default::default() });
+    assert_found_and_repaired(
+        corrupt,
+        VisibilityFaults { missing: 1, unindexed: 1, miscounted: 1, ..Default::default() },
+    );
 }
 
 #[test]
@@ -158,7 +164,10 @@ fn a_run_that_is_listed_as_it_is_not() {
         let other = Visibility { status: Status::Failed.into(), workflow_type: "Other".into(), ..now.clone() };
         index::write(slot(), NAMESPACE, CLOSED_RUN, Some(&now), Some(&other), batch);
     };
-    assert_found_and_repaired(corrupt, VisibilityFaults { different: 1, unindexed: 1, miscounted: 2, ..Default::default() });
+    assert_found_and_repaired(
+        corrupt,
+        VisibilityFaults { different: 1, unindexed: 1, miscounted: 2, ..Default::default() },
+    );
 }
 
 #[test]
@@ -212,7 +221,10 @@ fn older_runs_are_their_entities_when_the_latest_was_deleted() {
         }
     });
     let intact = hash(&store);
-    assert_eq!(run_audit(&store), Audit { faults: VisibilityFaults { checked: 1, ..Default::default() }, suspects: vec![] });
+    assert_eq!(
+        run_audit(&store),
+        Audit { faults: VisibilityFaults { checked: 1, ..Default::default() }, suspects: vec![] }
+    );
     let corrupt = Visibility { workflow_type: "Other".into(), ..record_of(&store, CLOSED_RUN) };
     write(&store, |batch| {
         index::write(slot(), NAMESPACE, CLOSED_RUN, Some(&record_of(&store, CLOSED_RUN)), Some(&corrupt), batch);

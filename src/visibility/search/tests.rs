@@ -310,14 +310,7 @@ fn a_long_list_costs_no_more_than_the_rows_there_are() {
         let search_attributes = Some(SearchAttributes { indexed_fields });
         let run =
             Visibility { workflow_id: workflow_id(at), run_id: run_id(at), search_attributes, ..Visibility::default() };
-        index::write(
-            keys::slot_of(NAMESPACE, &run.workflow_id),
-            NAMESPACE,
-            &run.run_id,
-            None,
-            Some(&run),
-            &mut batch,
-        );
+        index::write(keys::slot_of(NAMESPACE, &run.workflow_id), NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
     }
     store.write(&[batch.finish().expect("a small batch")]).expect("it is written");
     let even = |value: &dyn Fn(u32) -> String| {

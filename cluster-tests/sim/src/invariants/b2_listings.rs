@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone::shard::audit;
-use bristlecone_proto::node::ListingFaults;
+use bristlecone::visibility::audit;
+use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_storage::state::ModelStore;
 use bristlecone_storage::state::keys::Slot;
 
@@ -29,7 +29,7 @@ pub fn check(world: &World) {
 
 fn check_slot(world: &World, store: &ModelStore, slot: Slot, namespaces: &[String]) {
     match audit(store, slot, namespaces, "") {
-        Ok(audit) if audit.faults == (ListingFaults { checked: audit.faults.checked, ..Default::default() }) => {
+        Ok(audit) if audit.faults == (VisibilityFaults { checked: audit.faults.checked, ..Default::default() }) => {
             world.tally.add("listing checked at the end", audit.faults.checked);
         }
         Ok(audit) => world.violated(format!("B-2: slot {slot} has wrong rows behind listings: {audit:?}")),

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
-use bristlecone::shard::load;
+use bristlecone::loader;
 use bristlecone_machine::Run;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_raft::Group;
@@ -67,10 +67,10 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
 }
 
 fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec<Wake>> {
-    let mut entity = load::entity(store, slot, id)?;
+    let mut entity = loader::entity(store, slot, id)?;
     let record = entity.record.clone().unwrap_or_default();
     let mut wakes = Vec::new();
-    if let Some((run, _)) = load::run(store, slot, id, &record.current_run_id)? {
+    if let Some((run, _)) = loader::run(store, slot, id, &record.current_run_id)? {
         wakes.extend(waiting_tasks(&run).map(|event| Wake::Task { run_id: run.id.clone(), event }));
         entity.runs.insert(run.id.clone(), Arc::new(run));
     }

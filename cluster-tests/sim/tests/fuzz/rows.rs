@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use bristlecone::shard::load;
+use bristlecone::loader;
 use bristlecone::shard::rows::write;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::{Row, deadline};
@@ -88,7 +88,7 @@ fn rows() {
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         store.write(&[batch]).expect("written");
         let loaded =
-            load::entity(&store, SLOT, &id()).and_then(|entity| Ok((entity, load::run(&store, SLOT, &id(), RUN)?)));
+            loader::entity(&store, SLOT, &id()).and_then(|entity| Ok((entity, loader::run(&store, SLOT, &id(), RUN)?)));
         match loaded {
             Ok((mut entity, Some((run, _)))) => {
                 entity.runs.insert(RUN.into(), run.into());
