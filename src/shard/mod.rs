@@ -29,8 +29,8 @@
 
 mod actor;
 mod backlog;
-mod client;
 mod cache;
+mod client;
 mod commit;
 mod deadlines;
 mod decide;
