@@ -329,7 +329,7 @@ impl Group {
         let (responder, answer) = OneshotResponder::new_pair();
         let written = async {
             // Within the time limit: a disk that hangs must not hold an epoch.
-            self.inner.log.room().await;
+            self.inner.log.wait_for_capacity().await;
             self.inner.core.write(proposal).with_leader(leader).responder(responder).await.ok()?;
             answer.await.ok()
         };

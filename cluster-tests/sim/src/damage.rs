@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_storage::state::ModelStore;
-use bristlecone_storage::vfs::damage::{Damage, Image};
+use bristlecone_storage::vfs::corruption::{CorruptionKind, Image};
 use tokio::time::{Instant, sleep};
 
 use super::nemesis::{MACHINES_MAX, gone, whole};
@@ -88,7 +88,9 @@ fn damage(rng: &mut Rng, victim: &SimNode, older: &Image, older_rows: ModelStore
             now.changed_since(older).into_iter().filter(|path| path.starts_with(Path::new(DATA).join("log"))).collect()
         }
     };
-    let (Some(path), Some(damage)) = (rng.pick(&paths), rng.pick(&Damage::ALL)) else { return "no damage".into() };
+    let (Some(path), Some(damage)) = (rng.pick(&paths), rng.pick(&CorruptionKind::ALL)) else {
+        return "no damage".into();
+    };
     // A disk fault that is still pending may cut it short, which is damage all the same.
     let outcome = damage.apply(&victim.disk, path, older);
     format!("{damage:?} of {}: {outcome:?}", path.display())

@@ -132,7 +132,7 @@ pub async fn revive(world: Arc<World>, mut happened: mpsc::UnboundedReceiver<Hap
                     continue;
                 }
                 if node.has_power() && !is_of_disk(&world, &why) && !is_passing(&why) {
-                    let log = ["log is damaged", "is an older copy", "its log begins after"]
+                    let log = ["log is corrupt", "is an older copy", "its log begins after"]
                         .iter()
                         .any(|word| why.contains(word));
                     let log = if log { "the log: " } else { "" };

@@ -13,7 +13,7 @@ use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_storage::vfs::RealVfs;
-use bristlecone_storage::vfs::damage::{Damage, Image};
+use bristlecone_storage::vfs::corruption::{CorruptionKind, Image};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -85,7 +85,7 @@ impl Scene {
     }
 
     /// Runs one case from the saved state; whether the damaged node refused to run.
-    async fn run(&mut self, damage: Damage, path: &Path, order: [usize; 3]) -> bool {
+    async fn run(&mut self, damage: CorruptionKind, path: &Path, order: [usize; 3]) -> bool {
         let case = format!("{damage:?} of {}, started in the order {order:?}", name(path));
         let begun = Instant::now();
         for (number, image) in (1..).zip(&self.images) {
@@ -166,14 +166,14 @@ async fn damage_to_one_node_loses_no_acknowledged_write() {
     let data = scene.cluster.node(DAMAGED).data_dir();
     let (segment, log, state) = (scene.newest_segment(), data.join("log"), data.join("state"));
     let cases = [
-        (Damage::ZeroStart, segment.clone(), true),
-        (Damage::TruncateHalf, segment.clone(), true),
-        (Damage::OlderCopy, segment, true),
-        (Damage::Remove, log.clone(), true),
-        (Damage::Remove, data.join("log.mark"), true),
-        (Damage::TruncateHalf, scene.file("MANIFEST-"), true),
-        (Damage::Remove, state.clone(), true),
-        (Damage::OlderCopy, data.join("identity"), false),
+        (CorruptionKind::ZeroStart, segment.clone(), true),
+        (CorruptionKind::TruncateHalf, segment.clone(), true),
+        (CorruptionKind::OlderCopy, segment, true),
+        (CorruptionKind::Remove, log.clone(), true),
+        (CorruptionKind::Remove, data.join("log.mark"), true),
+        (CorruptionKind::TruncateHalf, scene.file("MANIFEST-"), true),
+        (CorruptionKind::Remove, state.clone(), true),
+        (CorruptionKind::OlderCopy, data.join("identity"), false),
     ];
     for (number, (damage, path, refuses)) in cases.into_iter().enumerate() {
         assert_eq!(scene.run(damage, &path, ORDERS[number % 2]).await, refuses, "{damage:?} of {}", path.display());
@@ -181,7 +181,7 @@ async fn damage_to_one_node_loses_no_acknowledged_write() {
     if full {
         let mut orders = ORDERS.into_iter().cycle();
         for path in scene.files().into_iter().chain([log, state]) {
-            for damage in Damage::ALL {
+            for damage in CorruptionKind::ALL {
                 scene.run(damage, &path, orders.next().expect("it is endless")).await;
             }
         }

@@ -33,7 +33,7 @@ pub enum LogError {
 
 /// Where the log is damaged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the log is damaged: {} at byte {offset}: {what}", file.display())]
+#[error("the log is corrupt: {} at byte {offset}: {what}", file.display())]
 pub struct Corruption {
     pub file: PathBuf,
     /// Byte in the file from which on it cannot be trusted.

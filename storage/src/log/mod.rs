@@ -45,9 +45,9 @@
 mod batch;
 mod error;
 mod files;
+mod gc;
 mod group;
 mod index;
-mod keeper;
 mod mark;
 mod options;
 mod read;
@@ -240,7 +240,7 @@ impl Log {
     /// Adds entries after the last one of the group; they can be read at once. Their indexes are
     /// consecutive and follow the last one (any index may be a group's first); otherwise, or when an entry is
     /// longer than [`Log::entry_bytes_max`], none is kept and `done` gets [`LogError::Refused`].
-    /// Never refuses for want of room: await [`Log::room`] before.
+    /// Never refuses for want of room: await [`Log::wait_for_capacity`] before.
     pub fn append(&self, group: u64, entries: Vec<LogEntry>, done: Done) {
         self.submit(done, |state| state.append(group, entries));
     }
@@ -287,7 +287,7 @@ impl Log {
     }
 
     /// Waits until less than [`LogOptions::queued_bytes`] wait for the disk, or the log has stopped.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         let shared = &self.owner.shared;
         loop {
             let changed = shared.room.notified();

@@ -22,7 +22,7 @@ pub struct LogOptions {
     pub spare_segments: usize,
     /// Bytes of entries kept in memory, of all groups together; what is not synced yet is kept beyond it.
     pub tail_bytes: usize,
-    /// Bytes that may wait for the disk before [`super::Log::room`] makes callers wait.
+    /// Bytes that may wait for the disk before [`super::Log::wait_for_capacity`] makes callers wait.
     pub queued_bytes: usize,
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Shared {
     threads: bool,
     for_thread: Condvar,
     for_task: Notify,
-    /// Wakes those who wait in `Log::room`.
+    /// Wakes those who wait in `Log::wait_for_capacity`.
     pub(super) room: Notify,
     keeper: Mutex<Keeper>,
     for_keeper: Condvar,

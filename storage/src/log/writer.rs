@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use super::error::LogError;
 use super::files::SegmentFile;
-use super::keeper;
+use super::gc;
 use super::mark::Position;
 use super::shared::Shared;
 use super::state::Phase;
@@ -42,7 +42,7 @@ pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, position:
     thread::Builder::new().name("log-writer".to_owned()).spawn(move || writer.run_on_thread())?;
     let shared = Arc::clone(shared);
     thread::Builder::new().name("log-keeper".to_owned()).spawn(move || {
-        if catch_unwind(AssertUnwindSafe(|| keeper::run(&shared))).is_err() {
+        if catch_unwind(AssertUnwindSafe(|| gc::run(&shared))).is_err() {
             shared.stop(&LogError::Poisoned("its segment GC thread panicked".into()), Vec::new());
         }
     })?;
@@ -75,7 +75,7 @@ impl Writer {
             }
             let kept = match shared.finish(batch, result) {
                 None => return,
-                Some(true) => keeper::keep(&shared),
+                Some(true) => gc::keep(&shared),
                 Some(false) => Ok(()),
             };
             if let Err(error) = kept {

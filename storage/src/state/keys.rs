@@ -11,18 +11,18 @@
 //! # Used by
 //! Whoever reads or writes rows. Values are the messages of `record.proto` named beside each table.
 
-mod code;
+mod encoding;
 mod ranges;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
 
-use code::tagged;
+use encoding::tagged;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub use code::{Double, Id, Part, Text};
+pub use encoding::{Double, Id, Part, Text};
 pub use ranges::*;
 
 pub type Slot = u16;

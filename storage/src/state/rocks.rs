@@ -13,10 +13,10 @@
 //! repair of background errors is switched off: what failed once is not tried again.
 
 mod integrity;
-mod pacer;
 mod sst;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod tuning;
 
 use std::fmt;
@@ -40,14 +40,14 @@ use super::snapshot;
 use super::store::{Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
 use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
-use pacer::Pacer;
 use sst::SstSink;
+use throttle::CompactionThrottle;
 
 pub use integrity::is_store_file;
 pub use tuning::RocksOptions;
 
 pub struct RocksStore {
-    _pacer: Pacer,
+    _throttle: CompactionThrottle,
     db: Arc<DB>,
     /// How snapshot files are written.
     sst: Options,
@@ -118,7 +118,7 @@ impl RocksStore {
         persisted_reads.set_read_tier(ReadTier::Persisted);
         let db = Arc::new(db);
         Ok(Self {
-            _pacer: Pacer::start(Arc::clone(&db)).map_err(|error| io_error(directory, &error))?,
+            _throttle: CompactionThrottle::start(Arc::clone(&db)).map_err(|error| io_error(directory, &error))?,
             db,
             sst: tuned,
             cache,

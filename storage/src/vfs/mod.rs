@@ -15,7 +15,7 @@
 //! `log`, and whatever else of a node keeps files of its own (identity, snapshots, the ballast file).
 //! RocksDB is not under this seam; `state` has a model of its own.
 
-pub mod damage;
+pub mod corruption;
 mod model;
 mod model_disk;
 mod real;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::log::mark::{self, Position};
 use crate::log::{Expect, mark_path};
-use crate::vfs::damage::{Damage, Image};
+use crate::vfs::corruption::{CorruptionKind, Image};
 use crate::vfs::{Open, Vfs};
 
 const DATA: &str = "/data";
@@ -72,8 +72,8 @@ fn no_damage_to_one_file_or_to_the_directory_loses_an_acknowledged_batch() {
                 // From one batch ago, from the previous segment, and from the start.
                 let olders = [&images[images.len() - 1], &images[images.len().saturating_sub(15)], &images[0]];
                 for path in image(&vfs).paths().into_iter().chain([dir()]) {
-                    for damage in Damage::ALL {
-                        let copies = if damage == Damage::OlderCopy { olders.len() } else { 1 };
+                    for damage in CorruptionKind::ALL {
+                        let copies = if damage == CorruptionKind::OlderCopy { olders.len() } else { 1 };
                         for older in &olders[..copies] {
                             let killed = vfs.fork(round);
                             killed.kill();
@@ -112,7 +112,12 @@ fn after_a_power_cut_the_mark_still_knows_the_newest_segment() {
         let vfs = ModelVfs::new(1);
         let (_log, held, newest) = two_segments(&vfs).await;
         for seed in 0..20 {
-            for damage in [Damage::ZeroStart, Damage::ZeroAll, Damage::TruncateEnd, Damage::Remove] {
+            for damage in [
+                CorruptionKind::ZeroStart,
+                CorruptionKind::ZeroAll,
+                CorruptionKind::TruncateEnd,
+                CorruptionKind::Remove,
+            ] {
                 let cut = vfs.fork(seed);
                 cut.crash();
                 damage.apply(&cut, &newest, &Image::default()).unwrap();
@@ -131,7 +136,7 @@ fn a_clean_close_makes_the_mark_exact() {
         for seed in 0..20 {
             let cut = vfs.fork(seed);
             cut.crash();
-            Damage::ZeroEnd.apply(&cut, &newest, &Image::default()).unwrap();
+            CorruptionKind::ZeroEnd.apply(&cut, &newest, &Image::default()).unwrap();
             assert!(recovers_or_refuses(&cut, Expect::LogAndMark, &newest, &held, "closed").await);
         }
     });
@@ -169,7 +174,7 @@ fn a_log_from_before_the_mark_opens_and_gets_one() {
         let (_log, held, newest) = two_segments(&vfs).await;
         vfs.kill();
         vfs.remove(&mark_path(&dir())).unwrap();
-        for (damage, path) in [(Damage::ZeroStart, &newest), (Damage::Remove, &dir())] {
+        for (damage, path) in [(CorruptionKind::ZeroStart, &newest), (CorruptionKind::Remove, &dir())] {
             let damaged = vfs.fork(1);
             damage.apply(&damaged, path, &Image::default()).unwrap();
             assert!(recovers_or_refuses(&damaged, Expect::Log, path, &held, &format!("{damage:?}")).await);

@@ -2,8 +2,8 @@
 //! step, and the plain map that it must agree with.
 
 mod at_rest;
+mod corruption;
 mod crash;
-mod damage;
 mod operations;
 mod real;
 mod segments;

@@ -247,10 +247,10 @@ fn room_waits_for_the_disk() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, LogOptions { queued_bytes: 10_000, ..SMALL }, &sessions).await.unwrap();
-        log.room().await;
+        log.wait_for_capacity().await;
         log.append(1, entries(1, 1..3, 9_000), ignore());
         assert!(log.stats().queued_bytes > 18_000);
-        log.room().await;
+        log.wait_for_capacity().await;
         assert!(log.stats().queued_bytes < 10_000);
     });
 }

@@ -27,7 +27,7 @@ fn many_writers_share_syncs_and_find_it_all_again() {
             let log = log.clone();
             writers.push(tokio::spawn(async move {
                 for index in 1..=100 {
-                    log.room().await;
+                    log.wait_for_capacity().await;
                     done(|done| log.append(group, entries(1, index..index + 1, 300), done)).await.unwrap();
                     if group > 1 && index > 10 {
                         log.purge(group, id(1, index - 10));

@@ -34,7 +34,7 @@ fn after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> bool) {
         log.save_vote(1, Bytes::new(), answer(&answers, 4));
         log.save_committed(1, Bytes::new());
         log.flush(answer(&answers, 5));
-        log.room().await;
+        log.wait_for_capacity().await;
         for _ in 0..50 {
             tokio::task::yield_now().await;
         }

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::code::{Part, skip_id, skip_text, write_text_start};
+use super::encoding::{Part, skip_id, skip_text, write_text_start};
 use super::{Attribute, GROUP_SLOT, Id, IndexValue, OPEN, Slot, Text};
 use crate::state::KeyRange;
 

@@ -12,7 +12,7 @@ use super::*;
 use crate::state::conformance::{self, Subject};
 use crate::state::keys::{EntityRow, Key, RunRow};
 use crate::vfs::RealVfs;
-use crate::vfs::damage::{Damage, Image};
+use crate::vfs::corruption::{CorruptionKind, Image};
 
 fn options() -> RocksOptions {
     RocksOptions {
@@ -316,8 +316,8 @@ fn damage_to_one_file_is_named_or_harmless() {
     let (mut named, mut wrong) = (0, Vec::new());
     for path in intact.paths() {
         let name = path.file_name().expect("a file has a name").to_string_lossy();
-        for damage in Damage::ALL {
-            for older in &olders[..if damage == Damage::OlderCopy { 2 } else { 1 }] {
+        for damage in CorruptionKind::ALL {
+            for older in &olders[..if damage == CorruptionKind::OlderCopy { 2 } else { 1 }] {
                 intact.restore(&RealVfs, &state).expect("the files can be written");
                 damage.apply(&RealVfs, &path, older).expect("the file can be written");
                 // The second start must not succeed because of what the first one did.

@@ -5,7 +5,7 @@ use rocksdb::{
     SliceTransform,
 };
 
-use super::pacer;
+use super::throttle;
 use crate::state::{batch, keys, snapshot};
 
 /// Memory and files that a store may use. All sizes in bytes.
@@ -103,10 +103,10 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     // Two memtables, so that writes go on while one is being flushed.
     tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
-    tuned.set_level_zero_file_num_compaction_trigger(pacer::FILES_CALM);
+    tuned.set_level_zero_file_num_compaction_trigger(throttle::FILES_CALM);
     // As many again may come while the most that are collected are compacted.
-    tuned.set_level_zero_slowdown_writes_trigger(2 * pacer::FILES_BUSY);
-    tuned.set_level_zero_stop_writes_trigger(3 * pacer::FILES_BUSY);
+    tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::FILES_BUSY);
+    tuned.set_level_zero_stop_writes_trigger(3 * throttle::FILES_BUSY);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);

@@ -24,9 +24,9 @@ const CALM_AFTER: u32 = 3;
 
 /// A thread that follows the load of a database, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Pacer(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
+pub(super) struct CompactionThrottle(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
-impl Pacer {
+impl CompactionThrottle {
     pub fn start(db: Arc<DB>) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
@@ -40,7 +40,7 @@ impl Pacer {
     }
 }
 
-impl Drop for Pacer {
+impl Drop for CompactionThrottle {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);

@@ -12,7 +12,7 @@ use super::{Open, SECTOR, Vfs, VfsFile, read_exact_at};
 
 /// One way to damage a file. Positions refer to its written part, since segments are preallocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Damage {
+pub enum CorruptionKind {
     ZeroStart,
     ZeroMiddle,
     ZeroEnd,
@@ -27,7 +27,7 @@ pub enum Damage {
     OlderCopy,
 }
 
-impl Damage {
+impl CorruptionKind {
     pub const ALL: [Self; 10] = [
         Self::ZeroStart,
         Self::ZeroMiddle,
@@ -42,7 +42,7 @@ impl Damage {
     ];
 
     /// Damages the file at `path`, or every file below it if it is a directory. `older` serves
-    /// [`Damage::OlderCopy`].
+    /// [`CorruptionKind::OlderCopy`].
     ///
     /// # Errors
     /// Those of the file system.

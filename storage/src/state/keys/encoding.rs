@@ -314,7 +314,7 @@ macro_rules! tagged {
             $( $(#[$note])* $variant $({ $($field: $type),+ })? ),+
         }
 
-        impl<'a> $crate::state::keys::code::Part<'a> for $name $(<$life>)? {
+        impl<'a> $crate::state::keys::encoding::Part<'a> for $name $(<$life>)? {
             fn write(&self, key: &mut Vec<u8>) {
                 match self {
                     $( Self::$variant $({ $($field),+ })? => {
@@ -326,7 +326,7 @@ macro_rules! tagged {
 
             fn take(rest: &mut &'a [u8]) -> Option<Self> {
                 match u8::take(rest)? {
-                    $( $tag => Some(Self::$variant $({ $($field: $crate::state::keys::code::Part::take(rest)?),+ })?), )+
+                    $( $tag => Some(Self::$variant $({ $($field: $crate::state::keys::encoding::Part::take(rest)?),+ })?), )+
                     _ => None,
                 }
             }
