@@ -8,18 +8,19 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | [`process`], [`stdio`], [`in_flight`], [`token`], [`memory`], [`listen`], [`config_file`] | Utilities |
+//! | [`process`], [`stdio`], [`in_flight`], [`rate_limit`], [`token`], [`memory`], [`listen`] | Utilities |
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
 //! | [`transport`] | RPC between nodes |
 //! | [`health`] | Readiness, clock skew, stalls and disk space |
 //! | [`metadata`] | Members, namespaces and the shard map |
-//! | `visibility` | The visibility index and searches over it |
+//! | [`loader`] | Reads entities from the state store |
+//! | [`visibility`] | The visibility index and searches over it |
 //! | [`matching`] | Task queues: matches tasks with polls |
 //! | [`shard`] | Runs entities and commits their changes |
 //! | [`routing`] | Sends each call to the node that can serve it |
 //! | [`frontend`] | Admission, and one handler per RPC |
-//! | `grpc` | The gRPC server |
+//! | [`grpc`] | The gRPC server |
 //! | [`jobs`] | Batch operations and namespace deletion |
 //! | [`node`] | Startup, reconciliation, metrics and shutdown |
 //! | [`mod@bench`] | The load generator |

@@ -45,6 +45,33 @@ const CRATES: [(&str, &str, &[&str]); 9] = [
     ),
 ];
 
+/// The server's top-level modules in layer order. Each may use only those before it.
+const LAYERS: &[&str] = &[
+    "process",
+    "stdio",
+    "in_flight",
+    "rate_limit",
+    "token",
+    "memory",
+    "listen",
+    "query",
+    "config",
+    "transport",
+    "health",
+    "metadata",
+    "loader",
+    "visibility",
+    "matching",
+    "shard",
+    "routing",
+    "frontend",
+    "grpc",
+    "jobs",
+    "node",
+    "bench",
+    "cli",
+];
+
 /// Outside technologies, and the crates that may know of them.
 const TECHNOLOGIES: [(&str, &[&str]); 3] = [
     ("rocksdb", &["storage"]),
@@ -324,4 +351,77 @@ fn scripts_can_be_run() {
 /// Written by a program, with what it likes.
 fn is_lock(name: &str) -> bool {
     name.ends_with(".lock") || name.ends_with("package-lock.json") || name.ends_with("go.sum")
+}
+
+/// Returns the first segment of each path at the start of `text`: `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
+fn first_segments(text: &str) -> Vec<&str> {
+    fn word(text: &str) -> &str {
+        text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_' && c != '*').next().unwrap_or_default()
+    }
+    if !text.starts_with('{') {
+        return vec![word(text)];
+    }
+    let (mut depth, mut segments) = (0, Vec::new());
+    for (at, c) in text.char_indices() {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        match (depth, c) {
+            (0, _) => break,
+            (1, '{' | ',') => segments.push(word(text.split_at(at + 1).1)),
+            _ => {}
+        }
+    }
+    segments
+}
+
+/// Returns the names that `source` takes from the crate root. `depth` is its module's distance from the root.
+///
+/// Inline modules are not tracked, so a `super::` path inside one counts if it could reach the root from the file.
+fn root_references(source: &str, depth: usize) -> Vec<String> {
+    let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let code = code.join("\n");
+    let mut names = Vec::new();
+    for rest in code.split("crate::").skip(1) {
+        names.extend(first_segments(rest));
+    }
+    let to_root = "super::".repeat(depth);
+    for (at, _) in code.match_indices(&to_root) {
+        let rest = code.split_at(at).1.trim_start_matches("super::");
+        // `use super::*` is how a test module imports its parent.
+        names.extend(first_segments(rest).into_iter().filter(|name| *name != "*"));
+    }
+    names.into_iter().map(str::to_string).collect()
+}
+
+#[test]
+fn finds_references_to_the_crate_root() {
+    let source = "use crate::{a::{x, y}, b};\n// crate::c\nfn f() { crate::d::g(); super::super::e::g(); super::h() }";
+    assert_eq!(root_references(source, 2), ["a", "b", "d", "e"]);
+}
+
+#[test]
+fn server_modules_use_only_lower_layers() {
+    let sources = sources();
+    let layer = |module: &str| LAYERS.iter().position(|listed| *listed == module);
+    let mut wrong = Vec::new();
+    for (name, text) in &sources {
+        let Some(path) = name.strip_prefix("src/") else { continue };
+        let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
+        let module = path.split('/').next().unwrap_or_default();
+        if ["lib", "main", "machine"].contains(&module) {
+            continue;
+        }
+        let Some(own) = layer(module) else {
+            wrong.push(format!("{name}: module {module} is missing from LAYERS"));
+            continue;
+        };
+        // In a module's root file, `super::x` inside an inline test module means the file's own submodule `x`.
+        let is_submodule =
+            |used: &str| text.contains(&format!("mod {used};")) && !text.contains(&format!("crate::{used}"));
+        for used in root_references(text, path.split('/').count()) {
+            if used == "*" || (layer(&used).is_some_and(|used| used > own) && !is_submodule(&used)) {
+                wrong.push(format!("{name} uses {used}, which is not a lower layer"));
+            }
+        }
+    }
+    none(wrong);
 }

@@ -57,7 +57,7 @@ pub(super) async fn node(
         started = &mut starting => started?,
     };
     announce(&node);
-    let dynamic = Arc::clone(&node.cluster().parts().dynamic);
+    let dynamic = Arc::clone(node.dynamic());
     let run = async {
         let cause = tokio::select! {
             ending = node.ending() => match ending {

@@ -36,7 +36,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
             }
         }
         serve::node(config, &signals, |node| {
-            let who = node.cluster().node();
+            let who = node.info();
             tracing::info!(
                 node = who.node_id,
                 name = who.name,

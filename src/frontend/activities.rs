@@ -10,7 +10,7 @@ use std::time::Duration;
 use bristlecone_machine::activity::standalone;
 use bristlecone_machine::context::{duration, nanos};
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
@@ -56,7 +56,7 @@ impl Frontend {
         }
         super::check::run_id(run_id)?;
         if !workflow_id.is_empty() {
-            super::check::workflow_id(workflow_id, &self.cluster().settings().core)?;
+            super::check::workflow_id(workflow_id, &self.settings().core)?;
         }
         let execution = execution(workflow_id, activity_id, run_id);
         Ok((entity_id(&namespace.record, &execution.workflow_id), execution))
@@ -68,11 +68,8 @@ impl Frontend {
         request: DescribeActivityExecutionRequest,
         by: Instant,
     ) -> Result<DescribeActivityExecutionResponse> {
-        let mut response = match self.cluster().call(entity, input::Kind::DescribeStandalone(request), by).await? {
-            ReplyKind::DescribeStandalone(response) => *response,
-            _ => return Err(errors::unexpected_reply()),
-        };
-        response.long_poll_token = self.cluster().tokens().seal(&ActivityChangeToken {
+        let mut response = *self.router().call(entity, request, by).await?;
+        response.long_poll_token = self.tokens().seal(&ActivityChangeToken {
             namespace_id: entity.namespace_id.clone(),
             activity_id: standalone::activity_id(&entity.workflow_id).unwrap_or_default().to_owned(),
             run_id: response.run_id.clone(),
@@ -83,7 +80,7 @@ impl Frontend {
 
     /// The number of transitions that the token's holder knows of.
     pub(super) fn open_change(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
-        let opened = self.cluster().tokens().open(token);
+        let opened = self.tokens().open(token);
         let token: ActivityChangeToken =
             opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
         let same = token.namespace_id == entity.namespace_id
@@ -120,7 +117,7 @@ impl Frontend {
     }
 
     fn wait_until(&self, entity: &EntityId, call: &Call) -> Instant {
-        let settings = self.cluster().settings_of(&entity.namespace);
+        let settings = self.settings_of(&entity.namespace);
         let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
         let longest = call.started + time(settings.frontend.activity_wait_ms);
         let tail = time(settings.frontend.activity_wait_tail_ms);

@@ -83,7 +83,7 @@ impl Endpoint {
             encoded_handler,
             frontend: frontend.for_call(rpc.name, policy.quota),
             call: call.clone(),
-            memory: CallMemory::new(&frontend.cluster().parts().memory, policy.priority),
+            memory: CallMemory::new(frontend.memory(), policy.priority),
         })
     }
 }
@@ -132,10 +132,10 @@ impl AdmittedCall {
         let freshness = Freshness::before(policy.metadata, &frontend, name).await?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
-            .and_then(|name| frontend.cluster().meta().namespace(name).cloned());
+            .and_then(|name| frontend.meta().namespace(name).cloned());
         let deleted = async {
             let Some(namespace) = &waits_in else { return std::future::pending().await };
-            frontend.cluster().parts().meta.deletions().wait(&namespace.record.id).await;
+            frontend.metadata().deletions().wait(&namespace.record.id).await;
             metrics::counter!("service_waits_ended_by_deletion").increment(1);
             if policy.long_poll == LongPoll::Task {
                 Ok(Q::Response::default())

@@ -16,10 +16,9 @@ use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
 use super::waits::{Place, Waits};
-use super::{Call, Result, errors};
+use super::{Backends, Call, Result, errors};
 use crate::memory::{self, Priority};
 use crate::metadata::NamespaceEntry;
-use crate::routing::Cluster;
 
 /// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
@@ -44,7 +43,7 @@ struct Admission {
 }
 
 struct Inner {
-    cluster: Cluster,
+    backends: Backends,
     draining: watch::Sender<bool>,
     rates: Rates,
     waits: Waits,
@@ -54,10 +53,10 @@ struct Inner {
 
 impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
-    pub fn new(cluster: Cluster) -> Self {
+    pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
         let (rates, waits, starts, barriers) = Default::default();
-        Self { inner: Arc::new(Inner { cluster, draining, rates, waits, starts, barriers }), call: None }
+        Self { inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers }), call: None }
     }
 
     /// The edge for a client's call, which is not admitted yet.
@@ -93,7 +92,7 @@ impl Frontend {
         let mut tokens = call.tokens.lock();
         if tokens.is_none() {
             // The node's limit cannot be set per namespace, so each namespace's settings have the same.
-            let settings = namespace.map_or_else(|| self.cluster().settings(), |name| self.cluster().settings_of(name));
+            let settings = namespace.map_or_else(|| self.settings(), |name| self.settings_of(name));
             *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.frontend, || self.nodes())?);
         }
         Ok(())
@@ -109,7 +108,7 @@ impl Frontend {
     /// A place for a client's call that is about to wait, to be kept as long as it does.
     pub(super) fn wait_in(&self, namespace: &str) -> Result<Option<Place>> {
         let Some(call) = &self.call else { return Ok(None) };
-        let limit = self.cluster().settings_of(namespace).frontend.waits.of_node(|| self.nodes());
+        let limit = self.settings_of(namespace).frontend.waits.of_node(|| self.nodes());
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
@@ -146,11 +145,11 @@ impl Frontend {
 
     /// Nodes among which what the cluster takes is shared.
     fn nodes(&self) -> usize {
-        self.cluster().meta().present_members().count()
+        self.meta().present_members().count()
     }
 
-    pub fn cluster(&self) -> &Cluster {
-        &self.inner.cluster
+    pub(super) fn backends(&self) -> &Backends {
+        &self.inner.backends
     }
 
     /// Returns whether [`Frontend::drain`] has been called.

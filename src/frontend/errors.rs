@@ -109,9 +109,9 @@ pub fn bad_query(error: &FilterError) -> Rejection {
     invalid_argument(format!("invalid query: {error}").chars().take(CHARS_MAX).collect::<String>())
 }
 
-/// What is behind the edge answered with something else than what was asked for.
-pub fn unexpected_reply() -> Rejection {
-    plain(code::INTERNAL, "the shard answered with a reply of another kind")
+/// Returns `INTERNAL` for a metadata reply that lacks the record that the call changed.
+pub fn incomplete_metadata_reply() -> Rejection {
+    plain(code::INTERNAL, "the metadata reply lacks the changed record")
 }
 
 /// A gRPC method that this server does not have.

@@ -61,7 +61,7 @@ impl Freshness {
             Some(Ok(namespace)) if !namespace.is_deleted() => frontend.admit_to(&namespace)?,
             Some(_) => frontend.paced_barriers().next_round().await?,
         }
-        match frontend.cluster().parts().meta.catch_up().await {
+        match frontend.metadata().catch_up().await {
             Ok(()) => Ok(Self::Current),
             Err(unavailable) if access == MetadataAccess::Write => Err(unavailable),
             Err(unavailable) => Ok(Self::Unconfirmed(unavailable)),
@@ -109,11 +109,10 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
     if let Err(exhausted) = frontend.paced_barriers().next_round().await {
         return exhausted;
     }
-    let cluster = frontend.cluster();
-    if let Err(unavailable) = cluster.parts().meta.catch_up().await {
+    if let Err(unavailable) = frontend.metadata().catch_up().await {
         return unavailable;
     }
-    let view = cluster.meta();
+    let view = frontend.meta();
     let state = view.namespace(&name).or_else(|| view.namespace_by_id(&name)).map(|entry| entry.record.state);
     let still_holds = match reported_state {
         // Shards report a deleted namespace as missing.

@@ -244,10 +244,10 @@ impl Histories for Frontend {
         wait_after: Option<i64>,
         by: Instant,
     ) -> Result<HistoryEnd> {
-        let waiting = self.cluster().history_end(entity, head.clone(), wait_after, by);
+        let waiting = self.history().history_end(entity, head.clone(), wait_after, by);
         match self.unless_draining(waiting).await {
             Some(end) => end,
-            None => self.cluster().history_end(entity, head, None, by).await,
+            None => self.history().history_end(entity, head, None, by).await,
         }
     }
 
@@ -260,7 +260,7 @@ impl Histories for Frontend {
         by: Instant,
     ) -> Result<EventPage> {
         let (first, end) = (token.next_event_id, token.end_event_id);
-        self.cluster().read_events(entity, &token.run_id, first, end, events_max, reverse, by).await
+        self.history().read_events(entity, &token.run_id, first, end, events_max, reverse, by).await
     }
 }
 

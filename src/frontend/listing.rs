@@ -58,14 +58,14 @@ impl Frontend {
     ) -> Result<Page> {
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
         let after = if token.is_empty() { Bytes::new() } else { self.open_place(namespace, query_hash, token)? };
-        let most = self.cluster().settings_of(&namespace.name).frontend.listing_page_max.clamp(1, PAGE_ROWS_MAX);
+        let most = self.settings_of(&namespace.name).frontend.listing_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=most).contains(size)).unwrap_or(most);
-        let page = self.cluster().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
+        let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
         // As the API has it, a full page has a next one, which may be empty.
         let is_full = page.is_cut || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
         let next_page_token = match rows.last() {
-            Some(last) if is_full => self.cluster().tokens().seal(&ListPageToken {
+            Some(last) if is_full => self.tokens().seal(&ListPageToken {
                 after: last.sort_key.clone(),
                 namespace_id: namespace.id.clone(),
                 query_hash,
@@ -93,7 +93,7 @@ impl Frontend {
         namespace: &record::Namespace,
         filter: &Filter,
     ) -> Result<CountWorkflowExecutionsResponse> {
-        let counted = self.cluster().count(&namespace.id, filter, call.answer_by()).await?;
+        let counted = self.visibility().count(&namespace.id, filter, call.answer_by()).await?;
         if !filter.group_by_status {
             return Ok(CountWorkflowExecutionsResponse { count: counted.count, groups: Vec::new() });
         }
@@ -105,7 +105,7 @@ impl Frontend {
     }
 
     fn open_place(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
-        let opened = self.cluster().tokens().open(token).map_err(|BadToken| errors::bad_list_token());
+        let opened = self.tokens().open(token).map_err(|BadToken| errors::bad_list_token());
         let token: ListPageToken = opened?;
         if token.namespace_id != namespace.id || token.query_hash != query_hash {
             return Err(errors::bad_list_token());

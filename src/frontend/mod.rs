@@ -11,6 +11,7 @@
 mod activities;
 pub mod admin_service;
 pub(crate) mod admission;
+mod backends;
 pub(crate) mod batch;
 mod call;
 mod check;
@@ -41,6 +42,7 @@ pub(crate) mod workflow_service;
 
 use bristlecone_proto::entity::Rejection;
 
+pub use backends::Backends;
 pub use call::{Call, CallMetadata};
 pub use context::Frontend;
 pub(crate) use namespaces::entity_id;

@@ -39,7 +39,7 @@ impl Frontend {
 
     /// Whether the node takes new work at the moment.
     pub(super) fn check_load(&self) -> Result<()> {
-        let health = &self.cluster().parts().health;
+        let health = self.health();
         if !health.rejects_starts() {
             return Ok(());
         }
@@ -59,8 +59,8 @@ impl Frontend {
 
     /// As [`Frontend::any_namespace`], without counting the call against the namespace's rate limits.
     pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
-        check_name(name, &self.cluster().settings().core)?;
-        self.cluster().meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
+        check_name(name, &self.settings().core)?;
+        self.meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
     }
 
     /// The namespace with this id, whatever its state.
@@ -73,7 +73,7 @@ impl Frontend {
     }
 
     fn find_namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
-        let meta = self.cluster().meta();
+        let meta = self.meta();
         meta.namespace_by_id(id).cloned().ok_or_else(|| self.unknown_namespace(id))
     }
 
@@ -83,7 +83,7 @@ impl Frontend {
 
     /// What is told of something that this node does not know: just started, it may not have heard of it yet.
     pub(super) fn unknown(&self, not_found: Rejection) -> Rejection {
-        if self.cluster().parts().health.is_caught_up() { not_found } else { errors::starting() }
+        if self.health().is_caught_up() { not_found } else { errors::starting() }
     }
 
     /// The namespace that a task token belongs to. A request that names a namespace must name the same.
@@ -101,7 +101,7 @@ impl Frontend {
     /// What clients learn of a namespace; workers choose features by it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
-            namespace_info: Some(info(namespace, &self.cluster().settings_of(&namespace.name))),
+            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name))),
             config: Some(config(namespace)),
             replication_config: Some(replication()),
             is_global_namespace: namespace.is_global,

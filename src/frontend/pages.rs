@@ -15,7 +15,7 @@ impl Frontend {
         if token.is_empty() {
             return Ok(String::new());
         }
-        let opened = self.cluster().tokens().open::<NamePageToken>(token).ok();
+        let opened = self.tokens().open::<NamePageToken>(token).ok();
         opened.filter(|token| token.namespace_id.is_empty()).map(|token| token.after).ok_or_else(errors::bad_list_token)
     }
 
@@ -32,10 +32,9 @@ impl Frontend {
         let has_more = fitting < page.len() || rest.next().is_some();
         page.truncate(fitting);
         let token = match page.last() {
-            Some(last) if has_more => self
-                .cluster()
-                .tokens()
-                .seal(&NamePageToken { after: name(last).to_owned(), namespace_id: String::new() }),
+            Some(last) if has_more => {
+                self.tokens().seal(&NamePageToken { after: name(last).to_owned(), namespace_id: String::new() })
+            }
             _ => Bytes::new(),
         };
         (page, token)

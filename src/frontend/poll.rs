@@ -50,17 +50,17 @@ pub(super) fn check_worker_names(bytes: usize, limits: &Limits) -> Result<()> {
 
 impl Frontend {
     pub(super) fn accept_poll(&self, call: &Call, polled: Polled) -> Result<Waiting> {
-        let settings = self.cluster().settings();
+        let settings = self.settings();
         let limits = &settings.core;
         let namespace = self.namespace(&polled.namespace)?;
         let latest = call.poll_until()?;
         let queue = check::task_queue(polled.queue.as_ref(), limits)?;
         check::identity(&polled.identity, limits)?;
-        let longest = self.cluster().parts().dynamic.poll_time(&polled.namespace, &queue.name, polled.task_type);
+        let longest = self.dynamic().poll_time(&polled.namespace, &queue.name, polled.task_type);
         let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));
         check::versioning(build, polled.deployment.as_ref(), Some(&queue), &settings)?;
         let poll = Poll {
-            node_id: self.cluster().node().node_id,
+            node_id: self.node().node_id,
             poll_id: 0,
             request_id: String::new(),
             identity: polled.identity,

@@ -23,12 +23,12 @@ impl Frontend {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
         let id = format!("{ID_PREFIX}{schedule_id}");
-        check::workflow_id(&id, &self.cluster().settings().core)?;
+        check::workflow_id(&id, &self.settings().core)?;
         Ok((namespace.record.clone(), entity_id(&namespace.record, &id)))
     }
 
     pub(super) fn check_request_id(&self, request_id: &str) -> Result<()> {
-        validate::length(request_id, "RequestId", &self.cluster().settings().core).map_err(reply::invalid_argument)
+        validate::length(request_id, "RequestId", &self.settings().core).map_err(reply::invalid_argument)
     }
 }
 

@@ -60,6 +60,6 @@ impl Frontend {
         is_on: fn(&Settings) -> bool,
         refusal: impl FnOnce() -> Rejection,
     ) -> Result<()> {
-        if is_on(&self.cluster().settings_of(namespace)) { Ok(()) } else { Err(refusal()) }
+        if is_on(&self.settings_of(namespace)) { Ok(()) } else { Err(refusal()) }
     }
 }

@@ -19,13 +19,13 @@ impl Frontend {
         if token.is_empty() {
             return Err(reply::invalid_argument("Task token not set on request."));
         }
-        self.cluster().tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
+        self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
     }
 
     /// The error for a token that does not open as a `T`. A valid token of another kind of task is NOT_FOUND, as in
     /// Temporal: the Go SDK reports a failed query replay through RespondWorkflowTaskFailed.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
-        let tokens = self.cluster().tokens();
+        let tokens = self.tokens();
         let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()
             || tokens.open::<ActivityTaskToken>(token).is_ok()
             || tokens.open::<QueryTaskToken>(token).is_ok();
@@ -74,7 +74,7 @@ impl Frontend {
         let entity = if alone {
             activities::entity(&namespace.record, &activity_id)
         } else {
-            check::workflow_id(workflow_id, &self.cluster().settings().core)?;
+            check::workflow_id(workflow_id, &self.settings().core)?;
             entity_id(&namespace.record, workflow_id)
         };
         Ok((entity, ActivityRef { run_id, activity_id, by_id: true, ..ActivityRef::default() }))

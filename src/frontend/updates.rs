@@ -14,14 +14,14 @@ pub fn prepared(
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
     frontend.check_updates(&request.namespace)?;
     let workflow_id =
-        check::execution(request.workflow_execution.as_ref(), &frontend.cluster().settings().core)?.workflow_id.clone();
+        check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?.workflow_id.clone();
     let Some(meta) = request.request.as_mut().and_then(|request| request.meta.as_mut()) else {
         return Err(reply::invalid_argument("Update meta is not set on request."));
     };
     if meta.update_id.is_empty() {
-        meta.update_id = frontend.cluster().new_id();
+        meta.update_id = frontend.new_id();
     }
-    let limits = &frontend.cluster().settings_of(&request.namespace).core;
+    let limits = &frontend.settings_of(&request.namespace).core;
     validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
     let policy = request.wait_policy.get_or_insert_default();
     match policy.lifecycle_stage() {

@@ -24,8 +24,8 @@ enum Attribute {
 impl Frontend {
     /// Remembers what workers tell of themselves, unless that is switched off.
     pub(super) fn note_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
-        if !heartbeats.is_empty() && self.cluster().settings_of(&namespace.name).frontend.worker_heartbeats {
-            self.cluster().record_worker_heartbeats(&namespace.id, heartbeats)?;
+        if !heartbeats.is_empty() && self.settings_of(&namespace.name).frontend.worker_heartbeats {
+            self.workers().record_heartbeats(&namespace.id, heartbeats)?;
         }
         Ok(())
     }

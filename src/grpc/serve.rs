@@ -48,11 +48,11 @@ const LAST_ACCEPTS_MAX: usize = 128;
 /// closed: after ten seconds at most, or `frontend.shutdownDrainDuration`. The caller ends long polls beforehand.
 pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Future<Output = ()>) {
     let frontend = service.frontend().clone();
-    let parts = frontend.cluster().parts();
-    let limit = FileBudget::current().api.min(parts.memory.plan.connections_max());
+    let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max());
+    let dynamic = Arc::clone(frontend.dynamic());
     tokio::select! {
-        () = serve_with(listener, service.clone(), limit, Arc::clone(&parts.dynamic), &parts.tasks, shutdown) => {}
-        () = service.follow_readiness(parts.health.watch_ready()) => {}
+        () = serve_with(listener, service.clone(), limit, dynamic, frontend.tasks(), shutdown) => {}
+        () = service.follow_readiness(frontend.health().watch_ready()) => {}
     }
 }
 

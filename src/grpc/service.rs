@@ -58,7 +58,7 @@ impl ApiService {
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
         let others = add_reflection(others);
-        let uploads = Arc::new(Uploads::new(frontend.cluster().parts().memory.uploads.clone()));
+        let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
         Self { frontend, endpoints, health: reporter, others, uploads }
     }
 
@@ -133,7 +133,7 @@ impl ApiService {
     /// Admin calls and health checks are small and have the highest priority. Reflection and health watches are
     /// streams that stay open, so they count as waiting calls.
     async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let budget = &self.frontend.cluster().parts().memory;
+        let budget = self.frontend.memory();
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
         let path = request.uri().path();
         let is_stream = path.starts_with("/grpc.reflection.") || path.ends_with("/Watch");

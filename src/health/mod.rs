@@ -4,6 +4,7 @@
 
 pub mod clocks;
 mod disk;
+mod read_failures;
 pub mod stall;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +15,7 @@ use tokio::sync::{Notify, watch};
 
 pub use clocks::Clocks;
 pub use disk::Disk;
+pub use read_failures::ReadFailures;
 
 /// The readiness, load-shedding state and shutdown phase of this node.
 #[derive(Debug)]

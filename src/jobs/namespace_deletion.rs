@@ -1,152 +1,173 @@
-//! Removes what deleted namespaces leave.
+//! Removes the data of deleted namespaces.
 //!
 //! # Contract
-//! The leader of the metadata asks all shards what they hold of a deleted namespace and has it removed, until
-//! nothing is left; then the namespace itself is forgotten. Nothing is remembered from one pass to the next
-//! that could not be found out again, so a new leader goes on where the former one was.
+//! The metadata leader asks all shards what they still store of a deleted namespace and removes it, until nothing is
+//! left. Then it removes the namespace's record. All progress can be rediscovered from the shards, so a new leader
+//! resumes where the previous one stopped.
 //!
-//! | order | why |
+//! | Step | Reason |
 //! | --- | --- |
-//! | nothing until the delay is over; then the way back is closed, by an entry | an undelete comes before that entry and finds all, or is refused |
-//! | a fence on every shard | no leader with older metadata adds rows that would never be removed |
-//! | runs, open ones are terminated first | workflows of other namespaces hear that their children ended |
-//! | chains without runs, once their last messages were answered | whoever waits for those goes on |
-//! | the namespace | its id is needed until the last row is gone |
+//! | Wait for the delete delay, then commit the end of the undelete window | An undelete finds all data or fails |
+//! | Fence every shard | A leader with stale metadata could add rows that would never be removed |
+//! | Delete runs, terminating open ones first | Parents in other namespaces learn that their children ended |
+//! | Purge entities without runs, once their outboxes are empty | The recipients of those messages are unblocked |
+//! | Remove the namespace's record | Its id is needed until the last row is gone |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::context::{duration_nanos, nanos};
-use bristlecone_proto::entity::{EntityId, Raze, input};
-use bristlecone_proto::node::meta_call;
+use bristlecone_proto::entity::{EntityId, Raze};
+use bristlecone_proto::node::{meta_call, remains};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
+use bristlecone_storage::runtime::Clock;
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, interval};
 
-use crate::routing::{Cluster, Result};
+use crate::health::Clocks;
+use crate::metadata::Meta;
+use crate::routing::{NamespaceData, Result, Router};
 
-/// Pause between two passes.
-const PASS: Duration = Duration::from_secs(2);
-/// How long one call may take.
-const CALL_TIME: Duration = Duration::from_secs(10);
-/// Runs that one pass takes from each shard, and how many are removed at once.
-const PAGE: u32 = 500;
-const AT_ONCE: usize = 16;
-/// How long chains without runs may wait for answers to their messages.
-const LAST_WORDS: Duration = Duration::from_secs(30);
+const PASS_INTERVAL: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Runs that are fetched from each shard per page.
+const PAGE_SIZE: u32 = 500;
+const CONCURRENT_REMOVALS: usize = 16;
+/// How long entities without runs may wait for replies to their outbox messages before they are purged anyway.
+const OUTBOX_GRACE: Duration = Duration::from_secs(30);
 
-/// Never ends.
-pub async fn delete_namespaces(cluster: Cluster) {
-    let mut every = interval(PASS);
-    // Since when there are no runs, by namespace id.
-    let mut without_runs: BTreeMap<String, Instant> = BTreeMap::new();
-    let mut fenced: BTreeSet<String> = BTreeSet::new();
-    loop {
-        every.tick().await;
-        if !cluster.parts().meta.group().leadership().borrow().is_local {
-            without_runs.clear();
-            continue;
-        }
-        let meta = cluster.meta();
-        let deleted: Vec<record::Namespace> =
-            meta.namespaces().filter(|entry| is_to_go(&entry.record)).map(|entry| entry.record.clone()).collect();
-        without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
-        fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
-        for namespace in deleted {
-            if namespace.former.is_some() {
-                close_window(&cluster, namespace).await;
+/// The background job that removes deleted namespaces.
+#[derive(Debug)]
+pub struct NamespaceDeletion {
+    meta: Meta,
+    router: Router,
+    data: Arc<NamespaceData>,
+    clock: Arc<dyn Clock>,
+    clocks: Arc<Clocks>,
+}
+
+impl NamespaceDeletion {
+    /// Creates the job. It measures the delete delay with `clock`, but only while `clocks` is trusted.
+    pub fn new(
+        meta: Meta,
+        router: Router,
+        data: Arc<NamespaceData>,
+        clock: Arc<dyn Clock>,
+        clocks: Arc<Clocks>,
+    ) -> Self {
+        Self { meta, router, data, clock, clocks }
+    }
+
+    /// Runs until the node stops. The job is idle unless this node leads the metadata group.
+    pub async fn run(self) {
+        let mut ticker = interval(PASS_INTERVAL);
+        // When each namespace, by id, was first seen without runs.
+        let mut without_runs: BTreeMap<String, Instant> = BTreeMap::new();
+        let mut fenced: BTreeSet<String> = BTreeSet::new();
+        loop {
+            ticker.tick().await;
+            if !self.meta.group().leadership().borrow().is_local {
+                without_runs.clear();
                 continue;
             }
-            if !fenced.contains(&namespace.id) {
-                if let Err(rejection) = cluster.fence_shards(&namespace.id, Instant::now() + CALL_TIME).await {
-                    tracing::info!(
-                        namespace = namespace.name,
-                        reason = rejection.message,
-                        "namespace removal postponed"
-                    );
-                    // The other namespaces need the same shards.
-                    break;
+            let view = self.meta.view();
+            let deleted: Vec<record::Namespace> =
+                view.namespaces().filter(|entry| is_deleted(&entry.record)).map(|entry| entry.record.clone()).collect();
+            without_runs.retain(|id, _| deleted.iter().any(|namespace| namespace.id == *id));
+            fenced.retain(|id| deleted.iter().any(|namespace| namespace.id == *id));
+            for namespace in deleted {
+                if namespace.former.is_some() {
+                    self.close_undelete_window(namespace).await;
+                    continue;
                 }
-                fenced.insert(namespace.id.clone());
+                if !fenced.contains(&namespace.id) {
+                    if let Err(rejection) = self.data.fence_shards(&namespace.id, call_deadline()).await {
+                        let reason = rejection.message;
+                        tracing::info!(namespace = namespace.name, reason, "namespace removal postponed");
+                        // The other namespaces need the same shards.
+                        break;
+                    }
+                    fenced.insert(namespace.id.clone());
+                }
+                while let Ok(true) = self.delete_page(&namespace, &mut without_runs).await {}
             }
-            while let Ok(true) = delete_some(&cluster, &namespace, &mut without_runs).await {}
         }
+    }
+
+    /// Makes a deletion final once its delay has passed. The write is rejected if the namespace has changed meanwhile.
+    async fn close_undelete_window(&self, namespace: record::Namespace) {
+        let deleted = namespace.deleted.as_ref().map_or(0, nanos);
+        let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
+        if self.clock.wall() < until || !self.clocks.is_trusted() {
+            return;
+        }
+        let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });
+        if let Err(rejection) = self.meta.call(finalize, call_deadline()).await {
+            tracing::info!(reason = rejection.message, "failed to finalize a namespace deletion; will retry");
+        }
+    }
+
+    /// Deletes one page of a namespace's data. Returns whether to continue with the next page immediately.
+    async fn delete_page(
+        &self,
+        namespace: &record::Namespace,
+        without_runs: &mut BTreeMap<String, Instant>,
+    ) -> Result<bool> {
+        let left = self.data.remains(&namespace.id, PAGE_SIZE, call_deadline()).await?;
+        let (runs, entities): (Vec<_>, Vec<_>) = left.items.into_iter().partition(|item| !item.run_id.is_empty());
+        if !runs.is_empty() {
+            without_runs.remove(&namespace.id);
+            return Ok(self.remove(namespace, runs).await > 0);
+        }
+        let since = *without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
+        if left.row_count > 0 {
+            if !left.has_outbox_rows || since.elapsed() > OUTBOX_GRACE {
+                return Ok(self.remove(namespace, entities).await > 0);
+            }
+            return Ok(false);
+        }
+        self.meta.call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline()).await?;
+        tracing::info!(namespace = namespace.name, "namespace removal completed");
+        Ok(false)
+    }
+
+    /// Deletes runs and purges entities. Returns how many were removed.
+    async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> usize {
+        let removals = items.into_iter().map(|remains::Item { encoded_id, run_id }| async move {
+            let entity = EntityId {
+                namespace_id: namespace.id.clone(),
+                workflow_id: encoded_id.clone(),
+                // Shards reject the original name, which the namespace keeps if its rename failed.
+                namespace: String::new(),
+            };
+            let removed = if run_id.is_empty() {
+                self.router.call(&entity, Raze {}, call_deadline()).await
+            } else {
+                let workflow_execution = Some(WorkflowExecution { workflow_id: encoded_id, run_id });
+                let request = DeleteWorkflowExecutionRequest { namespace: namespace.name.clone(), workflow_execution };
+                self.router.call(&entity, request, call_deadline()).await
+            };
+            if let Err(rejection) = &removed {
+                let reason = &rejection.message;
+                tracing::info!(entity = entity.workflow_id, reason, "failed to remove an entity; will retry");
+            }
+            removed.is_ok()
+        });
+        let results = stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS);
+        results.filter(|removed| std::future::ready(*removed)).count().await
     }
 }
 
-/// Whether DeleteNamespace was called. Whoever only updates a namespace to be in this state closes it for clients, and
-/// all that it has stays.
-fn is_to_go(namespace: &record::Namespace) -> bool {
+/// Returns whether `DeleteNamespace` was called. A namespace that was only updated to the deleted state is closed to
+/// clients, but keeps its data.
+fn is_deleted(namespace: &record::Namespace) -> bool {
     namespace.state() == NamespaceState::Deleted && namespace.deleted.is_some()
 }
 
-/// Once its delay is over a namespace cannot be undeleted any more. Refused when it has changed since it was read.
-async fn close_window(cluster: &Cluster, namespace: record::Namespace) {
-    let deleted = namespace.deleted.as_ref().map_or(0, nanos);
-    let until = deleted.saturating_add(duration_nanos(namespace.delete_delay.as_ref()));
-    if cluster.wall() < until || !cluster.parts().clocks.is_trusted() {
-        return;
-    }
-    let for_good = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace });
-    if let Err(rejection) = cluster.meta_call(for_good, Instant::now() + CALL_TIME).await {
-        tracing::info!(reason = rejection.message, "the removal of a namespace does not begin yet");
-    }
-}
-
-/// One page of what is left; says whether there may be more that can go at once.
-async fn delete_some(
-    cluster: &Cluster,
-    namespace: &record::Namespace,
-    without_runs: &mut BTreeMap<String, Instant>,
-) -> Result<bool> {
-    let left = cluster.remains(&namespace.id, PAGE, Instant::now() + CALL_TIME).await?;
-    let found: Vec<WorkflowExecution> = left
-        .rows
-        .into_iter()
-        .filter_map(|row| row.visibility)
-        .map(|run| WorkflowExecution { workflow_id: run.workflow_id, run_id: run.run_id })
-        .collect();
-    let (runs, entities): (Vec<_>, Vec<_>) = found.into_iter().partition(|execution| !execution.run_id.is_empty());
-    if !runs.is_empty() {
-        without_runs.remove(&namespace.id);
-        return Ok(remove(cluster, namespace, runs).await > 0);
-    }
-    let since = *without_runs.entry(namespace.id.clone()).or_insert_with(Instant::now);
-    if left.count > 0 {
-        if left.quiet || since.elapsed() > LAST_WORDS {
-            return Ok(remove(cluster, namespace, entities).await > 0);
-        }
-        return Ok(false);
-    }
-    let remove = meta_call::Kind::RemoveNamespace(namespace.id.clone());
-    cluster.meta_call(remove, Instant::now() + CALL_TIME).await?;
-    tracing::info!(namespace = namespace.name, "nothing is left of a deleted namespace");
-    Ok(false)
-}
-
-/// Removes runs, or all that is left of chains; says of how many.
-async fn remove(cluster: &Cluster, namespace: &record::Namespace, found: Vec<WorkflowExecution>) -> usize {
-    let removals = found.into_iter().map(|execution| async move {
-        let entity = EntityId {
-            namespace_id: namespace.id.clone(),
-            workflow_id: execution.workflow_id.clone(),
-            // Shards reject the original name, which the namespace keeps if its rename failed.
-            namespace: String::new(),
-        };
-        let removal = if execution.run_id.is_empty() {
-            input::Kind::Raze(Raze {})
-        } else {
-            let namespace = namespace.name.clone();
-            input::Kind::Delete(DeleteWorkflowExecutionRequest { namespace, workflow_execution: Some(execution) })
-        };
-        let removed = cluster.call(&entity, removal, Instant::now() + CALL_TIME).await;
-        if let Err(rejection) = &removed {
-            tracing::info!(entity = entity.workflow_id, reason = rejection.message, "not removed yet");
-        }
-        removed.is_ok()
-    });
-    stream::iter(removals).buffer_unordered(AT_ONCE).filter(|removed| std::future::ready(*removed)).count().await
+fn call_deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
 }

@@ -2,7 +2,7 @@
 
 mod server;
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -16,8 +16,11 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use self::server::Renderer;
+use crate::health::Health;
 use crate::listen::FileBudget;
-use crate::routing::Cluster;
+use crate::memory::Budget;
+use crate::metadata::Meta;
+use crate::routing::ClusterControl;
 
 /// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,11 +28,22 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The process-wide recorder. Nodes that run in the same test process share it.
 static RECORDER: OnceLock<PrometheusHandle> = OnceLock::new();
 
+/// The components whose state is sampled into gauges.
+#[derive(Debug)]
+pub struct GaugeSources {
+    /// Reports the status of this node and its replicas.
+    pub control: Arc<ClusterControl>,
+    /// Lists the namespaces.
+    pub meta: Meta,
+    /// Reports memory usage.
+    pub memory: Arc<Budget>,
+}
+
 /// Serves metrics and probes on `listener` until the node stops.
 ///
 /// # Errors
 /// Fails if a different metrics recorder is already installed.
-pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::Result<()> {
+pub fn serve(listener: TcpListener, health: Arc<Health>, sources: GaugeSources, tasks: &Tasks) -> anyhow::Result<()> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
         None => {
@@ -41,25 +55,25 @@ pub fn serve(listener: TcpListener, cluster: Cluster, tasks: &Tasks) -> anyhow::
     let routes = Router::new()
         .route("/metrics", get(move || renderer.clone().render()))
         .route("/healthz", get(|| async { "ok" }))
-        .route("/readyz", get(|State(cluster): State<Cluster>| async move { ready(&cluster) }))
-        .with_state(cluster.clone());
+        .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
+        .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
-    tasks.spawn_service("metrics collector", read_gauges(handle, cluster));
+    tasks.spawn_service("metrics collector", read_gauges(handle, sources, tasks.clone()));
     Ok(())
 }
 
-fn ready(cluster: &Cluster) -> (StatusCode, String) {
-    match cluster.parts().health.unready_reason() {
+fn ready(health: &Health) -> (StatusCode, String) {
+    match health.unready_reason() {
         None => (StatusCode::OK, "ready".to_string()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
     }
 }
 
-async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
+async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     loop {
         every.tick().await;
-        let status = cluster.status_here();
+        let status = sources.control.local_status();
         for group in &status.groups {
             let label = group.group_id.to_string();
             gauge!("raft_term", "group" => label.clone()).set(group.term as f64);
@@ -77,16 +91,16 @@ async fn read_gauges(handle: PrometheusHandle, cluster: Cluster) {
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
-        for namespace in cluster.meta().namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
+        for namespace in sources.meta.view().namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
             crate::shard::announce_counters(&namespace.record.name);
         }
-        cluster.parts().memory.publish();
+        sources.memory.publish();
         let handle = handle.clone();
         let upkeep = move || {
             FileBudget::current().publish();
             // Blocks while a scrape is being rendered.
             handle.run_upkeep();
         };
-        cluster.parts().tasks.blocking(upkeep).await;
+        tasks.blocking(upkeep).await;
     }
 }

@@ -25,6 +25,7 @@ mod namespaces;
 mod readiness;
 mod reconciler;
 mod stop;
+mod wiring;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -36,7 +37,7 @@ use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
@@ -44,21 +45,16 @@ pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 
 use crate::config::Dynamic;
-use crate::frontend::Frontend;
-use crate::frontend::admin_service::Admin;
 use crate::grpc::{self, ApiService};
-use crate::health::{Clocks, Disk, Health};
+use crate::health::{Disk, Health};
 use crate::in_flight::InFlight;
 use crate::matching::Queues;
-use crate::memory::{Budget, CacheShare};
-use crate::metadata::{META_GROUP, Meta, MetaObserver};
-use crate::routing::{Cluster, GroupsHandle, NodeInfo, Parts, Server, Workers};
-use crate::shard::{ShardContext, Shards};
+use crate::memory::Budget;
+use crate::metadata::{Meta, MetaObserver};
+use crate::routing::{ClusterControl, NamespaceData, NodeInfo, PeerHandler};
 use crate::token::Tokens;
 use crate::transport::{Identity, Peers, Policy};
 
-/// Chains that one shard keeps in memory.
-const ENTITIES_MAX: usize = 8_000;
 /// How long a founder listens whether another cluster misses a node here: members dial who is gone every second.
 const MISSED_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
@@ -69,7 +65,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct Node {
     env: Env,
     config: NodeConfig,
-    cluster: Cluster,
+    reconciler: Arc<reconciler::ReconcilerContext>,
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
     service: ApiService,
@@ -172,7 +168,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         Some(path) => Dynamic::load(config.settings.clone(), path, &env.tasks).await?,
         None => Dynamic::fixed(config.settings.clone()),
     });
-    let server = Server::default();
+    let server = PeerHandler::default();
     peers.hold();
     peers.serve(internal, Arc::new(server.clone()));
 
@@ -234,7 +230,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
             ..raft_config
         },
     })?;
-    server.set_groups(GroupsHandle(groups.clone()));
+    server.set_groups(groups.clone());
     let state_dir = env.data_dir(&config)?.state();
     groups.open_existing().await.with_context(|| format!("cannot open the groups in {}", state_dir.display()))?;
     for member in view.borrow().present_members().filter(|member| member.node_id != identity.node_id) {
@@ -242,26 +238,44 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     }
     bootstrap::open_meta_group(&config, &env, &groups, &known, &me, view.clone()).await?;
 
-    let addresses = (api_address.clone(), internal_address);
-    let parts = assemble(&env, &config, memory, dynamic, known, groups, peers, view, addresses, fatal_sender.clone());
-    let (cluster, meta_actor) = parts;
+    let foundation = wiring::Foundation {
+        info: NodeInfo {
+            node_id: identity.node_id,
+            name: identity.node_name.clone(),
+            version: VERSION.to_string(),
+            api_address: api_address.clone(),
+            internal_address,
+            started: Instant::now(),
+        },
+        tokens: Tokens::new(&identity.token_key),
+        disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
+        memory: Arc::clone(&memory),
+        dynamic: Arc::clone(&dynamic),
+        groups,
+        peers,
+        view,
+        fatal: fatal_sender.clone(),
+    };
+    let wiring::Components { meta_actor, peer_service, frontend, admin, namespace_deletion, readiness, reconciler } =
+        wiring::assemble(&env, foundation);
+    let reconciler::ReconcilerContext { meta, queues, health, control, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
-    env.tasks.spawn_service("undo", cluster.clone().undo_starts(cluster.parts().queues.undos()));
-    server.set_cluster(cluster.clone());
+    env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
+    server.set_service(peer_service);
     // Before the first request, whose metrics would be lost without a recorder.
     if let Some(listener) = metrics {
-        metrics::serve(listener, cluster.clone(), &env.tasks)?;
+        let sources = metrics::GaugeSources { control: Arc::clone(control), meta: meta.clone(), memory };
+        metrics::serve(listener, Arc::clone(health), sources, &env.tasks)?;
     }
-    env.tasks.spawn_service("task matching", cluster.parts().queues.clone().run(cluster.parts().meta.watch()));
-    env.tasks.spawn(copy_check.watch(Arc::clone(&cluster.parts().health), fatal_sender.clone()));
-    reconciler::spawn(&cluster, &env, me, seeds, &fatal_sender);
-    let dynamic = Arc::clone(&cluster.parts().dynamic);
+    env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
+    env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
+    reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
+    env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn(dynamic.follow(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
-    namespaces::ensure(&config, &cluster).await;
-    let api_service =
-        ApiService::new(Frontend::new(cluster.clone()), Routes::new(grpc::admin_server(Admin::new(cluster.clone()))));
-    let own_work = cluster.parts().queues.own_work();
+    namespaces::ensure(&config, &env, meta.clone()).await;
+    let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
+    let own_work = queues.own_work();
     let batch_workers = InFlight::default();
     let batch_work =
         crate::jobs::batch::work(api_service.frontend().clone(), env.tasks.clone(), own_work, batch_workers.clone());
@@ -277,7 +291,15 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
             drop(listening);
         });
     }
-    Ok(Node { env, config, cluster, fatal, api_address, service, running: stop::Running { listener, batch_workers } })
+    Ok(Node {
+        env,
+        config,
+        reconciler,
+        fatal,
+        api_address,
+        service,
+        running: stop::Running { listener, batch_workers },
+    })
 }
 
 async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
@@ -316,80 +338,48 @@ async fn open_log(
     Ok(log)
 }
 
-#[expect(clippy::too_many_arguments, reason = "they are the parts")]
-fn assemble(
-    env: &Env,
-    config: &NodeConfig,
-    memory: Arc<Budget>,
-    dynamic: Arc<Dynamic>,
-    known: bootstrap::Known,
-    groups: Groups,
-    peers: Peers,
-    view: tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>,
-    (api_address, internal_address): (String, String),
-    fatal: mpsc::UnboundedSender<String>,
-) -> (Cluster, crate::metadata::MetaActor) {
-    let me = known.identity.node_id;
-    let group = groups.group(META_GROUP).expect("the node was just given its replica of the meta group");
-    let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), Arc::clone(&env.clock));
-    let shards = Shards::default();
-    let brokers = CacheShare::new(&memory.brokers, me);
-    let queues =
-        Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), Arc::clone(&env.clock), brokers);
-    let clocks = Arc::new(Clocks::new(Arc::clone(&env.clock)));
-    let shard_context = Arc::new(ShardContext {
-        me,
-        store: Arc::clone(&env.state),
-        clocks: Arc::clone(&clocks),
-        entropy: Arc::clone(&env.entropy),
-        tasks: env.tasks.clone(),
-        meta: view,
-        metadata: meta.clone(),
-        dynamic: Arc::clone(&dynamic),
-        queues: queues.clone(),
-        cluster: OnceLock::new(),
-        entities_max: ENTITIES_MAX,
-        memory: Arc::clone(&memory),
-        fatal,
-    });
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let cluster = Cluster::new(Parts {
-        me,
-        info: NodeInfo {
-            node_id: me,
-            name: known.identity.node_name.clone(),
-            version: VERSION.to_string(),
-            api_address,
-            internal_address,
-            started: Instant::now(),
-        },
-        meta,
-        groups: GroupsHandle(groups),
-        shards,
-        shard_context: Arc::clone(&shard_context),
-        queues,
-        peers,
-        store: Arc::clone(&env.state),
-        clock: Arc::clone(&env.clock),
-        entropy: Arc::clone(&env.entropy),
-        tasks: env.tasks.clone(),
-        tokens: Tokens::new(&known.identity.token_key),
-        dynamic,
-        health: Arc::new(Health::default()),
-        clocks,
-        disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
-        workers: Workers::new(memory.workers.clone()),
-        memory,
-        searches: Arc::new(Semaphore::new(cores)),
-        long_searches: Arc::new(Semaphore::new(cores.div_ceil(2))),
-    });
-    drop(shard_context.cluster.set(Arc::new(cluster.clone())));
-    (cluster, meta_actor)
+/// Handles to a running node's components, with which the simulation inspects and disturbs it.
+#[derive(Debug, Clone)]
+pub struct Internals {
+    /// The metadata service.
+    pub meta: Meta,
+    /// The node's Raft groups.
+    pub groups: Groups,
+    /// The connections to other nodes.
+    pub peers: Peers,
+    /// The task queues.
+    pub queues: Queues,
+    /// The node's health.
+    pub health: Arc<Health>,
+    /// Status reports and leadership transfer.
+    pub control: Arc<ClusterControl>,
+    /// Scans for the data of a namespace.
+    pub namespace_data: Arc<NamespaceData>,
 }
 
 impl Node {
-    pub fn cluster(&self) -> &Cluster {
-        &self.cluster
+    /// Returns the identity and addresses of this node.
+    pub fn info(&self) -> &NodeInfo {
+        self.reconciler.control.node()
+    }
+
+    /// Returns the dynamic configuration.
+    pub fn dynamic(&self) -> &Arc<Dynamic> {
+        self.service.frontend().dynamic()
+    }
+
+    /// Returns handles to the node's components, for tests.
+    pub fn internals(&self) -> Internals {
+        let ctx = &self.reconciler;
+        Internals {
+            meta: ctx.meta.clone(),
+            groups: ctx.groups.clone(),
+            peers: ctx.peers.clone(),
+            queues: ctx.queues.clone(),
+            health: Arc::clone(&ctx.health),
+            control: Arc::clone(&ctx.control),
+            namespace_data: Arc::clone(self.service.frontend().namespace_data()),
+        }
     }
 
     /// Where the gRPC API is, host:port.
@@ -403,7 +393,7 @@ impl Node {
     }
 
     pub fn internal_address(&self) -> &str {
-        &self.cluster.node().internal_address
+        &self.info().internal_address
     }
 
     /// Resolves when the node has to end although no signal asked for it.
@@ -411,7 +401,7 @@ impl Node {
         tokio::select! {
             biased;
             reason = failure(&mut self.fatal, &self.env) => Ending::Failed(reason),
-            () = self.cluster.parts().health.retirement_requested() => Ending::Retired,
+            () = self.reconciler.health.retirement_requested() => Ending::Retired,
         }
     }
 }

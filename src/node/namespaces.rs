@@ -5,6 +5,7 @@
 //! asks for namespaces and search attributes at every start, as Temporal's development server does. It never takes the
 //! name of a deleted namespace that can still be undeleted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::context::{duration, timestamp};
@@ -13,12 +14,13 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
-use bristlecone_storage::runtime::{Entropy, UnixNanos};
+use bristlecone_storage::runtime::{Clock, Entropy, UnixNanos};
 use tokio::time::Instant;
 
+use super::Env;
 use super::config::{NodeConfig, Role};
-use crate::metadata::SYSTEM_NAMESPACE;
-use crate::routing::Cluster;
+use crate::metadata::{Meta, SYSTEM_NAMESPACE};
+use crate::routing::new_id;
 
 /// Retention of the namespaces created here: one day, in nanoseconds.
 const RETENTION: i64 = 86_400_000_000_000;
@@ -40,16 +42,25 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
     [new_namespace(id, "default", now), system]
 }
 
+/// The dependencies of the task that creates namespaces.
+#[derive(Clone)]
+struct NamespaceContext {
+    meta: Meta,
+    clock: Arc<dyn Clock>,
+    entropy: Arc<dyn Entropy>,
+}
+
 /// Creates the configured namespaces and search attributes that are missing. Without a quorum this returns after
 /// [`START_WAIT`], and the work is retried in the background.
-pub async fn ensure(config: &NodeConfig, cluster: &Cluster) {
+pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta) {
+    let ctx = NamespaceContext { meta, clock: Arc::clone(&env.clock), entropy: Arc::clone(&env.entropy) };
     let is_unfinished =
-        matches!(config.role, Role::Bootstrap { .. }) && cluster.meta().namespace(SYSTEM_NAMESPACE).is_none();
+        matches!(config.role, Role::Bootstrap { .. }) && ctx.meta.view().namespace(SYSTEM_NAMESPACE).is_none();
     if config.namespaces.is_empty() && !is_unfinished {
         return;
     }
-    let (names, attributes, owned) = (config.namespaces.clone(), config.search_attributes.clone(), cluster.clone());
-    let work = cluster.parts().tasks.spawn_joined(async move {
+    let (names, attributes, owned) = (config.namespaces.clone(), config.search_attributes.clone(), ctx.clone());
+    let work = env.tasks.spawn_joined(async move {
         if is_unfinished {
             retry(SYSTEM_NAMESPACE, || finish_bootstrap(&owned)).await;
         }
@@ -74,37 +85,38 @@ async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attem
 
 /// Earlier versions created the initial namespaces after the cluster, and could crash in between. The system namespace
 /// cannot be deleted, so it tells whether they did.
-async fn finish_bootstrap(cluster: &Cluster) -> Result<(), Rejection> {
-    cluster.parts().meta.catch_up().await?;
-    let view = cluster.meta();
+async fn finish_bootstrap(ctx: &NamespaceContext) -> Result<(), Rejection> {
+    ctx.meta.catch_up().await?;
+    let view = ctx.meta.view();
     if view.namespace(SYSTEM_NAMESPACE).is_none() {
-        for namespace in initial(&*cluster.parts().entropy, cluster.wall()) {
+        for namespace in initial(&*ctx.entropy, ctx.clock.wall()) {
             if view.namespace(&namespace.name).is_none() {
-                cluster.meta_call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
+                ctx.meta.call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
             }
         }
     }
     Ok(())
 }
 
-async fn ensure_one(cluster: &Cluster, name: &str, attributes: &[(String, i32)]) -> Result<(), Rejection> {
+async fn ensure_one(ctx: &NamespaceContext, name: &str, attributes: &[(String, i32)]) -> Result<(), Rejection> {
     // After a crash, the local copy of the metadata may lack a creation or a deletion.
-    cluster.parts().meta.catch_up().await?;
-    let view = cluster.meta();
+    ctx.meta.catch_up().await?;
+    let view = ctx.meta.view();
     let existing = view.namespace(name).map(|entry| &entry.record);
     let had_name = |namespace: &Namespace| namespace.former.as_ref().is_some_and(|former| former.name == name);
     if existing.is_none() && view.namespaces().any(|entry| had_name(&entry.record)) {
         tracing::warn!(namespace = name, "namespace not created: a deleted one of this name can still be undeleted");
         return Ok(());
     }
-    let mut namespace = existing.cloned().unwrap_or_else(|| new_namespace(cluster.new_id(), name, cluster.wall()));
+    let mut namespace =
+        existing.cloned().unwrap_or_else(|| new_namespace(new_id(&*ctx.entropy), name, ctx.clock.wall()));
     for (attribute, kind) in attributes {
         if namespace.search_attributes.entry(attribute.clone()).or_insert(*kind) != kind {
             tracing::warn!(namespace = name, attribute, "the search attribute exists with another type, and keeps it");
         }
     }
     if existing != Some(&namespace) {
-        cluster.meta_call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
+        ctx.meta.call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
     }
     Ok(())
 }

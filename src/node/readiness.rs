@@ -5,15 +5,18 @@
 //! caught up with its leader. Lag is not checked after that: under overload it would take every node out of the load
 //! balancer at once. `cluster health` reports it instead.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::record::member::State;
-use bristlecone_raft::Group;
+use bristlecone_raft::{Group, Groups};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView};
-use crate::routing::{Cluster, Parts};
+use crate::health::Health;
+use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView};
+use crate::routing::ClusterControl;
+use crate::shard::Shards;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.
@@ -26,15 +29,25 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 /// How long a leader may take to report its position.
 const STATUS_TIME: Duration = Duration::from_secs(2);
 
+/// The components that determine readiness.
+#[derive(Debug)]
+pub(super) struct ReadinessContext {
+    pub me: u64,
+    pub meta: Meta,
+    pub groups: Groups,
+    pub shards: Shards,
+    pub health: Arc<Health>,
+    pub control: Arc<ClusterControl>,
+}
+
 /// Keeps the node's readiness up to date; runs until the node stops.
-pub async fn watch(cluster: Cluster) {
-    let parts = cluster.parts();
+pub(super) async fn watch(ctx: ReadinessContext) {
     let mut caught_up = false;
     let mut quorum_seen = Instant::now();
     loop {
         // First in every pass: looking at a shard starts the clock on a leader that does not decide.
-        let failure = failure(parts);
-        let reason = match missing_quorum(parts) {
+        let failure = failure(&ctx);
+        let reason = match missing_quorum(&ctx) {
             None => {
                 quorum_seen = Instant::now();
                 None
@@ -47,77 +60,76 @@ pub async fn watch(cluster: Cluster) {
         };
         let mut reason = failure.or(reason);
         if reason.is_none() && !caught_up {
-            reason = lag(&cluster).await;
+            reason = lag(&ctx).await;
             caught_up = reason.is_none();
         }
-        parts.health.set_unready_reason(reason);
+        ctx.health.set_unready_reason(reason);
         sleep(CHECK_EVERY).await;
     }
 }
 
 /// A replica that is quarantined, or a shard that this node leads and that cannot commit.
-fn failure(parts: &Parts) -> Option<String> {
-    let shards = parts.shards.all();
+fn failure(ctx: &ReadinessContext) -> Option<String> {
+    let shards = ctx.shards.all();
     let problems = shards.iter().filter_map(|shard| Some((name(shard.group.id()), shard.problem()?)));
     let problems: Vec<String> = problems.map(|(shard, problem)| format!("{shard} cannot commit: {problem}")).collect();
-    let quarantined = parts.groups.0.list().into_iter().find(Group::is_quarantined);
+    let quarantined = ctx.groups.list().into_iter().find(Group::is_quarantined);
     let quarantined = quarantined.map(|group| format!("its replica of {} is quarantined", name(group.id())));
     quarantined.or_else(|| problems.into_iter().next())
 }
 
-fn missing_quorum(parts: &Parts) -> Option<String> {
+fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
     // Every node has a replica of the metadata: it tells whether this one is cut off, or most are gone.
-    if !parts.meta.group().is_with_majority(QUORUM_SILENCE_MAX) {
+    if !ctx.meta.group().is_with_majority(QUORUM_SILENCE_MAX) {
         return Some("it is not in contact with a quorum of the metadata group".to_string());
     }
     // A replica that is being added or removed has no leader either, and the shard does not depend on it.
     let is_leaderless =
-        |group: &Group| group.leadership().borrow().leader.is_none() && group.status().voters.contains(&parts.me);
-    parts.groups.0.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", name(group.id())))
+        |group: &Group| group.leadership().borrow().leader.is_none() && group.status().voters.contains(&ctx.me);
+    ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", name(group.id())))
 }
 
 /// The first replica that this node should have and that is missing, behind, or not a voter yet.
-async fn lag(cluster: &Cluster) -> Option<String> {
-    let (parts, view) = (cluster.parts(), cluster.meta());
-    if !parts.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
+async fn lag(ctx: &ReadinessContext) -> Option<String> {
+    let view = ctx.meta.view();
+    if !ctx.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
         return Some("its metadata is not current yet".to_string());
     }
-    let must_vote = stays(&view, parts.me);
+    let must_vote = stays(&view, ctx.me);
     let factor = usize::try_from(view.cluster.replication_factor).unwrap_or(usize::MAX);
     let mut groups = vec![META_GROUP];
     for shard in view.shards() {
-        if shard.replicas.contains(&parts.me) {
+        if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
         } else if must_vote && shard.replicas.iter().filter(|node| stays(&view, **node)).count() < factor {
             // Placement is about to assign it, to this node or another.
             return Some(format!("{} lacks a replica", name(shard.group_id)));
         }
     }
-    join_all(groups.into_iter().map(|id| replica_lag(cluster, id, must_vote))).await.into_iter().flatten().next()
+    join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote))).await.into_iter().flatten().next()
 }
 
-async fn replica_lag(cluster: &Cluster, group_id: u64, must_vote: bool) -> Option<String> {
-    let (parts, name) = (cluster.parts(), name(group_id));
-    let group = parts.groups.0.group(group_id);
+async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> Option<String> {
+    let name = name(group_id);
+    let group = ctx.groups.group(group_id);
     let leader = group.as_ref().and_then(|group| group.leadership().borrow().leader);
     let Some((group, leader)) = group.zip(leader) else {
         return Some(format!("its replica of {name} has not heard from a leader"));
     };
-    let reported = cluster.status_of(leader, STATUS_TIME).await.map(|status| status.groups).unwrap_or_default();
+    let reported = ctx.control.status_of(leader, STATUS_TIME).await.map(|status| status.groups).unwrap_or_default();
     let Some(led) = reported.into_iter().find(|status| status.group_id == group_id && status.leader == leader) else {
         return Some(format!("the leader of {name} has not reported its position"));
     };
-    if led.quarantined.contains(&parts.me) {
+    if led.quarantined.contains(&ctx.me) {
         return Some(format!("its replica of {name} is quarantined"));
     }
     // A leader that was just elected may have more to apply, and leads in name only until then.
-    let position = if leader == parts.me { led.last_index } else { led.applied_index };
+    let position = if leader == ctx.me { led.last_index } else { led.applied_index };
     if group.wait_applied(position, LAG_MAX).await.is_err() {
         return Some(format!("its replica of {name} is catching up: at entry {} of {position}", group.applied()));
     }
     let has_room = group_id != META_GROUP || led.voters.len() < META_VOTERS_MAX;
-    (must_vote && has_room && !led.voters.contains(&parts.me))
-        .then(|| format!("its replica of {name} does not vote yet"))
+    (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
 }
 
 /// Whether a node is a member that keeps its replicas.

@@ -15,18 +15,19 @@ use bristlecone_proto::node::{
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
-use bristlecone_raft::Group;
+use bristlecone_raft::{Group, Groups};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
-use super::readiness;
-use crate::health::{clocks, stall};
-use crate::jobs::namespace_deletion;
-use crate::metadata::{META_GROUP, META_VOTERS_MAX, MetaView, placement};
-use crate::routing::{Cluster, Parts};
+use super::readiness::{self, ReadinessContext};
+use crate::health::{Clocks, Disk, Health, clocks, stall};
+use crate::matching::Queues;
+use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView, placement};
+use crate::routing::ClusterControl;
 use crate::shard::freshness::is_behind_fence;
-use crate::transport::Found;
+use crate::shard::{ShardContext, Shards};
+use crate::transport::{Found, Peers};
 
 /// Pause between two passes.
 const PASS: Duration = Duration::from_millis(500);
@@ -50,77 +51,97 @@ const TENURE_MIN: Duration = Duration::from_secs(3);
 /// How often the disk is looked at.
 const DISK_EVERY: u32 = 4;
 
+/// The components that the reconciler inspects and changes. A graceful stop winds down the same ones.
+#[derive(Debug)]
+pub(super) struct ReconcilerContext {
+    pub me: u64,
+    pub meta: Meta,
+    pub groups: Groups,
+    pub shards: Shards,
+    pub shard_context: Arc<ShardContext>,
+    pub queues: Queues,
+    pub peers: Peers,
+    pub health: Arc<Health>,
+    pub clocks: Arc<Clocks>,
+    pub disk: Arc<Disk>,
+    pub control: Arc<ClusterControl>,
+}
+
 /// Starts the loops of the keeper.
 /// `seeds` are addresses of members that the node was told; `fatal` hears why the process has to stop.
-pub fn spawn(cluster: &Cluster, env: &Env, me: Member, seeds: Vec<String>, fatal: &UnboundedSender<String>) {
+pub(super) fn spawn(
+    ctx: &Arc<ReconcilerContext>,
+    readiness: ReadinessContext,
+    env: &Env,
+    me: Member,
+    seeds: Vec<String>,
+    fatal: &UnboundedSender<String>,
+) {
     let tasks = env.tasks.clone();
-    tasks.spawn_service("clock broadcast", tell_time(cluster.clone()));
-    tasks.spawn_service("stall detector", feel_pulse(cluster.clone()));
-    tasks.spawn_service("membership", know_members(cluster.clone()));
-    tasks.spawn_service("readiness", readiness::watch(cluster.clone()));
-    tasks.spawn_service("replica reconciler", keep_replicas(cluster.clone()));
-    tasks.spawn_service("group reconciler", keep_groups(cluster.clone()));
-    tasks.spawn_service("placement", keep_placement(cluster.clone()));
-    tasks.spawn(report(cluster.clone(), me, seeds));
-    tasks.spawn(notice_removal(cluster.clone(), fatal.clone()));
-    tasks.spawn_service("scrubber", verify_rows(cluster.clone()));
-    tasks.spawn_service("namespace deletion", namespace_deletion::delete_namespaces(cluster.clone()));
+    tasks.spawn_service("clock broadcast", tell_time(ctx.clone()));
+    tasks.spawn_service("stall detector", feel_pulse(ctx.clone()));
+    tasks.spawn_service("membership", know_members(ctx.clone()));
+    tasks.spawn_service("readiness", readiness::watch(readiness));
+    tasks.spawn_service("replica reconciler", keep_replicas(ctx.clone()));
+    tasks.spawn_service("group reconciler", keep_groups(ctx.clone()));
+    tasks.spawn_service("placement", keep_placement(ctx.clone()));
+    tasks.spawn(report(ctx.clone(), me, seeds));
+    tasks.spawn(notice_removal(ctx.clone(), fatal.clone()));
+    tasks.spawn_service("scrubber", verify_rows(ctx.clone()));
 }
 
 /// Tells every member the time, twice a second.
-async fn tell_time(cluster: Cluster) {
+async fn tell_time(ctx: Arc<ReconcilerContext>) {
     let mut every = interval(clocks::BROADCAST_INTERVAL);
     loop {
         every.tick().await;
-        tell(cluster.parts(), &cluster.meta());
+        tell(&ctx, &ctx.meta.view());
     }
 }
 
 /// Tells every member the time, whether this node wants leaderships, and how far its stop has come.
-pub(super) fn tell(parts: &Parts, view: &MetaView) {
-    let leads_nothing = parts.health.is_stopping() || why_not_to_lead(parts, view).is_some();
-    for member in view.present_members().filter(|member| member.node_id != parts.me) {
-        let mut reading = parts.clocks.reading(leads_nothing);
-        reading.set_stop_phase(parts.health.stop_phase());
+pub(super) fn tell(ctx: &ReconcilerContext, view: &MetaView) {
+    let leads_nothing = ctx.health.is_stopping() || why_not_to_lead(ctx, view).is_some();
+    for member in view.present_members().filter(|member| member.node_id != ctx.me) {
+        let mut reading = ctx.clocks.reading(leads_nothing);
+        reading.set_stop_phase(ctx.health.stop_phase());
         let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
         // Who cannot be reached hears nothing: that is the point.
-        drop(parts.peers.notify(member.node_id, reading));
+        drop(ctx.peers.notify(member.node_id, reading));
     }
 }
 
 /// Notes how late this process is woken, or how long its disk has kept it waiting by then.
-async fn feel_pulse(cluster: Cluster) {
+async fn feel_pulse(ctx: Arc<ReconcilerContext>) {
     loop {
         let due = Instant::now() + stall::SAMPLE_INTERVAL;
         sleep_until(due).await;
-        let parts = cluster.parts();
-        parts.clocks.stall_detector.record_delay(due.elapsed().max(parts.groups.0.log().busy_for()));
+        ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()));
     }
 }
 
 /// Keeps addresses and liveness up to date, for peers and brokers, and the node's own health.
-async fn know_members(cluster: Cluster) {
-    let parts = cluster.parts();
+async fn know_members(ctx: Arc<ReconcilerContext>) {
     let mut every = interval(PASS);
     let mut pass = 0u32;
-    parts.disk.manage_ballast();
+    ctx.disk.manage_ballast();
     loop {
         every.tick().await;
-        let view = cluster.meta();
-        for member in view.members().filter(|member| member.node_id != parts.me) {
+        let view = ctx.meta.view();
+        for member in view.members().filter(|member| member.node_id != ctx.me) {
             if member.state() == State::Removed {
-                parts.peers.remove(member.node_id);
-            } else if let Err(error) = parts.peers.set_address(member.node_id, &member.internal_address) {
+                ctx.peers.remove(member.node_id);
+            } else if let Err(error) = ctx.peers.set_address(member.node_id, &member.internal_address) {
                 tracing::warn!(node = member.node_id, %error, "the member cannot be known");
             }
         }
-        parts.queues.set_members(brokers(parts, &view));
-        if parts.health.is_caught_up() {
-            parts.clocks.set_members(clock_witnesses(parts, &view));
+        ctx.queues.set_members(brokers(&ctx, &view));
+        if ctx.health.is_caught_up() {
+            ctx.clocks.set_members(clock_witnesses(&ctx, &view));
         }
         pass = pass.wrapping_add(1);
         if pass % DISK_EVERY == 1 {
-            look_at_disk(parts).await;
+            look_at_disk(&ctx).await;
         }
     }
 }
@@ -128,70 +149,69 @@ async fn know_members(cluster: Cluster) {
 /// The number of members of which a majority must agree with this node's clock: the voters of the metadata group and
 /// all others that report their time. A silent non-voter, such as a join that never came up, must not keep a node
 /// that has its quorum from leading.
-fn clock_witnesses(parts: &Parts, view: &MetaView) -> usize {
-    let voters = parts.meta.group().status().voters;
+fn clock_witnesses(ctx: &ReconcilerContext, view: &MetaView) -> usize {
+    let voters = ctx.meta.group().status().voters;
     let counts = |node: &u64| {
-        voters.is_empty() || voters.contains(node) || *node == parts.me || parts.clocks.last_reading_at(*node).is_some()
+        voters.is_empty() || voters.contains(node) || *node == ctx.me || ctx.clocks.last_reading_at(*node).is_some()
     };
     view.present_members().map(|member| member.node_id).filter(counts).count()
 }
 
-async fn look_at_disk(parts: &Parts) {
-    let store = Arc::clone(&parts.store);
-    let used = parts.tasks.blocking(move || store.usage().map_or(0, |usage| usage.disk)).await;
-    let shedding = parts.health.rejects_starts();
-    parts.health.set_shedding(&parts.disk.check(used, shedding).unwrap_or_default());
+async fn look_at_disk(ctx: &ReconcilerContext) {
+    let store = Arc::clone(&ctx.shard_context.store);
+    let used = ctx.shard_context.tasks.blocking(move || store.usage().map_or(0, |usage| usage.disk)).await;
+    let shedding = ctx.health.rejects_starts();
+    ctx.health.set_shedding(&ctx.disk.check(used, shedding).unwrap_or_default());
 }
 
 /// Members that answer, this one included.
-pub fn alive(parts: &Parts, view: &MetaView) -> BTreeSet<u64> {
+pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
     let members = view.present_members().map(|member| member.node_id);
-    members.filter(|node| *node == parts.me || !parts.peers.is_silent(*node)).collect()
+    members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()
 }
 
 /// Members that broker task queues: those that answer, save one to which no connection could be made since it told its
 /// time. So a process that has ended is known before its silence shows, and one that has just begun takes polls and
 /// tasks once it is put together: only then it tells the time.
-fn brokers(parts: &Parts, view: &MetaView) -> Vec<u64> {
+fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
     let is_gone = |node: &u64| {
-        let missed = parts.peers.last_missed(*node);
-        missed.is_some_and(|missed| parts.clocks.last_reading_at(*node).is_none_or(|told| told <= missed))
+        let missed = ctx.peers.last_missed(*node);
+        missed.is_some_and(|missed| ctx.clocks.last_reading_at(*node).is_none_or(|told| told <= missed))
     };
-    alive(parts, view).into_iter().filter(|node| !is_gone(node)).collect()
+    alive(ctx, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
 
 /// Creates replicas that this node should hold, opens their shards, and removes those it should not.
-async fn keep_replicas(cluster: Cluster) {
-    let parts = cluster.parts();
+async fn keep_replicas(ctx: Arc<ReconcilerContext>) {
     let mut every = interval(PASS);
     let mut unwanted: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         every.tick().await;
         // The groups are about to be closed, and would look as if they were missing.
-        if parts.health.stop_phase() == StopPhase::Drained {
+        if ctx.health.stop_phase() == StopPhase::Drained {
             continue;
         }
-        let view = cluster.meta();
-        for shard in view.shards().filter(|shard| shard.replicas.contains(&parts.me)) {
+        let view = ctx.meta.view();
+        for shard in view.shards().filter(|shard| shard.replicas.contains(&ctx.me)) {
             unwanted.remove(&shard.group_id);
-            if parts.groups.0.group(shard.group_id).is_none()
-                && let Err(error) = parts.groups.0.create_empty(shard.group_id).await
+            if ctx.groups.group(shard.group_id).is_none()
+                && let Err(error) = ctx.groups.create_empty(shard.group_id).await
             {
                 tracing::warn!(group = shard.group_id, %error, "the replica cannot be created");
             }
         }
-        for group in parts.groups.0.list().into_iter().filter(|group| group.id() != META_GROUP) {
-            if parts.shards.get(group.id()).is_none() {
-                parts.shards.open(group.clone(), &parts.shard_context);
+        for group in ctx.groups.list().into_iter().filter(|group| group.id() != META_GROUP) {
+            if ctx.shards.get(group.id()).is_none() {
+                ctx.shards.open(group.clone(), &ctx.shard_context);
             }
-            let wanted = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&parts.me));
-            if wanted || is_member_still(parts, &view, &group).await {
+            let wanted = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&ctx.me));
+            if wanted || is_member_still(&ctx, &view, &group).await {
                 unwanted.remove(&group.id());
                 continue;
             }
             if unwanted.entry(group.id()).or_insert_with(Instant::now).elapsed() >= LIMBO {
-                parts.shards.close(group.id());
-                match parts.groups.0.remove(group.id()).await {
+                ctx.shards.close(group.id());
+                match ctx.groups.remove(group.id()).await {
                     Ok(()) => tracing::info!(group = group.id(), "the replica is removed"),
                     Err(error) => tracing::warn!(group = group.id(), %error, "the replica cannot be removed"),
                 }
@@ -201,44 +221,42 @@ async fn keep_replicas(cluster: Cluster) {
 }
 
 /// Whether the group's leader counts this node among its members; without an answer it does.
-async fn is_member_still(parts: &Parts, view: &MetaView, group: &Group) -> bool {
+async fn is_member_still(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
     let Some(shard) = view.shard(group.id()) else { return true };
-    for node in shard.replicas.iter().filter(|node| **node != parts.me) {
+    for node in shard.replicas.iter().filter(|node| **node != ctx.me) {
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
-        let Ok(answer) = parts.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
+        let Ok(answer) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
         let Some(response::Kind::Status(status)) = answer.kind else { continue };
         let leads = |status: &&GroupStatus| status.group_id == group.id() && status.leader == *node;
         if let Some(status) = status.groups.iter().find(leads) {
-            return status.voters.contains(&parts.me) || status.learners.contains(&parts.me);
+            return status.voters.contains(&ctx.me) || status.learners.contains(&ctx.me);
         }
     }
     true
 }
 
 /// Changes the members of the groups that this node leads, and hands leaderships to where they belong.
-async fn keep_groups(cluster: Cluster) {
-    let parts = cluster.parts();
+async fn keep_groups(ctx: Arc<ReconcilerContext>) {
     let mut every = interval(PASS);
     let mut warned: Option<Instant> = None;
     let mut led_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         every.tick().await;
-        let view = cluster.meta();
-        let answering = alive(parts, &view);
-        for group in parts.groups.0.list() {
+        let view = ctx.meta.view();
+        let answering = alive(&ctx, &view);
+        for group in ctx.groups.list() {
             // A stopping node transfers its leaderships itself.
-            if !group.leadership().borrow().is_local || parts.health.stop_phase() >= StopPhase::TransferringLeadership {
+            if !group.leadership().borrow().is_local || ctx.health.stop_phase() >= StopPhase::TransferringLeadership {
                 led_since.remove(&group.id());
                 continue;
             }
             let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
-            match why_not_to_lead(parts, &view) {
+            match why_not_to_lead(&ctx, &view) {
                 // An operator asked for that.
                 Some(_)
-                    if view
-                        .member(parts.me)
-                        .is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {}
-                Some(_) if parts.health.is_stopping() => {}
+                    if view.member(ctx.me).is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {
+                }
+                Some(_) if ctx.health.is_stopping() => {}
                 Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
                     tracing::warn!(reason, "should lead nothing");
                     warned = Some(Instant::now());
@@ -248,8 +266,8 @@ async fn keep_groups(cluster: Cluster) {
             }
             let step = async {
                 match view.shard(group.id()) {
-                    Some(shard) => keep_shard(&cluster, &view, &group, shard, &answering, tenure).await,
-                    None if group.id() == META_GROUP => keep_meta(&cluster, &view, &group, &answering).await,
+                    Some(shard) => keep_shard(&ctx, &view, &group, shard, &answering, tenure).await,
+                    None if group.id() == META_GROUP => keep_meta(&ctx, &view, &group, &answering).await,
                     None => Ok(()),
                 }
             };
@@ -263,21 +281,20 @@ async fn keep_groups(cluster: Cluster) {
 }
 
 async fn keep_shard(
-    cluster: &Cluster,
+    ctx: &ReconcilerContext,
     view: &MetaView,
     group: &Group,
     shard: &Shard,
     answering: &BTreeSet<u64>,
     tenure: Duration,
 ) -> Result<(), String> {
-    let parts = cluster.parts();
     let wanted: BTreeSet<u64> = shard.replicas.iter().copied().collect();
-    if keep_members(parts, view, group, &wanted, &wanted, answering).await? {
+    if keep_members(ctx, view, group, &wanted, &wanted, answering).await? {
         return Ok(());
     }
     let status = group.status();
-    let fit = |node: &u64| status.voters.contains(node) && takes_leaderships(parts, answering, *node);
-    let must_go = must_not_lead(parts, view) || !wanted.contains(&parts.me) || is_behind_fence(group, &parts.meta);
+    let fit = |node: &u64| status.voters.contains(node) && takes_leaderships(ctx, answering, *node);
+    let must_go = must_not_lead(ctx, view) || !wanted.contains(&ctx.me) || is_behind_fence(group, &ctx.meta);
     let preferred = Some(shard.preferred_leader).filter(|node| fit(node));
     let target = match preferred {
         Some(preferred) if is_near(&status, preferred) && (must_go || tenure >= TENURE_MIN) => Some(preferred),
@@ -285,13 +302,17 @@ async fn keep_shard(
         _ => None,
     };
     match target {
-        Some(to) => cluster.hand_over(group.id(), to).await.map_err(|rejection| rejection.message),
+        Some(to) => ctx.control.transfer_local_leader(group.id(), to).await.map_err(|rejection| rejection.message),
         None => Ok(()),
     }
 }
 
-async fn keep_meta(cluster: &Cluster, view: &MetaView, group: &Group, answering: &BTreeSet<u64>) -> Result<(), String> {
-    let parts = cluster.parts();
+async fn keep_meta(
+    ctx: &ReconcilerContext,
+    view: &MetaView,
+    group: &Group,
+    answering: &BTreeSet<u64>,
+) -> Result<(), String> {
     let members: BTreeSet<u64> = view.present_members().map(|member| member.node_id).collect();
     let stays =
         |node: &u64| view.member(*node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining));
@@ -300,14 +321,14 @@ async fn keep_meta(cluster: &Cluster, view: &MetaView, group: &Group, answering:
     let mut candidates: Vec<u64> = members.iter().copied().filter(stays).collect();
     candidates.sort_by_key(|node| (!current.voters.contains(node), *node));
     let voters: BTreeSet<u64> = candidates.into_iter().take(META_VOTERS_MAX).collect();
-    if voters.is_empty() || keep_members(parts, view, group, &members, &voters, answering).await? {
+    if voters.is_empty() || keep_members(ctx, view, group, &members, &voters, answering).await? {
         return Ok(());
     }
-    if must_not_lead(parts, view) || !voters.contains(&parts.me) {
-        let fit = |node: &u64| takes_leaderships(parts, answering, *node);
+    if must_not_lead(ctx, view) || !voters.contains(&ctx.me) {
+        let fit = |node: &u64| takes_leaderships(ctx, answering, *node);
         let target = next_leader(&group.status(), fit);
         if let Some(to) = target {
-            return cluster.hand_over(group.id(), to).await.map_err(|rejection| rejection.message);
+            return ctx.control.transfer_local_leader(group.id(), to).await.map_err(|rejection| rejection.message);
         }
     }
     Ok(())
@@ -315,7 +336,7 @@ async fn keep_meta(cluster: &Cluster, view: &MetaView, group: &Group, answering:
 
 /// Takes one step towards these members and voters; whether there was one to take.
 async fn keep_members(
-    parts: &Parts,
+    ctx: &ReconcilerContext,
     view: &MetaView,
     group: &Group,
     wanted: &BTreeSet<u64>,
@@ -352,14 +373,14 @@ async fn keep_members(
     let surplus = members.keys().find(|node| {
         let gone = view.member(**node).is_none_or(|member| member.state() == State::Removed);
         let left: BTreeSet<u64> = current.iter().copied().filter(|voter| voter != *node).collect();
-        !wanted.contains(node) && **node != parts.me && (complete || gone) && can_agree(&left)
+        !wanted.contains(node) && **node != ctx.me && (complete || gone) && can_agree(&left)
     });
     if let Some(surplus) = surplus {
         tracing::info!(group = group.id(), node = surplus, "removes a replica");
         group.remove_member(*surplus).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
-    let demoted: BTreeSet<u64> = current.iter().copied().filter(|n| voters.contains(n) || *n == parts.me).collect();
+    let demoted: BTreeSet<u64> = current.iter().copied().filter(|n| voters.contains(n) || *n == ctx.me).collect();
     if complete && demoted != current && can_agree(&demoted) {
         group.change_voters(demoted).await.map_err(|error| error.to_string())?;
         return Ok(true);
@@ -382,48 +403,47 @@ fn is_near(status: &GroupStatus, node: u64) -> bool {
 }
 
 /// Whether another node would keep a leadership that it is given.
-fn takes_leaderships(parts: &Parts, answering: &BTreeSet<u64>, node: u64) -> bool {
-    node != parts.me && answering.contains(&node) && !parts.clocks.declines_leadership(node)
+fn takes_leaderships(ctx: &ReconcilerContext, answering: &BTreeSet<u64>, node: u64) -> bool {
+    node != ctx.me && answering.contains(&node) && !ctx.clocks.declines_leadership(node)
 }
 
 /// Whether leaders have to leave this node.
-fn must_not_lead(parts: &Parts, view: &MetaView) -> bool {
-    why_not_to_lead(parts, view).is_some()
+fn must_not_lead(ctx: &ReconcilerContext, view: &MetaView) -> bool {
+    why_not_to_lead(ctx, view).is_some()
 }
 
 /// Its clock is wrong, its disk is full, it is starved, it drains, leaves, or has only begun to join.
-fn why_not_to_lead(parts: &Parts, view: &MetaView) -> Option<String> {
-    if let Some(offset) = parts.clocks.recent_excessive_skew() {
+fn why_not_to_lead(ctx: &ReconcilerContext, view: &MetaView) -> Option<String> {
+    if let Some(offset) = ctx.clocks.recent_excessive_skew() {
         return Some(format!("the wall clock is {} ms away from the others'", offset / 1_000_000));
     }
-    if parts.clocks.lacks_agreement() {
+    if ctx.clocks.lacks_agreement() {
         return Some("no majority of the members agrees with the wall clock".into());
     }
-    if parts.health.rejects_starts() {
+    if ctx.health.rejects_starts() {
         return Some("the disk is nearly full".into());
     }
-    if parts.clocks.is_stalled() {
+    if ctx.clocks.is_stalled() {
         return Some("the process gets too little of the processor or of the disk, unlike the others".into());
     }
-    let active = view.member(parts.me).is_some_and(|member| member.state() == State::Active);
+    let active = view.member(ctx.me).is_some_and(|member| member.state() == State::Active);
     (!active).then(|| "the node is no active member".into())
 }
 
 /// While this node leads the meta group: decides where replicas and leaders belong.
-async fn keep_placement(cluster: Cluster) {
-    let parts = cluster.parts();
+async fn keep_placement(ctx: Arc<ReconcilerContext>) {
     let mut every = interval(PASS);
     loop {
         every.tick().await;
-        if !parts.meta.group().leadership().borrow().is_local {
+        if !ctx.meta.group().leadership().borrow().is_local {
             continue;
         }
-        let view = cluster.meta();
+        let view = ctx.meta.view();
         let members = view.present_members().map(|member| member.node_id);
-        let expected = members.filter(|node| parts.peers.heard_within(*node, EXPECTED)).collect();
-        if let Some(shard) = placement::next_change(&view, &alive(parts, &view), &expected) {
+        let expected = members.filter(|node| ctx.peers.heard_within(*node, EXPECTED)).collect();
+        if let Some(shard) = placement::next_change(&view, &alive(&ctx, &view), &expected) {
             let deadline = Instant::now() + STEP_TIME;
-            if let Err(rejection) = cluster.meta_call(meta_call::Kind::PutShard(shard), deadline).await {
+            if let Err(rejection) = ctx.meta.call(meta_call::Kind::PutShard(shard), deadline).await {
                 tracing::info!(reason = rejection.message, "the shard map was not changed");
             }
         }
@@ -432,24 +452,23 @@ async fn keep_placement(cluster: Cluster) {
 
 /// Tells the cluster this node's addresses and version, once after each start, and learns from the answer how new
 /// the metadata has to be.
-async fn report(cluster: Cluster, me: Member, seeds: Vec<String>) {
-    let parts = cluster.parts();
-    let mut view = parts.meta.watch();
+async fn report(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
+    let mut view = ctx.meta.watch();
     // Who has no metadata after so long may be looked for where it is not: it says where it is all the same.
-    let ended = matches!(timeout(STEP_TIME, view.wait_for(|view| view.member(parts.me).is_some())).await, Ok(Err(_)));
-    let member = Member { node_id: parts.me, ..me };
+    let ended = matches!(timeout(STEP_TIME, view.wait_for(|view| view.member(ctx.me).is_some())).await, Ok(Err(_)));
+    let member = Member { node_id: ctx.me, ..me };
     if ended {
         return;
     }
     loop {
         let deadline = Instant::now() + STEP_TIME;
-        match cluster.meta_call(meta_call::Kind::UpdateMember(member.clone()), deadline).await {
+        match ctx.meta.call(meta_call::Kind::UpdateMember(member.clone()), deadline).await {
             Ok(reply) => {
-                let mut applied = parts.meta.group().watch_applied();
+                let mut applied = ctx.meta.group().watch_applied();
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
-                    parts.health.set_caught_up();
+                    ctx.health.set_caught_up();
                     // Shards wait for it: not with the next pass.
-                    parts.clocks.set_members(clock_witnesses(parts, &cluster.meta()));
+                    ctx.clocks.set_members(clock_witnesses(&ctx, &ctx.meta.view()));
                 }
                 return;
             }
@@ -460,12 +479,12 @@ async fn report(cluster: Cluster, me: Member, seeds: Vec<String>) {
                     Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) }
                 };
                 // A leader does not find who came back under another address, so it may be any of them.
-                for other in cluster.meta().present_members().filter(|other| other.node_id != parts.me) {
-                    drop(parts.peers.call(other.node_id, request(), PASS).await);
+                for other in ctx.meta.view().present_members().filter(|other| other.node_id != ctx.me) {
+                    drop(ctx.peers.call(other.node_id, request(), PASS).await);
                 }
                 // They may have moved as well, and who has no metadata yet knows nobody.
                 for seed in &seeds {
-                    drop(parts.peers.call_address(seed, request(), PASS).await);
+                    drop(ctx.peers.call_address(seed, request(), PASS).await);
                 }
             }
         }
@@ -475,20 +494,19 @@ async fn report(cluster: Cluster, me: Member, seeds: Vec<String>) {
 
 /// Ends a node that the cluster has removed: it must not come back under its id. Seen twice, so that the answer to
 /// whoever had it removed here leaves first.
-async fn notice_removal(cluster: Cluster, fatal: UnboundedSender<String>) {
-    let parts = cluster.parts();
+async fn notice_removal(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<String>) {
     let mut every = interval(REMOVAL_EVERY);
     let mut seen = 0;
     loop {
         every.tick().await;
-        if parts.health.is_stopping() {
+        if ctx.health.is_stopping() {
             return;
         }
-        let view = cluster.meta();
-        let known = view.member(parts.me).is_some_and(|me| me.state() == State::Removed);
-        seen = if known || is_refused_as_removed(parts, &view).await { seen + 1 } else { 0 };
+        let view = ctx.meta.view();
+        let known = view.member(ctx.me).is_some_and(|me| me.state() == State::Removed);
+        seen = if known || is_refused_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
         if seen == 2 {
-            let why = format!("node {} was removed from the cluster: join with an empty data directory", parts.me);
+            let why = format!("node {} was removed from the cluster: join with an empty data directory", ctx.me);
             // Nobody listens any more when the node is stopping already.
             drop(fatal.send(why));
             return;
@@ -497,10 +515,10 @@ async fn notice_removal(cluster: Cluster, fatal: UnboundedSender<String>) {
 }
 
 /// Whether a member that is not heard refuses this node because it was removed while it did not run.
-async fn is_refused_as_removed(parts: &Parts, view: &MetaView) -> bool {
-    let answering = alive(parts, view);
+async fn is_refused_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> bool {
+    let answering = alive(ctx, view);
     for member in view.present_members().filter(|member| !answering.contains(&member.node_id)) {
-        let found = parts.peers.probe(&member.internal_address, PASS).await;
+        let found = ctx.peers.probe(&member.internal_address, PASS).await;
         if matches!(found, Found::Refused { code: Refusal::Removed, .. }) {
             return true;
         }
@@ -509,25 +527,23 @@ async fn is_refused_as_removed(parts: &Parts, view: &MetaView) -> bool {
 }
 
 /// Reads all rows now and then; a damaged file ends the node, which names it.
-async fn verify_rows(cluster: Cluster) {
-    let parts = cluster.parts();
+async fn verify_rows(ctx: Arc<ReconcilerContext>) {
     loop {
-        let store = Arc::clone(&parts.store);
-        match parts.tasks.blocking(move || store.verify()).await {
+        let store = Arc::clone(&ctx.shard_context.store);
+        match ctx.shard_context.tasks.blocking(move || store.verify()).await {
             Ok(()) => {}
-            Err(error) => parts.shard_context.unreadable(&error),
+            Err(error) => ctx.shard_context.read_failures.report(&error),
         }
         tokio::time::sleep(VERIFY_EVERY).await;
     }
 }
 
 /// The voter to which a stopping node transfers a group; `None` if all others are down or stopping too.
-pub(super) fn successor(parts: &Parts, view: &MetaView, group: &Group) -> Option<u64> {
-    let (status, answering) = (group.status(), alive(parts, view));
-    let stays = |node: &u64| {
-        *node != parts.me && answering.contains(node) && parts.peers.stop_phase(*node) == StopPhase::Running
-    };
+pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> Option<u64> {
+    let (status, answering) = (group.status(), alive(ctx, view));
+    let stays =
+        |node: &u64| *node != ctx.me && answering.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
     // One that would hand it over at once is better than none.
-    let keeps = next_leader(&status, |node| stays(node) && takes_leaderships(parts, &answering, *node));
+    let keeps = next_leader(&status, |node| stays(node) && takes_leaderships(ctx, &answering, *node));
     keeps.or_else(|| next_leader(&status, stays))
 }

@@ -15,11 +15,11 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::reconciler::ReconcilerContext;
 use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
-use crate::routing::Cluster;
 
 // Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
@@ -50,7 +50,8 @@ pub(super) struct Running {
 impl Node {
     /// How long the node is configured to stay unready and serving before it drains.
     pub fn shutdown_delay(&self) -> Duration {
-        let by_key = || Duration::from_millis(self.cluster.settings().frontend.shutdown_delay_ms.unsigned_abs());
+        let by_key =
+            || Duration::from_millis(self.service.frontend().settings().frontend.shutdown_delay_ms.unsigned_abs());
         self.config.shutdown_delay.unwrap_or_else(by_key)
     }
 
@@ -60,53 +61,53 @@ impl Node {
     /// # Errors
     /// Storage or a background task failed meanwhile. The process has to end at once.
     pub async fn stop(self, delay: Duration) -> Result<(), String> {
-        let Self { env, cluster, mut fatal, service, running, .. } = self;
+        let Self { env, reconciler: ctx, mut fatal, service, running, .. } = self;
         let flushed_by = tokio::select! {
             biased;
             reason = failure(&mut fatal, &env) => return Err(reason),
-            by = drain(&cluster, &env, &service, running, delay) => by,
+            by = drain(&ctx, &env, &service, running, delay) => by,
         };
-        close_storage(&cluster, flushed_by).await;
+        close_storage(&ctx, flushed_by).await;
         env.tasks.stop();
         Ok(())
     }
 }
 
 /// Returns the deadline for closing storage.
-async fn drain(cluster: &Cluster, env: &Env, service: &ApiService, running: Running, delay: Duration) -> Instant {
-    announce(cluster, StopPhase::Unready);
+async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running: Running, delay: Duration) -> Instant {
+    announce(ctx, StopPhase::Unready);
     service.set_serving(false).await;
     sleep(delay).await;
-    cluster.parts().peers.tick_now();
+    ctx.peers.tick_now();
 
     let began = Instant::now();
-    let calls_time = Duration::from_millis(cluster.settings().frontend.connections.drain_ms.unsigned_abs());
+    let calls_time = Duration::from_millis(service.frontend().settings().frontend.connections.drain_ms.unsigned_abs());
     let extended = began + calls_time.saturating_sub(CALLS_TIME_DEFAULT);
-    announce(cluster, StopPhase::TransferringLeadership);
+    announce(ctx, StopPhase::TransferringLeadership);
     let finish = async {
-        step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(cluster).is_empty())).await;
+        step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(ctx).is_empty())).await;
         if planted::has(Bug::PollsNotWithdrawn) {
             env.stop_serving();
-            return cluster.parts().queues.end_all_polls();
+            return ctx.queues.end_all_polls();
         }
-        announce(cluster, StopPhase::Withdrawing);
-        step("withdrawing polls", began + WITHDRAWN_BY, cluster.parts().queues.withdraw()).await;
-        finish_calls(cluster, env, service.frontend(), running, extended).await;
-        announce(cluster, StopPhase::Drained);
+        announce(ctx, StopPhase::Withdrawing);
+        step("withdrawing polls", began + WITHDRAWN_BY, ctx.queues.withdraw()).await;
+        finish_calls(ctx, env, service.frontend(), running, extended).await;
+        announce(ctx, StopPhase::Drained);
         // When several nodes stop at once, the others need this one's vote to finish their calls.
-        drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(cluster))).await);
+        drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(ctx))).await);
     };
     tokio::select! {
         biased;
-        never = keep_transferring(cluster) => match never {},
+        never = keep_transferring(ctx) => match never {},
         () = finish => extended + FLUSHED_BY,
     }
 }
 
-async fn finish_calls(cluster: &Cluster, env: &Env, frontend: &Frontend, running: Running, began: Instant) {
-    let queues = &cluster.parts().queues;
+async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, running: Running, began: Instant) {
+    let queues = &ctx.queues;
     env.stop_serving();
-    announce(cluster, StopPhase::Closing);
+    announce(ctx, StopPhase::Closing);
     sleep(GOAWAY_LEAD).await;
     queues.end_all_polls();
     frontend.drain();
@@ -116,16 +117,16 @@ async fn finish_calls(cluster: &Cluster, env: &Env, frontend: &Frontend, running
     };
     step("finishing calls", began + CALLS_FINISHED_BY, calls).await;
     // A node that has removed itself has no peers left.
-    if cluster.meta().present_members().any(|member| member.node_id == cluster.parts().me) {
+    if ctx.meta.view().present_members().any(|member| member.node_id == ctx.me) {
         step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
     }
 }
 
 /// Transfers every leadership, also one that an election brings back later.
-async fn keep_transferring(cluster: &Cluster) -> Infallible {
+async fn keep_transferring(ctx: &ReconcilerContext) -> Infallible {
     loop {
-        let transfers = transfers(cluster).into_iter().map(|(group, to)| async move {
-            if let Err(rejection) = cluster.hand_over(group, to).await {
+        let transfers = transfers(ctx).into_iter().map(|(group, to)| async move {
+            if let Err(rejection) = ctx.control.transfer_local_leader(group, to).await {
                 tracing::info!(group, reason = rejection.message, "leadership transfer failed; will retry");
             }
         });
@@ -135,42 +136,41 @@ async fn keep_transferring(cluster: &Cluster) -> Infallible {
 }
 
 /// The groups that this node leads and that another node can take, each with that node.
-fn transfers(cluster: &Cluster) -> Vec<(u64, u64)> {
-    let (parts, view) = (cluster.parts(), cluster.meta());
-    let transfer = |group: &Group| Some((group.id(), reconciler::successor(parts, &view, group)?));
-    parts.groups.0.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
+fn transfers(ctx: &ReconcilerContext) -> Vec<(u64, u64)> {
+    let view = ctx.meta.view();
+    let transfer = |group: &Group| Some((group.id(), reconciler::successor(ctx, &view, group)?));
+    ctx.groups.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
 }
 
-fn is_other_draining(cluster: &Cluster) -> bool {
-    let peers = &cluster.parts().peers;
-    cluster.meta().present_members().any(|member| {
+fn is_other_draining(ctx: &ReconcilerContext) -> bool {
+    let peers = &ctx.peers;
+    ctx.meta.view().present_members().any(|member| {
         let phase = peers.stop_phase(member.node_id);
         phase != StopPhase::Running && phase != StopPhase::Drained && !peers.is_silent(member.node_id)
     })
 }
 
-async fn close_storage(cluster: &Cluster, deadline: Instant) {
-    let parts = cluster.parts();
+async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
     // A shard that no other node could take commits what it has decided, so that workflow tasks survive the restart.
-    let shards = parts.shards.all();
+    let shards = ctx.shards.all();
     for shard in &shards {
         shard.set_stopped(true);
     }
     drop(timeout(LAST_BATCH_TIME, wait_until(|| shards.iter().all(|shard| !*shard.leads().borrow()))).await);
     sleep(LINGER).await;
     let close = async {
-        if let Err(error) = parts.groups.0.shutdown().await {
+        if let Err(error) = ctx.groups.shutdown().await {
             tracing::warn!(%error, "the rows are not flushed; the log has them");
         }
-        parts.groups.0.log().close().await;
+        ctx.groups.log().close().await;
     };
     step("flushing storage", deadline, close).await;
 }
 
-fn announce(cluster: &Cluster, phase: StopPhase) {
+fn announce(ctx: &ReconcilerContext, phase: StopPhase) {
     tracing::info!(?phase, "stopping");
-    cluster.parts().health.set_stop_phase(phase);
-    reconciler::tell(cluster.parts(), &cluster.meta());
+    ctx.health.set_stop_phase(phase);
+    reconciler::tell(ctx, &ctx.meta.view());
 }
 
 async fn step(name: &str, deadline: Instant, work: impl Future<Output = ()>) {

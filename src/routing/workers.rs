@@ -1,4 +1,4 @@
-//! The workers that report themselves: their latest heartbeats, kept where they arrive.
+//! Tracks worker heartbeats and shutdowns. Each node keeps the heartbeats that it receives, in memory.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,44 +13,53 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Cluster, Result};
+use super::{Result, Router};
+use crate::matching::Queues;
 use crate::memory::{self, Account, Charge, Priority, Tenant, weigh};
 
-/// Bytes in memory of one heartbeat; those of SDKs take a few thousand.
+/// Most bytes of memory for one heartbeat. An SDK's heartbeat takes a few thousand.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
-/// How often expired heartbeats are looked for.
-const TIDY_INTERVAL: Duration = Duration::from_secs(5);
-/// A worker that has not reported for so long is forgotten.
-const MEMORY: Duration = Duration::from_secs(300);
-/// How long other nodes are waited for.
-const ASK_TIME: Duration = Duration::from_secs(2);
+/// Minimum interval between sweeps for expired heartbeats.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a heartbeat is kept.
+const HEARTBEAT_TTL: Duration = Duration::from_secs(300);
+/// Timeout of requests to other nodes.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The heartbeats that one node keeps, within an account of its memory budget.
+/// Stores this node's worker heartbeats within a memory account, and collects those of the other nodes.
 #[derive(Debug)]
-pub struct Workers {
+pub struct WorkerRegistry {
+    router: Router,
+    queues: Queues,
     account: Account,
-    known: Mutex<Known>,
+    known: Mutex<Heartbeats>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    /// By namespace id and worker instance key.
+struct Heartbeats {
+    /// Keyed by namespace id and worker instance key.
     workers: HashMap<(String, String), (Instant, Box<WorkerHeartbeat>, Charge)>,
-    /// When those that are gone were forgotten last: each start of a worker has a key of its own.
-    tidied: Option<Instant>,
+    /// Time of the last sweep. Sweeps are needed because a worker gets a new key each time it starts.
+    swept_at: Option<Instant>,
 }
 
-impl Workers {
-    pub fn new(account: Account) -> Self {
-        Self { account, known: Mutex::default() }
+impl WorkerRegistry {
+    /// Creates an empty registry that charges its heartbeats to `account`.
+    pub fn new(router: Router, queues: Queues, account: Account) -> Self {
+        Self { router, queues, account, known: Mutex::default() }
     }
 
-    fn record(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+    /// Stores heartbeats on this node.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if a heartbeat is too large or the namespace has used up its share of memory. The
+    /// heartbeats before the failing one are kept.
+    pub fn record_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
         let now = Instant::now();
-        let Known { workers, tidied } = &mut *self.known.lock();
-        if tidied.is_none_or(|at| now.duration_since(at) >= TIDY_INTERVAL) {
-            workers.retain(|_, (at, ..)| now.duration_since(*at) < MEMORY);
-            *tidied = Some(now);
+        let Heartbeats { workers, swept_at } = &mut *self.known.lock();
+        if swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
+            workers.retain(|_, (at, ..)| now.duration_since(*at) < HEARTBEAT_TTL);
+            *swept_at = Some(now);
         }
         for heartbeat in heartbeats {
             let bytes = weigh(&heartbeat) + namespace_id.len() + heartbeat.worker_instance_key.len();
@@ -71,42 +80,32 @@ impl Workers {
         Ok(())
     }
 
-    /// Copies of a namespace's heartbeats, charged to the current call.
-    fn of(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+    /// Returns copies of a namespace's heartbeats on this node, charged to the current call.
+    fn local_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
         memory::hold(self.account.held(Tenant::of(namespace_id)).0)?;
         let now = Instant::now();
         let known = self.known.lock();
         let live = known
             .workers
             .iter()
-            .filter(|((namespace, _), (at, ..))| namespace == namespace_id && now.duration_since(*at) < MEMORY);
+            .filter(|((namespace, _), (at, ..))| namespace == namespace_id && now.duration_since(*at) < HEARTBEAT_TTL);
         Ok(live.map(|(_, (_, heartbeat, _))| (**heartbeat).clone()).collect())
     }
-}
 
-impl Cluster {
-    /// Remembers what workers report of themselves, on this node.
+    /// Returns the latest heartbeat of each worker in a namespace that has not shut down. Skips unreachable nodes.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: a heartbeat is too large, or the namespace has used up its share. Those before it are kept.
-    pub fn record_worker_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
-        self.inner.workers.record(namespace_id, heartbeats)
-    }
-
-    /// The latest report of every worker of a namespace that has not said that it is gone, from all nodes that answer.
-    ///
-    /// # Errors
-    /// `RESOURCE_EXHAUSTED`: a node has no memory for the list.
-    pub async fn worker_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+    /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
+    pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
         let others = self.other_members().into_iter().map(|node| {
             let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
             let request = Request { timeout_ms: 0, kind: Some(request::Kind::ListWorkers(list)) };
-            self.inner.peers.call(node, request, ASK_TIME)
+            self.router.peers().call(node, request, PEER_TIMEOUT)
         });
         let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
-        let mut answers: FuturesUnordered<_> = others.collect();
-        let mut all = self.inner.workers.of(namespace_id)?;
-        while let Some(answer) = answers.next().await {
+        let mut responses: FuturesUnordered<_> = others.collect();
+        let mut all = self.local_heartbeats(namespace_id)?;
+        while let Some(answer) = responses.next().await {
             match answer.ok().and_then(|answer| answer.kind) {
                 Some(response::Kind::Workers(list)) => {
                     memory::hold(weigh(&list))?;
@@ -128,11 +127,11 @@ impl Cluster {
         Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
     }
 
-    /// A worker says goodbye to a task queue: its parked polls there end on every node, and its sticky queue is given
-    /// up. What it polls elsewhere goes on: a worker that changes its client shuts a part of itself.
+    /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. Its polls of other queues
+    /// continue, because a worker that replaces its client shuts down only a part of itself.
     pub async fn shutdown_worker(&self, namespace_id: &str, request: ShutdownWorkerRequest) {
         let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
-        // The numbers are the API's. Naming none means all.
+        // `TaskKind` uses the API's enum values. An empty list means all types.
         kinds.retain(|kind| request.task_queue_types.is_empty() || request.task_queue_types.contains(kind));
         let shut = ShutWorker {
             namespace_id: namespace_id.to_string(),
@@ -144,49 +143,50 @@ impl Cluster {
         };
         let others = self.other_members().into_iter().map(|node| {
             let request = Request { timeout_ms: 0, kind: Some(request::Kind::ShutWorker(shut.clone())) };
-            self.inner.peers.call(node, request, ASK_TIME)
+            self.router.peers().call(node, request, PEER_TIMEOUT)
         });
         let others = futures::future::join_all(others);
         self.serve_shut_worker(&shut);
-        // A node that does not answer ends the polls when their time is up.
+        // On a node that does not respond, the polls simply expire.
         drop(others.await);
     }
 
+    /// Applies a worker's shutdown to the polls and queues on this node.
     pub(super) fn serve_shut_worker(&self, shut: &ShutWorker) {
         let instance = &shut.worker_instance_key;
         let queue =
             |name: &str, kind: i32| QueueKey { namespace_id: shut.namespace_id.clone(), name: name.to_owned(), kind };
         let sticky = queue(&shut.sticky_queue, TaskKind::Workflow.into());
-        let mut left: Vec<QueueKey> = shut.kinds.iter().map(|kind| queue(&shut.task_queue, *kind)).collect();
-        left.push(sticky.clone());
-        left.retain(|queue| !queue.name.is_empty());
-        // Without a key it cannot be told from the worker that comes after it.
+        let mut queues: Vec<QueueKey> = shut.kinds.iter().map(|kind| queue(&shut.task_queue, *kind)).collect();
+        queues.push(sticky.clone());
+        queues.retain(|queue| !queue.name.is_empty());
+        // Without an instance key, the worker cannot be distinguished from its replacement.
         if !instance.is_empty() {
-            for queue in &left {
-                self.inner.queues.worker_gone(queue, instance);
-                self.inner.queues.forget_poller(queue, &shut.identity);
+            for queue in &queues {
+                self.queues.worker_gone(queue, instance);
+                self.queues.forget_poller(queue, &shut.identity);
             }
         }
-        self.inner.queues.end_polls(|queue, poll| {
+        self.queues.end_polls(|queue, poll| {
             let own = !instance.is_empty() && poll.worker_instance_key == *instance;
             // No other worker polls a sticky queue.
-            left.contains(queue) && (own || *queue == sticky)
+            queues.contains(queue) && (own || *queue == sticky)
         });
         if !sticky.name.is_empty() {
-            self.inner.queues.shut(&sticky);
+            self.queues.shut(&sticky);
         }
     }
 
     pub(super) fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
-        match self.inner.workers.of(namespace_id) {
+        match self.local_heartbeats(namespace_id) {
             Ok(heartbeats) => response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats }),
             Err(rejection) => response::Kind::Failed(rejection),
         }
     }
 
-    /// Members other than this node.
-    pub(super) fn other_members(&self) -> Vec<u64> {
-        let me = self.inner.me;
-        self.meta().present_members().map(|member| member.node_id).filter(|node| *node != me).collect()
+    /// Returns the ids of all members except this node.
+    fn other_members(&self) -> Vec<u64> {
+        let me = self.router.node_id();
+        self.router.meta().present_members().map(|member| member.node_id).filter(|node| *node != me).collect()
     }
 }

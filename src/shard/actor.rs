@@ -404,7 +404,7 @@ impl Actor {
     }
 
     pub fn storage(&self, error: &bristlecone_storage::state::Error) -> EpochEndReason {
-        self.ctx.unreadable(error);
+        self.ctx.read_failures.report(error);
         EpochEndReason::Storage
     }
 
@@ -596,9 +596,8 @@ impl Actor {
 
 /// Asks the broker of a query's queue whether anybody polls it: the query's caller is better told than kept waiting.
 async fn ask_for_polls(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
-    let Some(cluster) = ctx.cluster.get() else { return };
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
-    let described = cluster.describe_queue(queue, by).await;
+    let described = ctx.cluster.describe_queue(queue, by).await;
     if described.is_ok_and(|described| !described.polled_lately) {
         // A shard that is too busy lets the query time out.
         drop(mailbox.push(ShardMessage {

@@ -365,7 +365,7 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<Even
         let turn = ctx.memory.history_read().await;
         match reader.read(slot, wanted.clone()).await {
             Ok(page) => return Some(page),
-            Err(ReadError::Store(error)) => ctx.unreadable(&error),
+            Err(ReadError::Store(error)) => ctx.read_failures.report(&error),
             Err(error) => tracing::warn!(%error, "events cannot be read"),
         }
         drop(turn);

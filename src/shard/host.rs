@@ -149,7 +149,7 @@ impl Host {
         let recovered = match read {
             Ok(recovered) => recovered,
             Err(error) => {
-                self.ctx.unreadable(&error);
+                self.ctx.read_failures.report(&error);
                 return None;
             }
         };

@@ -56,7 +56,7 @@ mod status;
 mod updates;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
@@ -65,10 +65,9 @@ use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
 use bristlecone_storage::runtime::{Entropy, Tasks, compute};
+use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::{Slot, slot_of};
-use bristlecone_storage::state::{Error as StoreError, StateStore};
 use parking_lot::RwLock;
-use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -77,7 +76,7 @@ pub use client::ClusterClient;
 pub use history::EventReader;
 
 use crate::config::Dynamic;
-use crate::health::Clocks;
+use crate::health::{Clocks, ReadFailures};
 use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::{Meta, MetaView};
@@ -156,30 +155,19 @@ pub struct ShardContext {
     pub metadata: Meta,
     pub dynamic: Arc<Dynamic>,
     pub queues: Queues,
-    /// Calls to other chains, wherever they live; set once the node is put together.
-    pub cluster: OnceLock<Arc<dyn ClusterClient>>,
+    /// Sends calls to other shards and to brokers.
+    pub cluster: Arc<dyn ClusterClient>,
     /// Chains that one shard keeps in memory when nothing waits for them.
     pub entities_max: usize,
     pub memory: Arc<Budget>,
-    /// Hears why the process has to stop.
-    pub fatal: UnboundedSender<String>,
+    /// Receives failed reads of `store`.
+    pub read_failures: ReadFailures,
 }
 
 impl ShardContext {
     /// Whether this node's clock may decide.
     pub fn clock_is_good(&self) -> bool {
         self.clocks.is_trusted()
-    }
-
-    /// Notes that rows could not be read. A damaged file ends the node: it must not go on without these rows, and
-    /// the other replicas have them.
-    pub fn unreadable(&self, error: &StoreError) {
-        tracing::error!(%error, "the rows of a shard cannot be read");
-        if matches!(error, StoreError::Corrupt { .. }) {
-            let reason = format!("{error}: remove this node and join with an empty data directory");
-            // Nobody listens any more when the node is stopping already.
-            drop(self.fatal.send(reason));
-        }
     }
 }
 

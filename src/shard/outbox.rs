@@ -158,12 +158,11 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
 
 /// Tells a receiver that a row is gone.
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
-    let Some(cluster) = ctx.cluster.get() else { return };
     tokio::time::sleep(RECEIPT_RETENTION).await;
     for _ in 0..FORGET_ATTEMPTS {
         let forget = Forget { sender: Some(sender.clone()), sequence };
         let input = Input { kind: Some(input::Kind::Forget(forget)), origin: None };
-        if cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
+        if ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
             return;
         }
         tokio::time::sleep(BACKOFF_MAX).await;
@@ -177,8 +176,7 @@ async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Opti
         if let Some(origin) = &mut input.origin {
             origin.valid_until = valid_until;
         }
-        if let Some(cluster) = from.ctx.cluster.get()
-            && let Ok(reply) = cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT_TIMEOUT).await
+        if let Ok(reply) = from.ctx.cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT_TIMEOUT).await
             && !bristlecone_machine::is_for_later(&reply)
         {
             return Some(reply);

@@ -101,7 +101,7 @@ fn is_connected(world: &World) -> bool {
     nodes.iter().all(|node| {
         let Some(up) = node.up().filter(|_| node.has_power()) else { return false };
         let mut others = nodes.iter().filter(|other| other.number != node.number);
-        others.all(|other| other.id().is_some_and(|id| up.cluster.parts().peers.heard_lately(id)))
+        others.all(|other| other.id().is_some_and(|id| up.internals.peers.heard_lately(id)))
     })
 }
 
@@ -124,7 +124,7 @@ async fn run(world: Arc<World>, mut rng: Rng) {
                 }
                 sleep(2 * length).await;
                 let has_quorum =
-                    |copy: &DiskCopy| copy.machine.up().is_some_and(|up| up.cluster.parts().health.is_caught_up());
+                    |copy: &DiskCopy| copy.machine.up().is_some_and(|up| up.internals.health.is_caught_up());
                 world.tally.add("copies formed a cluster", u64::from(copies.iter().any(has_quorum)));
                 set_cut(&world, copies, false);
             }

@@ -75,9 +75,9 @@ pub async fn run(world: Arc<World>) {
 fn leader_of(world: &World, workflow_id: &str) -> Option<Arc<SimNode>> {
     let leads = |node: &SimNode| {
         let up = node.up()?;
-        let view = up.cluster.meta();
+        let view = up.internals.meta.view();
         let slot = slot_of(&view.namespace(NAMESPACE)?.record.id, workflow_id);
-        let group = up.cluster.parts().groups.0.group(view.shard_of(slot)?.group_id)?;
+        let group = up.internals.groups.group(view.shard_of(slot)?.group_id)?;
         let leadership = *group.leadership().borrow();
         Some(leadership.is_local)
     };
@@ -345,9 +345,9 @@ fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
 
 async fn transfer(world: &World, rng: &mut Rng, node: &Arc<SimNode>, other: &SimNode) -> bool {
     let (Some(up), Some(to)) = (node.up(), other.up()) else { return false };
-    let groups: Vec<u64> = up.cluster.parts().groups.0.list().iter().map(bristlecone_raft::Group::id).collect();
+    let groups: Vec<u64> = up.internals.groups.list().iter().map(bristlecone_raft::Group::id).collect();
     let Some(group_id) = rng.pick(&groups).copied() else { return false };
-    let request = TransferLeaderRequest { group_id, node_id: to.cluster.node().node_id };
+    let request = TransferLeaderRequest { group_id, node_id: to.internals.control.node().node_id };
     let mut client = admin(world, node);
     matches!(timeout(Duration::from_secs(3), client.transfer_leader(request)).await, Ok(Ok(_)))
 }
@@ -390,7 +390,7 @@ async fn replace(world: &Arc<World>, fault: Fault, node: &Arc<SimNode>, other: &
     if !everybody_up || !spare || !whole(world) {
         return false;
     }
-    let node_id = up.cluster.node().node_id;
+    let node_id = up.internals.control.node().node_id;
     drop(up);
     let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
     // To its end, even when the faults end before.
@@ -450,7 +450,7 @@ pub fn lacking(world: &World) -> Option<String> {
     let mut led = std::collections::BTreeMap::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { return Some(format!("node {} is not up", node.number)) };
-        for group in up.cluster.parts().groups.0.list() {
+        for group in up.internals.groups.list() {
             let status = group.status();
             let GroupStatus { group_id, voters, learners, matched, last_index, .. } = &status;
             // Of the metadata every member has a replica; only five of them vote.

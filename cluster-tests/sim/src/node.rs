@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bristlecone::config::Settings;
 use bristlecone::grpc::ApiService;
+use bristlecone::node::Internals;
 use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
-use bristlecone::routing::Cluster;
 use bristlecone::transport::Model;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -74,7 +74,7 @@ struct State {
 #[derive(Debug, Clone)]
 pub struct Up {
     pub service: ApiService,
-    pub cluster: Cluster,
+    pub internals: Internals,
     pub tasks: Tasks,
 }
 
@@ -228,10 +228,10 @@ impl SimNode {
                     return;
                 }
             };
-            let up = Up { service: node.service(), cluster: node.cluster().clone(), tasks };
+            let up = Up { service: node.service(), internals: node.internals(), tasks };
             {
                 let mut state = this.state.lock();
-                state.id = Some(up.cluster.node().node_id);
+                state.id = Some(up.internals.control.node().node_id);
                 state.up = Some(up);
             }
             drop(tell.send(Happening::Up(this.number)));
@@ -297,8 +297,7 @@ impl SimNode {
         if state.ended && self.has_power() {
             return None;
         }
-        let leads =
-            |up: &Up| up.cluster.parts().groups.0.list().iter().any(|group| group.leadership().borrow().is_local);
+        let leads = |up: &Up| up.internals.groups.list().iter().any(|group| group.leadership().borrow().is_local);
         let part = match &state.up {
             _ if state.stopping.is_none() => "stopping",
             None => "starting",

@@ -261,16 +261,18 @@ async fn in_the_end<T>(mut ask: impl AsyncFnMut() -> Result<T, Status>) -> Resul
 }
 
 pub(crate) fn is_formed(world: &World) -> bool {
-    let ready = |node: &Arc<super::node::SimNode>| node.up().is_some_and(|up| up.cluster.parts().health.is_ready());
-    let named =
-        world.nodes().iter().all(|node| node.up().is_some_and(|up| up.cluster.meta().namespace("default").is_some()));
+    let ready = |node: &Arc<super::node::SimNode>| node.up().is_some_and(|up| up.internals.health.is_ready());
+    let named = world
+        .nodes()
+        .iter()
+        .all(|node| node.up().is_some_and(|up| up.internals.meta.view().namespace("default").is_some()));
     world.nodes().iter().all(ready) && named && nemesis::whole(world)
 }
 
 fn is_level(world: &World) -> bool {
     let mut applied: BTreeMap<u64, u64> = BTreeMap::new();
     world.nodes().iter().filter_map(|node| node.up()).all(|up| {
-        up.cluster.parts().groups.0.list().iter().all(|group| {
+        up.internals.groups.list().iter().all(|group| {
             let index = group.applied();
             *applied.entry(group.id()).or_insert(index) == index
         })

@@ -24,12 +24,12 @@ pub(crate) async fn check_visibility(
     let namespace_id = if namespace.is_empty() {
         String::new()
     } else {
-        admin.cluster.parts().meta.catch_up().await?;
-        let view = admin.cluster.meta();
+        admin.meta.catch_up().await?;
+        let view = admin.meta.view();
         let known = view.namespace(&namespace);
         known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()
     };
     let (slots, next) =
-        admin.cluster.audit_visibility(&namespace_id, first, rebuild, by.min(Instant::now() + GO_ON), by).await?;
+        admin.visibility.audit_visibility(&namespace_id, first, rebuild, by.min(Instant::now() + GO_ON), by).await?;
     Ok(CheckVisibilityResponse { slots, next_slot: next.into() })
 }

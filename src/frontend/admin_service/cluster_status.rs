@@ -9,10 +9,10 @@ use futures::future::join_all;
 use super::{Admin, STATUS_TIME};
 
 pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
-    let view = admin.cluster.meta();
+    let view = admin.meta.view();
     let asked = view.members().filter(|member| member.state() != State::Removed).map(|member| {
         let node = member.node_id;
-        async move { admin.cluster.status_of(node, STATUS_TIME).await.map(|status| (node, status)) }
+        async move { admin.control.status_of(node, STATUS_TIME).await.map(|status| (node, status)) }
     });
     let nodes = join_all(asked).await.into_iter().flatten().collect();
     // The key of tokens is nobody's business.
@@ -22,6 +22,6 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         members: view.members().map(|member| (**member).clone()).collect(),
         shards: view.shards().map(|shard| (**shard).clone()).collect(),
         nodes,
-        answered_by: admin.cluster.node().node_id,
+        answered_by: admin.control.node().node_id,
     }
 }

@@ -25,7 +25,7 @@ pub(crate) async fn drain_node(admin: &Admin, request: DrainNodeRequest, by: Ins
     }
     loop {
         // A node that does not answer leads nothing for longer than an election takes.
-        let left = match admin.cluster.status_of(node_id, STATUS_TIME).await {
+        let left = match admin.control.status_of(node_id, STATUS_TIME).await {
             Some(status) => status.groups.iter().filter(|group| group.leader == node_id).count(),
             None => 0,
         };

@@ -7,7 +7,7 @@ use super::super::Result;
 use super::Admin;
 
 pub(crate) fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
-    let (node, view) = (admin.cluster.node().node_id, admin.cluster.meta());
+    let (node, view) = (admin.control.node().node_id, admin.meta.view());
     let cluster = &view.cluster.cluster_id;
     Err(reply::failed_precondition(format!(
         "this is node {node} of cluster {cluster} already; only a node with an empty data directory joins"

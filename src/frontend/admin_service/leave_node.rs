@@ -42,12 +42,12 @@ pub(crate) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Ins
 /// Shards that the map places on the node, or of which it still votes or learns. Its replica of the
 /// metadata goes with its membership.
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
-    let view = admin.cluster.meta();
+    let view = admin.meta.view();
     let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();
     // Only leaders know that their groups do without it, that of the metadata among them: it may be silent for a moment
     // while all depends on what it has, and once it is removed it never comes back.
     let members = view.present_members().map(|member| member.node_id);
-    let asked = members.map(|member| async move { (member, admin.cluster.status_of(member, STATUS_TIME).await) });
+    let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIME).await) });
     let answers = join_all(asked).await;
     let does_without = |group_id: u64| {
         answers.iter().any(|(member, status)| {

@@ -22,15 +22,17 @@ mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{Done, SetMemberState, StopPhase, meta_call, request};
+use bristlecone_proto::node::{SetMemberState, StopPhase, meta_call};
 use bristlecone_proto::record::member::State;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Result;
-use crate::routing::Cluster;
+use crate::metadata::Meta;
+use crate::routing::{ClusterControl, Router, VisibilityClient};
 
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
@@ -55,18 +57,21 @@ const OWN_CALLS_TIME: Duration = Duration::from_secs(1);
 /// The service of a node that is a member.
 #[derive(Debug, Clone)]
 pub struct Admin {
-    cluster: Cluster,
+    meta: Meta,
+    router: Router,
+    visibility: Arc<VisibilityClient>,
+    control: Arc<ClusterControl>,
 }
 
 impl Admin {
     /// Creates the service for a node that belongs to a cluster.
-    pub fn new(cluster: Cluster) -> Self {
-        Self { cluster }
+    pub fn new(meta: Meta, router: Router, visibility: Arc<VisibilityClient>, control: Arc<ClusterControl>) -> Self {
+        Self { meta, router, visibility, control }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
         let change = SetMemberState { node_id, state: state.into(), relies_on: Vec::new() };
-        self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
     /// Removes a member for good, unless a concurrent removal has made the survey obsolete. A running node is stopped
@@ -77,24 +82,22 @@ impl Admin {
             drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
         }
         let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: survey.others(node_id) };
-        self.cluster.meta_call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
     async fn retire(&self, node_id: u64, deadline: Instant) {
-        let parts = self.cluster.parts();
-        if node_id == parts.me {
+        if node_id == self.control.node().node_id {
             // The stop waits for this very call, so the call cannot wait for the whole stop.
-            parts.health.retire(StopPhase::Closing).await;
+            self.control.retire_local(StopPhase::Closing).await;
             sleep(OWN_CALLS_TIME).await;
         } else {
-            // The node may exit before its response has left.
-            drop(parts.peers.ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+            self.control.retire_peer(node_id, deadline).await;
         }
     }
 
     /// The state of a member that is still one.
     fn member_state(&self, node_id: u64) -> Result<State> {
-        let view = self.cluster.meta();
+        let view = self.meta.view();
         let member =
             view.member(node_id).ok_or_else(|| reply::not_found(format!("the cluster has no node {node_id}")))?;
         match member.state() {
@@ -105,7 +108,7 @@ impl Admin {
 
     /// Refuses what would leave the cluster without an active member.
     fn require_another(&self, node_id: u64) -> Result<()> {
-        let view = self.cluster.meta();
+        let view = self.meta.view();
         let another = view.members().any(|member| member.node_id != node_id && member.state() == State::Active);
         if another {
             return Ok(());

@@ -28,9 +28,9 @@ pub(super) struct Survey {
 impl Survey {
     /// Asks all members.
     pub(super) async fn take(admin: &Admin) -> Self {
-        let view = admin.cluster.meta();
+        let view = admin.meta.view();
         let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
-            admin.cluster.status_of(node, REPORT_TIME).await.map(|status| (node, status.groups))
+            admin.control.status_of(node, REPORT_TIME).await.map(|status| (node, status.groups))
         });
         let reports = join_all(asked).await.into_iter().flatten().collect();
         let shards = view.shards().map(|shard| (shard.group_id, shard.replicas.clone()));

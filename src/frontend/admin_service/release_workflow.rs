@@ -2,7 +2,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
-use bristlecone_proto::entity::{Release, input};
+use bristlecone_proto::entity::Release;
 use tokio::time::Instant;
 
 use super::super::Result;
@@ -15,11 +15,11 @@ pub(crate) async fn release_workflow(
     by: Instant,
 ) -> Result<ReleaseWorkflowResponse> {
     let ReleaseWorkflowRequest { namespace, workflow_id } = request;
-    admin.cluster.parts().meta.catch_up().await?;
-    let view = admin.cluster.meta();
+    admin.meta.catch_up().await?;
+    let view = admin.meta.view();
     let known = view.namespace(&namespace);
     let known = known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?;
     let entity = entity_id(&known.record, &workflow_id);
-    admin.cluster.call(&entity, input::Kind::Release(Release {}), by).await?;
+    admin.router.call(&entity, Release {}, by).await?;
     Ok(ReleaseWorkflowResponse {})
 }

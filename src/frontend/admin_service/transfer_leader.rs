@@ -21,7 +21,7 @@ pub(crate) async fn transfer_leader(
         return Err(reply::failed_precondition(format!("node {node_id} is not active: it takes no leaderships")));
     }
     if group_id != META_GROUP {
-        let view = admin.cluster.meta();
+        let view = admin.meta.view();
         let shard = view.shard(group_id).ok_or_else(|| reply::not_found(format!("there is no group {group_id}")))?;
         if !shard.replicas.contains(&node_id) {
             return Err(reply::failed_precondition(format!("node {node_id} has no replica of group {group_id}")));
@@ -29,9 +29,9 @@ pub(crate) async fn transfer_leader(
         // Otherwise the keeper would give it back to the one that the map prefers.
         if shard.preferred_leader != node_id {
             let preferred = Shard { preferred_leader: node_id, ..(**shard).clone() };
-            admin.cluster.meta_call(meta_call::Kind::PutShard(preferred), by).await?;
+            admin.meta.call(meta_call::Kind::PutShard(preferred), by).await?;
         }
     }
-    admin.cluster.transfer_leader(group_id, node_id, by).await?;
+    admin.control.transfer_leader(group_id, node_id, by).await?;
     Ok(TransferLeaderResponse {})
 }

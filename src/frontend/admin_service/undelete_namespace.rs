@@ -14,8 +14,8 @@ pub(crate) async fn undelete_namespace(
     by: Instant,
 ) -> Result<UndeleteNamespaceResponse> {
     let name = request.namespace;
-    admin.cluster.parts().meta.catch_up().await?;
-    let view = admin.cluster.meta();
+    admin.meta.catch_up().await?;
+    let view = admin.meta.view();
     let meant: Vec<_> = view
         .namespaces()
         .map(|entry| &entry.record)
@@ -30,6 +30,6 @@ pub(crate) async fn undelete_namespace(
             return Err(reply::invalid_argument(format!("several had that name, say which: {}", names.join(", "))));
         }
     };
-    let answer = admin.cluster.meta_call(meta_call::Kind::UndeleteNamespace(id), by).await?;
+    let answer = admin.meta.call(meta_call::Kind::UndeleteNamespace(id), by).await?;
     Ok(UndeleteNamespaceResponse { namespace: answer.namespace.unwrap_or_default().name })
 }

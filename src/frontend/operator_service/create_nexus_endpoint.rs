@@ -18,9 +18,9 @@ pub async fn handle(
     request: CreateNexusEndpointRequest,
 ) -> Result<CreateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
-    check(&spec, &frontend.cluster().settings())?;
-    let endpoint = Endpoint { id: frontend.cluster().new_id(), spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.cluster().meta_call(meta_call::Kind::CreateEndpoint(endpoint), call.answer_by()).await?;
+    check(&spec, &frontend.settings())?;
+    let endpoint = Endpoint { id: frontend.new_id(), spec: Some(spec), ..Endpoint::default() };
+    let reply = frontend.metadata().call(meta_call::Kind::CreateEndpoint(endpoint), call.answer_by()).await?;
     Ok(CreateNexusEndpointResponse { endpoint: reply.endpoint })
 }
 

@@ -27,8 +27,7 @@ pub async fn handle(
     if namespace.name == SYSTEM_NAMESPACE {
         return Err(reply::failed_precondition("unable to delete system namespace"));
     }
-    let cluster = frontend.cluster();
-    let settings = cluster.settings();
+    let settings = frontend.settings();
     if settings.frontend.protected_namespaces.contains(&namespace.name) {
         let message = format!("namespace {} is protected from deletion", namespace.name);
         return Err(reply::failed_precondition(message));
@@ -40,21 +39,21 @@ pub async fn handle(
         let former = namespace.former.take().unwrap_or(now);
         namespace.former = (duration_nanos(Some(&delay)) > 0).then_some(former);
         namespace.set_state(NamespaceState::Deleted);
-        namespace.deleted = Some(timestamp(cluster.wall()));
+        namespace.deleted = Some(timestamp(frontend.wall()));
         namespace.delete_delay = Some(delay);
         let allow_targets = settings.frontend.delete_endpoint_targets;
         let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
-        cluster.meta_call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;
     }
-    let meta = cluster.meta();
+    let meta = frontend.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
         // Otherwise a stale leader could acknowledge writes that are meant for the name's next owner.
         if !planted::has(Bug::NameFreedEarly) {
-            cluster.fence_shards(&namespace.id, call.answer_by()).await?;
+            frontend.namespace_data().fence_shards(&namespace.id, call.answer_by()).await?;
         }
         let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
-        match cluster.meta_call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
+        match frontend.metadata().call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
             // An empty namespace can be removed completely before it is renamed.
             Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
             Ok(_) | Err(_) => {}

@@ -14,7 +14,7 @@ pub async fn handle(
     request: DeleteNexusEndpointRequest,
 ) -> Result<DeleteNexusEndpointResponse> {
     check(&request)?;
-    frontend.cluster().meta_call(meta_call::Kind::DeleteEndpoint(request.id), call.answer_by()).await?;
+    frontend.metadata().call(meta_call::Kind::DeleteEndpoint(request.id), call.answer_by()).await?;
     Ok(DeleteNexusEndpointResponse {})
 }
 

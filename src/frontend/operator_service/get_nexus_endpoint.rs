@@ -13,7 +13,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointReques
     if let Some(issue) = id_issue(id) {
         return Err(reply::invalid_argument(issue));
     }
-    let meta = frontend.cluster().meta();
+    let meta = frontend.meta();
     let endpoint = meta
         .endpoints()
         .get(id)

@@ -9,11 +9,11 @@ use crate::frontend::namespaces::CLUSTER_NAME;
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, _: ListClustersRequest) -> Result<ListClustersResponse> {
-    let meta = frontend.cluster().meta();
+    let meta = frontend.meta();
     let this = ClusterMetadata {
         cluster_name: CLUSTER_NAME.to_owned(),
         cluster_id: meta.cluster.cluster_id.clone(),
-        address: frontend.cluster().node().api_address.clone(),
+        address: frontend.node().api_address.clone(),
         initial_failover_version: 1,
         history_shard_count: i32::try_from(meta.shards().count()).unwrap_or(i32::MAX),
         is_connection_enabled: true,

@@ -28,7 +28,7 @@ pub async fn handle(
         }
     }
     if namespace.search_attributes.len() < before {
-        frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     }
     Ok(RemoveSearchAttributesResponse {})
 }

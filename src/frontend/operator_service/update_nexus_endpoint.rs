@@ -14,8 +14,8 @@ pub async fn handle(
     request: UpdateNexusEndpointRequest,
 ) -> Result<UpdateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
-    check(&spec, &frontend.cluster().settings())?;
+    check(&spec, &frontend.settings())?;
     let endpoint = Endpoint { id: request.id, version: request.version, spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.cluster().meta_call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
     Ok(UpdateNexusEndpointResponse { endpoint: reply.endpoint })
 }

@@ -7,7 +7,7 @@ use crate::frontend::{Frontend, Result, workers};
 
 pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let all = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
+    let all = frontend.workers().heartbeats(&namespace.record.id).await?;
     let matching = workers::matching(&request.query, all)?;
     Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
 }

@@ -1,11 +1,10 @@
 //! CreateSchedule.
 
 use bristlecone_machine::reply as rejections;
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleRequest, CreateScheduleResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, errors, schedules};
+use crate::frontend::{Frontend, Result, check, schedules};
 
 pub async fn handle(
     frontend: Frontend,
@@ -19,8 +18,5 @@ pub async fn handle(
     frontend.check_request_id(&request.request_id)?;
     check::note_types(request.search_attributes.as_mut(), &namespace);
     schedules::note_types(request.schedule.as_mut(), &namespace);
-    match frontend.cluster().call(&entity, input::Kind::CreateSchedule(request.into()), call.answer_by()).await? {
-        reply::Kind::ScheduleCreated(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await
 }

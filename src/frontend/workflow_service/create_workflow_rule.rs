@@ -16,7 +16,7 @@ pub async fn handle(
 ) -> Result<CreateWorkflowRuleResponse> {
     frontend.check_workflow_rules(&request.namespace, "CreateWorkflowRule")?;
     let namespace = frontend.namespace(&request.namespace)?;
-    let settings = frontend.cluster().settings_of(&request.namespace);
+    let settings = frontend.settings_of(&request.namespace);
     let spec = request.spec.ok_or_else(|| reply::invalid_argument("Rule Specification is not set."))?;
     let id = spec.id.clone();
     if id.is_empty() {
@@ -36,8 +36,8 @@ pub async fn handle(
         rule: Some(record::WorkflowRule { rule: Some(rule), request_id: request.request_id }),
         rules_max: settings.frontend.workflow_rules_max,
     };
-    let reply = frontend.cluster().meta_call(meta_call::Kind::CreateRule(create), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::CreateRule(create), call.answer_by()).await?;
     let created = reply.namespace.and_then(|mut namespace| namespace.workflow_rules.remove(&id)?.rule);
-    let rule = Some(created.ok_or_else(errors::unexpected_reply)?);
+    let rule = Some(created.ok_or_else(errors::incomplete_metadata_reply)?);
     Ok(CreateWorkflowRuleResponse { rule, job_id: String::new() })
 }

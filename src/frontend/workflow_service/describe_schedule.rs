@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::entity::{EntityId, ScheduleDescription, input, reply};
+use bristlecone_proto::entity::{EntityId, ScheduleDescription};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::Instant;
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors, schedules};
+use crate::frontend::{Frontend, Result, schedules};
 
 /// How long a description waits for actions to have an outcome: whoever triggered one wants to see it.
 const SETTLES_WITHIN: Duration = Duration::from_secs(2);
@@ -51,10 +51,8 @@ async fn describe(
     entity: &EntityId,
     request: &DescribeScheduleRequest,
 ) -> Result<ScheduleDescription> {
-    match frontend.cluster().call(entity, input::Kind::DescribeSchedule(request.clone()), call.answer_by()).await? {
-        reply::Kind::Schedule(description) => Ok(*description),
-        _ => Err(errors::unexpected_reply()),
-    }
+    let description = frontend.router().call(entity, request.clone(), call.answer_by()).await?;
+    Ok(*description)
 }
 
 /// Whether the chain of runs that began with this run is open. One whose state is unknown is taken to be.
@@ -64,11 +62,10 @@ async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &
         namespace: entity.namespace.clone(),
         execution: Some(WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() }),
     };
-    match frontend.cluster().call(&entity, input::Kind::Describe(request), call.answer_by()).await {
-        Ok(reply::Kind::Describe(described)) => described.workflow_execution_info.is_none_or(|info| {
+    match frontend.router().call(&entity, request, call.answer_by()).await {
+        Ok(described) => described.workflow_execution_info.is_none_or(|info| {
             matches!(info.status(), Status::Running | Status::Paused) && info.first_run_id == first.run_id
         }),
-        Ok(_) => true,
         Err(rejection) => rejection.code != code::NOT_FOUND,
     }
 }

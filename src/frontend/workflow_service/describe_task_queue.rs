@@ -29,7 +29,7 @@ pub async fn handle(
 ) -> Result<DescribeTaskQueueResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     let is_enhanced = request.api_mode() == DescribeTaskQueueMode::Enhanced;
-    let settings = frontend.cluster().settings();
+    let settings = frontend.settings();
     let (queue, is_part) = if is_enhanced {
         (check::task_queue(request.task_queue.as_ref(), &settings.core)?, false)
     } else {
@@ -56,7 +56,7 @@ pub async fn handle(
     }
     let kind = kind_of(request.task_queue_type());
     let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
-    let config = frontend.cluster().meta().queue_config(&key).map(|config| (**config).clone());
+    let config = frontend.meta().queue_config(&key).map(|config| (**config).clone());
     let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
         requests_per_second,
         rate_limit_source: described.rate_source,
@@ -179,7 +179,7 @@ async fn describe(
     queue: &str,
     queue_type: TaskQueueType,
 ) -> Result<QueueDescription> {
-    frontend.cluster().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
+    frontend.dispatcher().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
 }
 
 pub(super) fn kind_of(queue_type: TaskQueueType) -> TaskKind {

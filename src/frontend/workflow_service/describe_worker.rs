@@ -9,7 +9,7 @@ use crate::frontend::{Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let workers = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
+    let workers = frontend.workers().heartbeats(&namespace.record.id).await?;
     let key = request.worker_instance_key;
     match workers.into_iter().find(|worker| worker.worker_instance_key == key) {
         Some(worker) => Ok(DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(worker) }) }),

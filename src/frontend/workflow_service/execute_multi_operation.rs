@@ -38,13 +38,13 @@ pub async fn handle(
     };
     start.namespace.clone_from(&request.namespace);
     if start.request_id.is_empty() {
-        start.request_id = frontend.cluster().new_id();
+        start.request_id = frontend.new_id();
     }
     check::note_types(start.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _place = frontend.wait_in(&request.namespace)?;
-    let execute = |both| frontend.cluster().update_with_start(&entity, both, call.answer_by());
+    let execute = |both| frontend.workflows().update_with_start(&entity, both, call.answer_by());
     frontend.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
 
@@ -61,7 +61,7 @@ fn start_and_update(
 
 fn check_start(frontend: &Frontend, start: &StartWorkflowExecutionRequest, namespace: &str) -> Result<()> {
     check_namespace(&start.namespace, namespace)?;
-    check::workflow_id(&start.workflow_id, &frontend.cluster().settings().core)?;
+    check::workflow_id(&start.workflow_id, &frontend.settings().core)?;
     check::start_queue(start.task_queue.as_ref())?;
     let refused = if !start.cron_schedule.is_empty() {
         "CronSchedule is not allowed."

@@ -9,8 +9,8 @@ use crate::frontend::version::{self, CLIENTS};
 use crate::frontend::{Frontend, Result, SERVER_VERSION};
 
 pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
-    let meta = frontend.cluster().meta();
-    let store = format!("bristlecone {}", frontend.cluster().node().version);
+    let meta = frontend.meta();
+    let store = format!("bristlecone {}", frontend.node().version);
     let release = ReleaseInfo { version: SERVER_VERSION.to_owned(), ..ReleaseInfo::default() };
     Ok(GetClusterInfoResponse {
         supported_clients: CLIENTS

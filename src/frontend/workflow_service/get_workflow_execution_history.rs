@@ -15,14 +15,13 @@ pub async fn handle(
     let frontend = if request.wait_new_event { frontend.of_reader() } else { frontend };
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = request.history_event_filter_type();
-    let cluster = frontend.cluster();
-    let settings = cluster.settings_of(&request.namespace);
+    let settings = frontend.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let known = (cluster.tokens(), &*settings);
+    let known = (frontend.tokens(), &*settings);
     let _place = request.wait_new_event.then(|| frontend.wait_in(&request.namespace)).transpose()?;
     let mut reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
-    reading.forward(&frontend, &call, cluster.tokens()).await
+    reading.forward(&frontend, &call, frontend.tokens()).await
 }

@@ -13,11 +13,10 @@ pub async fn handle(
     request: GetWorkflowExecutionHistoryReverseRequest,
 ) -> Result<HistoryResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let cluster = frontend.cluster();
-    let settings = cluster.settings_of(&request.namespace);
+    let settings = frontend.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let known = (cluster.tokens(), &*settings);
+    let known = (frontend.tokens(), &*settings);
     let reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
-    reading.backward(&frontend, &call, cluster.tokens()).await
+    reading.backward(&frontend, &call, frontend.tokens()).await
 }

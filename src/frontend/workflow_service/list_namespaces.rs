@@ -15,7 +15,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListNamespacesRequest)
     let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(PAGE_SIZE_DEFAULT);
     let size = size.min(PAGE_SIZE_MAX);
     let with_deleted = request.namespace_filter.is_some_and(|filter| filter.include_deleted);
-    let meta = frontend.cluster().meta();
+    let meta = frontend.meta();
     let rest = meta
         .namespaces()
         .filter(|namespace| namespace.record.name > after)

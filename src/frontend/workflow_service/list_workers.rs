@@ -12,7 +12,7 @@ use crate::visibility::rows_in_page;
 
 pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let tokens = frontend.cluster().tokens();
+    let tokens = frontend.tokens();
     let after = if request.next_page_token.is_empty() {
         None
     } else {
@@ -20,7 +20,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
         let token = opened.filter(|token| token.namespace_id == namespace.record.id);
         Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
     };
-    let all = frontend.cluster().worker_heartbeats(&namespace.record.id).await?;
+    let all = frontend.workers().heartbeats(&namespace.record.id).await?;
     let mut matching = workers::matching(&request.query, all)?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {

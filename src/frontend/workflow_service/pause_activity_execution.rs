@@ -1,12 +1,11 @@
 //! PauseActivityExecution: an activity, of a workflow or standalone, waits until an operator lets it go on.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseActivityExecutionRequest, PauseActivityExecutionResponse, PauseActivityRequest, pause_activity_request,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -22,8 +21,6 @@ pub async fn handle(
         reason: request.reason,
         ..PauseActivityRequest::default()
     };
-    match frontend.cluster().call(&entity, input::Kind::PauseActivity(wanted), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(PauseActivityExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    Ok(PauseActivityExecutionResponse {})
 }

@@ -1,13 +1,12 @@
 //! PauseWorkflowExecution: no task of the workflow is handed out until it goes on.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, PauseWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -16,10 +15,8 @@ pub async fn handle(
 ) -> Result<PauseWorkflowExecutionResponse> {
     frontend.check_pauses(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
-    check::changed_run(&request.workflow_id, &request.run_id, &frontend.cluster().settings().core)?;
+    check::changed_run(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    match frontend.cluster().call(&entity, input::Kind::PauseWorkflow(request), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(PauseWorkflowExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await?;
+    Ok(PauseWorkflowExecutionResponse {})
 }

@@ -27,6 +27,6 @@ pub async fn handle(
             tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
         },
     )?;
-    let task = frontend.cluster().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
+    let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -29,6 +29,6 @@ pub async fn handle(
     let namespace = &waiting.namespace.record;
     // The poll does not depend on it.
     drop(frontend.note_workers(namespace, request.worker_heartbeat));
-    frontend.cluster().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
+    frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
     Ok(PollNexusTaskQueueResponse::default())
 }

@@ -20,9 +20,9 @@ pub async fn handle(
     let Some(reference) = &request.update_ref else {
         return Err(reply::invalid_argument("UpdateRef is not set on request."));
     };
-    let execution = check::execution(reference.workflow_execution.as_ref(), &frontend.cluster().settings().core)?;
+    let execution = check::execution(reference.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _place = frontend.wait_in(&request.namespace)?;
-    let poll = |request| frontend.cluster().poll_update(&entity, request, call.answer_by());
+    let poll = |request| frontend.workflows().poll_update(&entity, request, call.answer_by());
     frontend.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

@@ -33,6 +33,6 @@ pub async fn handle(
         let message = format!("Binary {} already marked as bad deployment.", request.binary_checksum);
         return Err(reply::invalid_argument(message));
     }
-    let task = frontend.cluster().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
+    let task = frontend.dispatcher().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

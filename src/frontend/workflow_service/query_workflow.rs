@@ -11,7 +11,7 @@ use crate::frontend::{Frontend, Result, check, errors};
 pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_queries(&request.namespace)?;
-    let settings = frontend.cluster().settings_of(&request.namespace);
+    let settings = frontend.settings_of(&request.namespace);
     let limits = &settings.core;
     let execution = check::execution(request.execution.as_ref(), limits)?;
     let query = request.query.as_ref().ok_or_else(|| invalid_argument("WorkflowQuery is not set on request."))?;
@@ -23,7 +23,7 @@ pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowReques
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _place = frontend.wait_in(&request.namespace)?;
-    let query = frontend.cluster().query(&entity, request, call.answer_by());
+    let query = frontend.router().call(&entity, request, call.answer_by());
     let answer = frontend.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
     answer.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),

@@ -1,12 +1,12 @@
 //! RecordActivityTaskHeartbeat: an activity tells that it is alive, and learns whether to stop.
 
-use bristlecone_proto::entity::{HeartbeatActivity, input, reply};
+use bristlecone_proto::entity::HeartbeatActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RecordActivityTaskHeartbeatRequest, RecordActivityTaskHeartbeatResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -14,13 +14,6 @@ pub async fn handle(
     request: RecordActivityTaskHeartbeatRequest,
 ) -> Result<RecordActivityTaskHeartbeatResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
-    let input = input::Kind::HeartbeatActivity(HeartbeatActivity {
-        activity: Some(activity),
-        details: request.details,
-        identity: request.identity,
-    });
-    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
-        reply::Kind::Heartbeat(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    let input = HeartbeatActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    frontend.router().call(&entity, input, call.answer_by()).await
 }

@@ -15,29 +15,28 @@ pub async fn handle(
     call: Call,
     request: RegisterNamespaceRequest,
 ) -> Result<RegisterNamespaceResponse> {
-    namespaces::check_name(&request.namespace, &frontend.cluster().settings().core)?;
+    namespaces::check_name(&request.namespace, &frontend.settings().core)?;
     if request.is_global_namespace {
         return Err(reply::invalid_argument("Cannot register global namespace when not enabled"));
     }
-    let retention =
-        namespaces::check_retention(request.workflow_execution_retention_period, &frontend.cluster().settings())?;
-    if frontend.cluster().meta().namespace(&request.namespace).is_some() {
+    let retention = namespaces::check_retention(request.workflow_execution_retention_period, &frontend.settings())?;
+    if frontend.meta().namespace(&request.namespace).is_some() {
         return Err(errors::namespace_already_exists(&request.namespace));
     }
     namespaces::check_clusters(&request.active_cluster_name, &request.clusters)?;
     let namespace = record::Namespace {
-        id: frontend.cluster().new_id(),
+        id: frontend.new_id(),
         name: request.namespace,
         state: NamespaceState::Registered.into(),
         description: request.description,
         owner_email: request.owner_email,
         data: request.data,
         retention: Some(retention),
-        created: Some(timestamp(frontend.cluster().wall())),
+        created: Some(timestamp(frontend.wall())),
         history_archival_state: ArchivalState::Disabled.into(),
         visibility_archival_state: ArchivalState::Disabled.into(),
         ..record::Namespace::default()
     };
-    frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
     Ok(RegisterNamespaceResponse {})
 }

@@ -1,11 +1,10 @@
 //! ResetActivity: the attempts of a pending activity are counted from 1 again.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{ResetActivityRequest, ResetActivityResponse};
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -13,10 +12,8 @@ pub async fn handle(
     mut request: ResetActivityRequest,
 ) -> Result<ResetActivityResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &frontend.cluster().settings().core)?;
+    let execution = check::operated(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match frontend.cluster().call(&entity, input::Kind::ResetActivity(request), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(ResetActivityResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await?;
+    Ok(ResetActivityResponse {})
 }

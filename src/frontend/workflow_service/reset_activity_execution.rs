@@ -1,12 +1,11 @@
 //! ResetActivityExecution: the attempts of an activity, of a workflow or standalone, are counted anew.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetActivityExecutionRequest, ResetActivityExecutionResponse, ResetActivityRequest, reset_activity_request,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -25,8 +24,6 @@ pub async fn handle(
         reset_heartbeat: request.reset_heartbeat,
         ..ResetActivityRequest::default()
     };
-    match frontend.cluster().call(&entity, input::Kind::ResetActivity(wanted), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(ResetActivityExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    Ok(ResetActivityExecutionResponse {})
 }

@@ -17,7 +17,7 @@ pub async fn handle(
     request: ResetWorkflowExecutionRequest,
 ) -> Result<ResetWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let settings = frontend.cluster().settings();
+    let settings = frontend.settings();
     let limits = &settings.core;
     if request.request_id.is_empty() {
         return Err(reply::invalid_argument("RequestId is not set on request."));
@@ -30,5 +30,5 @@ pub async fn handle(
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    frontend.cluster().reset_workflow(&entity, request, call.answer_by()).await
+    frontend.workflows().reset_workflow(&entity, request, call.answer_by()).await
 }

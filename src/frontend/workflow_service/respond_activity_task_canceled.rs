@@ -1,12 +1,12 @@
 //! RespondActivityTaskCanceled, of an activity that was asked to cancel.
 
-use bristlecone_proto::entity::{CancelActivity, input, reply};
+use bristlecone_proto::entity::CancelActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCanceledRequest, RespondActivityTaskCanceledResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -14,14 +14,8 @@ pub async fn handle(
     request: RespondActivityTaskCanceledRequest,
 ) -> Result<RespondActivityTaskCanceledResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
-    check::identity(&request.identity, &frontend.cluster().settings().core)?;
-    let input = input::Kind::CancelActivity(CancelActivity {
-        activity: Some(activity),
-        details: request.details,
-        identity: request.identity,
-    });
-    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(RespondActivityTaskCanceledResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    check::identity(&request.identity, &frontend.settings().core)?;
+    let input = CancelActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    frontend.router().call(&entity, input, call.answer_by()).await?;
+    Ok(RespondActivityTaskCanceledResponse {})
 }

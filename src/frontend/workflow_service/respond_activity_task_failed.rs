@@ -1,12 +1,12 @@
 //! RespondActivityTaskFailed: the next attempt follows, or the activity closes.
 
-use bristlecone_proto::entity::{FailActivity, input, reply};
+use bristlecone_proto::entity::FailActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskFailedRequest, RespondActivityTaskFailedResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -14,16 +14,13 @@ pub async fn handle(
     request: RespondActivityTaskFailedRequest,
 ) -> Result<RespondActivityTaskFailedResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
-    check::identity(&request.identity, &frontend.cluster().settings().core)?;
-    let input = input::Kind::FailActivity(FailActivity {
+    check::identity(&request.identity, &frontend.settings().core)?;
+    let input = FailActivity {
         activity: Some(activity),
         failure: request.failure,
         identity: request.identity,
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: request.worker_version,
-    });
-    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
-        reply::Kind::ActivityFailed(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    };
+    frontend.router().call(&entity, input, call.answer_by()).await
 }

@@ -1,12 +1,12 @@
 //! RespondActivityTaskFailedById.
 
-use bristlecone_proto::entity::{FailActivity, input, reply};
+use bristlecone_proto::entity::FailActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskFailedByIdRequest, RespondActivityTaskFailedByIdResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,18 +15,14 @@ pub async fn handle(
 ) -> Result<RespondActivityTaskFailedByIdResponse> {
     let (entity, activity) =
         frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
-    check::identity(&request.identity, &frontend.cluster().settings().core)?;
-    let input = input::Kind::FailActivity(FailActivity {
+    check::identity(&request.identity, &frontend.settings().core)?;
+    let input = FailActivity {
         activity: Some(activity),
         failure: request.failure,
         identity: request.identity,
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: None,
-    });
-    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
-        reply::Kind::ActivityFailed(response) => {
-            Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
-        }
-        _ => Err(errors::unexpected_reply()),
-    }
+    };
+    let response = frontend.router().call(&entity, input, call.answer_by()).await?;
+    Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
 }

@@ -17,7 +17,7 @@ pub async fn handle(
 ) -> Result<RespondQueryTaskCompletedResponse> {
     let token: QueryTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
-    let settings = frontend.cluster().settings_of(&namespace.record.name);
+    let settings = frontend.settings_of(&namespace.record.name);
     if !validate::payloads_fit(request.query_result.as_ref(), &settings.core) {
         request = RespondQueryTaskCompletedRequest {
             completed_type: QueryResultType::Failed.into(),
@@ -25,6 +25,6 @@ pub async fn handle(
             ..RespondQueryTaskCompletedRequest::default()
         };
     }
-    frontend.cluster().respond_query(token, request, call.answer_by()).await?;
+    frontend.dispatcher().respond_query(token, request, call.answer_by()).await?;
     Ok(RespondQueryTaskCompletedResponse {})
 }

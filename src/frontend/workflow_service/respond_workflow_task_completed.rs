@@ -22,28 +22,27 @@ pub async fn handle(
 ) -> Result<RespondWorkflowTaskCompletedResponse> {
     let mut token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
-    check::identity(&request.identity, &frontend.cluster().settings().core)?;
+    check::identity(&request.identity, &frontend.settings().core)?;
     let build = request.worker_version_stamp.as_ref().map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));
     let sticky = request.sticky_attributes.as_ref().and_then(|sticky| sticky.worker_task_queue.as_ref());
-    check::versioning(build, request.deployment_options.as_ref(), sticky, &frontend.cluster().settings())?;
+    check::versioning(build, request.deployment_options.as_ref(), sticky, &frontend.settings())?;
     // The queue's name is part of the keys of its tasks, which the store takes up to a length.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
-    validate::length(sticky_name, "StickyTaskQueue", &frontend.cluster().settings().core)
-        .map_err(reply::invalid_argument)?;
+    validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
     // If a stop takes the shard's quorum, this call may commit although the worker never gets the response.
-    if !call.takes_eager_activities || frontend.cluster().parts().queues.is_member_departing() {
+    if !call.takes_eager_activities || frontend.dispatcher().is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }
-    check::note_types_in_commands(&mut request.commands, &namespace.record, &frontend.cluster().meta());
+    check::note_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());
     if planted::has(Bug::StartedRewritten)
         && let Some(started) = &mut token.started_event
     {
-        started.event_time = Some(timestamp(frontend.cluster().wall()));
+        started.event_time = Some(timestamp(frontend.wall()));
     }
     // The opened token travels on in its place.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
-    frontend.cluster().complete_workflow_task(&entity, token, request, call.answer_by()).await
+    frontend.dispatcher().complete_workflow_task(&entity, token, request, call.answer_by()).await
 }
 
 fn without_eager_start(command: &mut Command) {

@@ -1,6 +1,6 @@
 //! RespondWorkflowTaskFailed: a worker gives a workflow task up.
 
-use bristlecone_proto::entity::{FailWorkflowTask, WorkflowTaskToken, input, reply};
+use bristlecone_proto::entity::{FailWorkflowTask, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskFailedRequest, RespondWorkflowTaskFailedResponse,
 };
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -17,13 +17,11 @@ pub async fn handle(
 ) -> Result<RespondWorkflowTaskFailedResponse> {
     let token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
-    check::identity(&request.identity, &frontend.cluster().settings().core)?;
+    check::identity(&request.identity, &frontend.settings().core)?;
     // The opened token travels on in its place.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
-    let input = input::Kind::FailWorkflowTask(FailWorkflowTask { token: Some(token), request: Some(request.into()) });
-    match frontend.cluster().call(&entity, input, call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(RespondWorkflowTaskFailedResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    let input = FailWorkflowTask { token: Some(token), request: Some(request.into()) };
+    frontend.router().call(&entity, input, call.answer_by()).await?;
+    Ok(RespondWorkflowTaskFailedResponse {})
 }

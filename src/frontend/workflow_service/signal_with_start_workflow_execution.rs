@@ -1,6 +1,5 @@
 //! SignalWithStartWorkflowExecution.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
@@ -8,7 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -17,16 +16,12 @@ pub async fn handle(
 ) -> Result<SignalWithStartWorkflowExecutionResponse> {
     let namespace = frontend.open_namespace(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
-    check::workflow_id(&request.workflow_id, &frontend.cluster().settings().core)?;
+    check::workflow_id(&request.workflow_id, &frontend.settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
     if request.request_id.is_empty() {
-        request.request_id = frontend.cluster().new_id();
+        request.request_id = frontend.new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    let input = input::Kind::SignalWithStart(request.into());
-    match Start::finish(start, frontend.cluster().call(&entity, input, call.answer_by()).await)? {
-        reply::Kind::SignalWithStart(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    Start::finish(start, frontend.router().call(&entity, request, call.answer_by()).await)
 }

@@ -1,13 +1,12 @@
 //! SignalWorkflowExecution.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,15 +14,11 @@ pub async fn handle(
     mut request: SignalWorkflowExecutionRequest,
 ) -> Result<SignalWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.cluster().settings().core)?;
+    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     // Without one, a signal whose answer was lost could not be sent again.
     if request.request_id.is_empty() {
-        request.request_id = frontend.cluster().new_id();
+        request.request_id = frontend.new_id();
     }
-    match frontend.cluster().call(&entity, input::Kind::Signal(request), call.answer_by()).await? {
-        reply::Kind::Signal(response) => Ok(response),
-        reply::Kind::Done(_) => Ok(SignalWorkflowExecutionResponse::default()),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await
 }

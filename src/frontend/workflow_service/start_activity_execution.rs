@@ -1,14 +1,13 @@
 //! StartActivityExecution: an activity without a workflow.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{input, reply::Kind};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::starts::Start;
-use crate::frontend::{Frontend, Result, activities, errors};
+use crate::frontend::{Frontend, Result, activities};
 
 pub async fn handle(
     frontend: Frontend,
@@ -23,14 +22,8 @@ pub async fn handle(
         return Err(reply::invalid_argument("completion callbacks of standalone activities are not supported"));
     }
     if request.request_id.is_empty() {
-        request.request_id = frontend.cluster().new_id();
+        request.request_id = frontend.new_id();
     }
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    match Start::finish(
-        start,
-        frontend.cluster().call(&entity, input::Kind::StartStandalone(request.into()), call.answer_by()).await,
-    )? {
-        Kind::StartStandalone(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    Start::finish(start, frontend.router().call(&entity, request, call.answer_by()).await)
 }

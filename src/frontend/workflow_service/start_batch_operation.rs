@@ -15,8 +15,7 @@ pub async fn handle(
     call: Call,
     request: StartBatchOperationRequest,
 ) -> Result<StartBatchOperationResponse> {
-    let cluster = frontend.cluster();
-    let settings = cluster.settings_of(&request.namespace);
+    let settings = frontend.settings_of(&request.namespace);
     let limits = &settings.core;
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_batches(&request.namespace)?;
@@ -32,8 +31,8 @@ pub async fn handle(
         return Err(errors::too_many_batches());
     }
     let entity = entity_id(&namespace.record, &request.job_id);
-    let start = batch::workflow::start_request(&request, cluster.new_id());
-    cluster.start_workflow(&entity, start, call.answer_by()).await?;
+    let start = batch::workflow::start_request(&request, frontend.new_id());
+    frontend.dispatcher().start_workflow(&entity, start, call.answer_by()).await?;
     Ok(StartBatchOperationResponse {})
 }
 

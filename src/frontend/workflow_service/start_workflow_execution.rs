@@ -16,15 +16,15 @@ pub async fn handle(
 ) -> Result<StartWorkflowExecutionResponse> {
     let namespace = frontend.open_namespace(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
-    check::workflow_id(&request.workflow_id, &frontend.cluster().settings().core)?;
+    check::workflow_id(&request.workflow_id, &frontend.settings().core)?;
     check::start_queue(request.task_queue.as_ref())?;
-    if !frontend.cluster().settings_of(&request.namespace).frontend.eager_start {
+    if !frontend.settings_of(&request.namespace).frontend.eager_start {
         request.request_eager_execution = false;
     }
     if request.request_id.is_empty() {
-        request.request_id = frontend.cluster().new_id();
+        request.request_id = frontend.new_id();
     }
     check::note_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    Start::finish(start, frontend.cluster().start_workflow(&entity, request, call.answer_by()).await)
+    Start::finish(start, frontend.dispatcher().start_workflow(&entity, request, call.answer_by()).await)
 }

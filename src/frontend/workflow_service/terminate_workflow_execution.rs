@@ -1,13 +1,12 @@
 //! TerminateWorkflowExecution.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateWorkflowExecutionRequest, TerminateWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,10 +14,8 @@ pub async fn handle(
     request: TerminateWorkflowExecutionRequest,
 ) -> Result<TerminateWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.cluster().settings().core)?;
+    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match frontend.cluster().call(&entity, input::Kind::Terminate(request), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(TerminateWorkflowExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await?;
+    Ok(TerminateWorkflowExecutionResponse {})
 }

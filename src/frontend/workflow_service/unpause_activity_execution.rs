@@ -1,12 +1,11 @@
 //! UnpauseActivityExecution: a paused activity, of a workflow or standalone, goes on.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse, UnpauseActivityRequest, unpause_activity_request,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -22,8 +21,6 @@ pub async fn handle(
         jitter: request.jitter,
         ..UnpauseActivityRequest::default()
     };
-    match frontend.cluster().call(&entity, input::Kind::UnpauseActivity(wanted), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(UnpauseActivityExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    Ok(UnpauseActivityExecutionResponse {})
 }

@@ -1,13 +1,12 @@
 //! UnpauseWorkflowExecution: a paused workflow goes on.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseWorkflowExecutionRequest, UnpauseWorkflowExecutionResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,10 +14,8 @@ pub async fn handle(
     request: UnpauseWorkflowExecutionRequest,
 ) -> Result<UnpauseWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    check::changed_run(&request.workflow_id, &request.run_id, &frontend.cluster().settings().core)?;
+    check::changed_run(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    match frontend.cluster().call(&entity, input::Kind::UnpauseWorkflow(request), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(UnpauseWorkflowExecutionResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await?;
+    Ok(UnpauseWorkflowExecutionResponse {})
 }

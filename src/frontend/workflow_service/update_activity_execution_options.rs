@@ -1,13 +1,12 @@
 //! UpdateActivityExecutionOptions: what was asked for of an activity, of a workflow or standalone, changes.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityExecutionOptionsRequest, UpdateActivityExecutionOptionsResponse, UpdateActivityOptionsRequest,
     update_activity_options_request,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -25,10 +24,6 @@ pub async fn handle(
         restore_original: request.restore_original,
         ..UpdateActivityOptionsRequest::default()
     };
-    match frontend.cluster().call(&entity, input::Kind::UpdateActivityOptions(wanted), call.answer_by()).await? {
-        reply::Kind::ActivityOptions(response) => {
-            Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
-        }
-        _ => Err(errors::unexpected_reply()),
-    }
+    let response = frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
 }

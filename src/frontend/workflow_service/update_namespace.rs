@@ -30,8 +30,8 @@ pub async fn handle(
     }
     check_replication(before, &request)?;
     if namespace != *before {
-        let call = frontend.cluster().meta_call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
-        namespace = call.await?.namespace.ok_or_else(errors::unexpected_reply)?;
+        let call = frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
+        namespace = call.await?.namespace.ok_or_else(errors::incomplete_metadata_reply)?;
     }
     let described = frontend.describe_namespace(&namespace);
     Ok(UpdateNamespaceResponse {
@@ -85,12 +85,12 @@ fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo) -> 
 }
 
 fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, frontend: &Frontend) -> Result<()> {
-    let settings = frontend.cluster().settings_of(&namespace.name);
+    let settings = frontend.settings_of(&namespace.name);
     if config.workflow_execution_retention_ttl.is_some() {
         namespace.retention = Some(namespaces::check_retention(config.workflow_execution_retention_ttl, &settings)?);
     }
     if let Some(bad) = config.bad_binaries {
-        let created = Some(timestamp(frontend.cluster().wall()));
+        let created = Some(timestamp(frontend.wall()));
         namespace.bad_binaries.extend(bad.binaries.into_iter().map(|(checksum, binary)| {
             (checksum, record::BadBinary { reason: binary.reason, operator: binary.operator, created })
         }));

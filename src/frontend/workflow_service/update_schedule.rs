@@ -1,10 +1,9 @@
 //! UpdateSchedule: the schedule is replaced as a whole, save what it has done.
 
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, errors, schedules};
+use crate::frontend::{Frontend, Result, check, schedules};
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,8 +14,6 @@ pub async fn handle(
     frontend.check_request_id(&request.request_id)?;
     check::note_types(request.search_attributes.as_mut(), &namespace);
     schedules::note_types(request.schedule.as_mut(), &namespace);
-    match frontend.cluster().call(&entity, input::Kind::UpdateSchedule(request.into()), call.answer_by()).await? {
-        reply::Kind::Done(_) => Ok(UpdateScheduleResponse {}),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await?;
+    Ok(UpdateScheduleResponse {})
 }

@@ -30,7 +30,7 @@ pub async fn handle(
         TaskQueueType::Activity => TaskType::Activity,
         TaskQueueType::Nexus => TaskType::Nexus,
     };
-    let settings = frontend.cluster().parts().dynamic.of_queue(&request.namespace, &request.task_queue, task_type);
+    let settings = frontend.dynamic().of_queue(&request.namespace, &request.task_queue, task_type);
     let limits = &settings.core;
     let overrides_max = settings.frontend.weight_overrides_max;
     checked(&request, limits.id_bytes_max, overrides_max)?;
@@ -42,7 +42,7 @@ pub async fn handle(
     };
     let update =
         UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: Some(overrides_max as u64) };
-    let reply = frontend.cluster().meta_call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
     Ok(UpdateTaskQueueConfigResponse { config: reply.queue_config })
 }
 

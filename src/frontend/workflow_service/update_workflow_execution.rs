@@ -18,6 +18,6 @@ pub async fn handle(
     let (request, workflow_id) = prepared(&frontend, request)?;
     let entity = entity_id(&namespace.record, &workflow_id);
     let _place = frontend.wait_in(&request.namespace)?;
-    let update = |request| frontend.cluster().update_workflow(&entity, request, call.answer_by());
+    let update = |request| frontend.workflows().update_workflow(&entity, request, call.answer_by());
     frontend.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

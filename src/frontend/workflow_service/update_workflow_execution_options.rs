@@ -1,14 +1,13 @@
 //! UpdateWorkflowExecutionOptions: priority and versioning override of an open workflow change.
 
 use bristlecone_machine::reply::invalid_argument;
-use bristlecone_proto::entity::{input, reply};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,
@@ -20,10 +19,7 @@ pub async fn handle(
     if execution.workflow_id.is_empty() {
         return Err(invalid_argument("WorkflowId is not set on request."));
     }
-    check::changed_run(&execution.workflow_id, &execution.run_id, &frontend.cluster().settings().core)?;
+    check::changed_run(&execution.workflow_id, &execution.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    match frontend.cluster().call(&entity, input::Kind::UpdateWorkflowOptions(request), call.answer_by()).await? {
-        reply::Kind::WorkflowOptions(response) => Ok(response),
-        _ => Err(errors::unexpected_reply()),
-    }
+    frontend.router().call(&entity, request, call.answer_by()).await
 }

@@ -40,7 +40,7 @@ impl From<Rejection> for Failed {
 
 /// One job's operation, on whichever execution.
 pub struct Operator<'a> {
-    /// Makes its calls on behalf of the job: see [`crate::routing::Cluster::for_batch_job`].
+    /// Makes its calls on behalf of the job: see [`crate::routing::Router::for_batch_job`].
     pub frontend: &'a Frontend,
     /// Name of the job's own namespace, whatever the request says.
     pub namespace: &'a str,

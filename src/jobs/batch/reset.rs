@@ -41,7 +41,7 @@ pub async fn point(
     if execution.run_id.is_empty() {
         let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
         let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-        execution.run_id = frontend.cluster().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
+        execution.run_id = frontend.history().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
     }
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
@@ -71,16 +71,18 @@ async fn task(
     which: Which,
 ) -> Result<i64, Failed> {
     const PAGE_EVENTS: u32 = 1_000;
-    let cluster = frontend.cluster();
     let deadline = Call::own().answer_by();
     let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
     let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-    let history = cluster.history_end(&entity, head, None, deadline).await?;
+    let history = frontend.history().history_end(&entity, head, None, deadline).await?;
     let reverse = matches!(which, Which::Last);
     let (mut first, mut end) = (1, history.next_event_id);
     let mut scheduled = None;
     loop {
-        let page = cluster.read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline).await?;
+        let page = frontend
+            .history()
+            .read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline)
+            .await?;
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|error| Failed::Finally(error.to_string()))?;
             let mut events = batch.events;
@@ -120,7 +122,7 @@ async fn build(
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;
-    let expired = point.expire_time.as_ref().is_some_and(|time| context::nanos(time) < frontend.cluster().wall());
+    let expired = point.expire_time.as_ref().is_some_and(|time| context::nanos(time) < frontend.wall());
     let refused = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {

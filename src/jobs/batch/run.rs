@@ -46,7 +46,7 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
     let Some(request) = workflow::decoded(task.input.as_ref()) else {
         return End::Refused("the job has no input".into());
     };
-    let settings = frontend.cluster().settings_of(namespace);
+    let settings = frontend.settings_of(namespace);
     let limits = &settings.core;
     let asked = f64::from(request.max_operations_per_second);
     let most = f64::from(limits.batch_rps);
@@ -60,10 +60,11 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
     };
     // The job was accepted, so this cannot be refused. The task holds the request too, encoded.
     let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
-    let _held = frontend.cluster().parts().memory.pinned.charge(Tenant::of(&entry.record.id), held_bytes);
-    let targets = Targets { cluster: frontend.cluster(), namespace_id: &entry.record.id, request: &request, filter };
+    let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
+    let targets =
+        Targets { visibility: frontend.visibility(), namespace_id: &entry.record.id, request: &request, filter };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-    let of_job = Frontend::new(frontend.cluster().for_batch_job(job_run_id));
+    let of_job = frontend.for_batch_job(job_run_id);
     let run = Run {
         frontend,
         namespace,

@@ -51,7 +51,7 @@ pub async fn work(frontend: Frontend, tasks: Tasks, mut offered: mpsc::Receiver<
         let working = workers.begin();
         tasks.spawn(async move {
             let _working = working;
-            let name = frontend.cluster().meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
+            let name = frontend.meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
             if let Some(name) = name {
                 let worker = Worker { frontend: &frontend, namespace: &name };
                 // A job that panics is retried on another node, so it must not end this one. The panic hook logs it.
@@ -143,7 +143,6 @@ impl Worker<'_> {
         if task.next_page_token.is_empty() {
             return Ok(events);
         }
-        let cluster = self.frontend.cluster();
         let execution = task.workflow_execution.clone().unwrap_or_default();
         let entity = entity_id(&self.frontend.namespace(self.namespace)?.record, &execution.workflow_id);
         // The started event may stand in no row yet, and decides nothing.
@@ -151,7 +150,11 @@ impl Worker<'_> {
         let mut next = events.last().map_or(1, |event| event.event_id + 1);
         while next != 0 && next < end {
             let by = Call::own().answer_by();
-            let page = cluster.read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, by).await?;
+            let page = self
+                .frontend
+                .history()
+                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, by)
+                .await?;
             for batch in page.batches {
                 let batch = History::decode(batch).unwrap_or_default();
                 events.extend(batch.events.into_iter().filter(|event| event.event_id >= next));

@@ -33,8 +33,8 @@ pub fn check_ending(world: &World, copy: &DiskCopy, why: &str) -> bool {
 /// No original dials a copy, or has one in its metadata.
 pub fn check_addresses(world: &World) {
     for up in world.nodes().iter().filter_map(|node| node.up()) {
-        for member in up.cluster.meta().present_members() {
-            let dialled = up.cluster.parts().peers.address(member.node_id);
+        for member in up.internals.meta.view().present_members() {
+            let dialled = up.internals.peers.address(member.node_id);
             if is_copy(&member.internal_address) || dialled.is_some_and(|address| is_copy(&address)) {
                 world.violated(format!("B-11: an original takes a copy for node {}", member.node_id));
             }

@@ -14,8 +14,9 @@ pub fn check(world: &World) {
     let mut looked_at = BTreeSet::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        let namespaces: Vec<String> = up.cluster.meta().namespaces().map(|entry| entry.record.id.clone()).collect();
-        for group in up.cluster.parts().groups.0.list() {
+        let namespaces: Vec<String> =
+            up.internals.meta.view().namespaces().map(|entry| entry.record.id.clone()).collect();
+        for group in up.internals.groups.list() {
             let status = group.status();
             if looked_at.insert(status.group_id) {
                 let slots = status.first_slot..status.end_slot;

@@ -25,7 +25,7 @@ impl Replicas {
         let mut line = String::new();
         for node in world.nodes() {
             let Some(up) = node.up() else { continue };
-            for group in up.cluster.parts().groups.0.list() {
+            for group in up.internals.groups.list() {
                 let status = group.status();
                 line.push_str(&format!(
                     " {}:{}@{}{}",
@@ -57,7 +57,7 @@ pub fn rows(world: &World) {
     let mut seen: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        for group in up.cluster.parts().groups.0.list() {
+        for group in up.internals.groups.list() {
             let status = group.status();
             let hash = rows_hash(&node.store(), &status);
             let key = (status.group_id, status.applied_index);

@@ -25,7 +25,7 @@ enum Wake {
 pub fn check(world: &World) {
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        let groups = up.cluster.parts().groups.0.list();
+        let groups = up.internals.groups.list();
         for status in groups.iter().map(Group::status).filter(|status| status.role == "leader") {
             match compare(&node.store(), status.first_slot..status.end_slot) {
                 Ok(wakes) => world.tally.add("row that wakes checked", wakes as u64),

@@ -19,7 +19,7 @@ const LATE_MAX: Duration = Duration::from_secs(1);
 /// Faults have their effects after healing, too: a node starts, or is replaced.
 pub fn look(world: &World) {
     if let Some(since) = &mut world.ledger.known.lock().calm_since
-        && !world.nodes().iter().all(|node| node.up().is_some_and(|up| up.cluster.parts().health.is_ready()))
+        && !world.nodes().iter().all(|node| node.up().is_some_and(|up| up.internals.health.is_ready()))
     {
         *since = Instant::now();
     }

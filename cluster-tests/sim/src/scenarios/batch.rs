@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartBatchOperationRequest,
 };
 
-use super::{Stage, cluster, complete_task, until};
+use super::{Stage, complete_task, internals, until};
 use crate::tenants::{Tenant, execution};
 
 /// Several pages of a job.
@@ -21,11 +21,11 @@ const NAMESPACE: &str = "default";
 /// Another node finishes the job, and each workflow is reset once although the job repeats what it had not recorded.
 #[allow(deprecated, reason = "tools still send the reset type")]
 pub(super) async fn runner_killed(stage: &Stage) -> anyhow::Result<()> {
-    let any = cluster(&*stage.other(&[])?)?;
-    let id = any.meta().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
+    let any = internals(&*stage.other(&[])?)?;
+    let id = any.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
     let queue = QueueKey { namespace_id: id.clone(), name: TASK_QUEUE.into(), kind: TaskKind::Activity.into() };
     let brokers = [TaskKind::Activity, TaskKind::Workflow]
-        .map(|kind| any.parts().queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
+        .map(|kind| any.queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
     // The brokers of the job's queues poll them, so one of these runs it.
     let survivor = stage.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
     let api = stage.api(&survivor.context("all nodes are brokers")?);

@@ -17,7 +17,7 @@ use bristlecone_storage::state::keys::slot_of;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::{Stage, cluster, complete_task, leads, poll, until};
+use super::{Stage, complete_task, internals, leads, poll, until};
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution};
@@ -31,7 +31,7 @@ pub(super) async fn stale_receiver(stage: &Stage) -> anyhow::Result<()> {
     let (shard, [stale, meta_leader, current]) = stage.roles().await?;
     stage.world.network.cut_both(&stale.host, &meta_leader.host);
     let tenant = register(stage, &current).await?;
-    let view = cluster(&current)?.meta();
+    let view = internals(&current)?.meta.view();
     let id_in = |is_wanted: &dyn Fn(u64) -> bool| {
         let fits = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|shard| is_wanted(shard.group_id));
         (0..1_000).map(|number| number.to_string()).find(fits).context("no such shard")
@@ -40,7 +40,10 @@ pub(super) async fn stale_receiver(stage: &Stage) -> anyhow::Result<()> {
     stage.api(&current).start_workflow_execution(tenant.start(&parent)).await?;
     complete_task(&stage.api(&current), NAMESPACE, vec![script::child(&child)]).await?;
     sleep(Duration::from_secs(10)).await;
-    ensure!(leads(&stale, shard) && cluster(&stale)?.meta().namespace(NAMESPACE).is_none(), "the leader is not stale");
+    ensure!(
+        leads(&stale, shard) && internals(&stale)?.meta.view().namespace(NAMESPACE).is_none(),
+        "the leader is not stale"
+    );
 
     stage.world.network.heal_both(&stale.host, &meta_leader.host);
     let task = loop {
@@ -119,11 +122,11 @@ async fn start_is_not_lost(stage: &Stage, [stale, meta_leader, current]: [&Arc<S
 }
 
 async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
-    let cluster = cluster(node)?;
-    until("the removal", async || cluster.meta().namespace_by_id(&tenant.id).is_none()).await?;
-    let left = cluster.remains(&tenant.id, 10, Instant::now() + super::PATIENCE).await;
+    let internals = internals(node)?;
+    until("the removal", async || internals.meta.view().namespace_by_id(&tenant.id).is_none()).await?;
+    let left = internals.namespace_data.remains(&tenant.id, 10, Instant::now() + super::PATIENCE).await;
     ensure!(
-        left.as_ref().is_ok_and(|left| left.rows.is_empty() && left.count == 0),
+        left.as_ref().is_ok_and(|left| left.items.is_empty() && left.row_count == 0),
         "violated: rows are left: {left:?}"
     );
     Ok(())
@@ -148,12 +151,12 @@ async fn delete(stage: &Stage, node: &Arc<SimNode>) -> Result<(), Status> {
 /// Bypasses the API, whose minimum is much longer than a scenario.
 async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
     let put = meta_call::Kind::PutNamespace(record::Namespace { retention: script::millis(millis), ..record(node)? });
-    let changed = cluster(node)?.meta_call(put, Instant::now() + super::PATIENCE).await;
+    let changed = internals(node)?.meta.call(put, Instant::now() + super::PATIENCE).await;
     changed.map(drop).map_err(|rejection| anyhow!(rejection.message))
 }
 
 fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
-    Ok(cluster(node)?.meta().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
+    Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
 }
 
 async fn exists(stage: &Stage, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {

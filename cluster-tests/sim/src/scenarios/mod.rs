@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone::metadata::META_GROUP;
-use bristlecone::routing::Cluster;
+use bristlecone::node::Internals;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
@@ -98,7 +98,7 @@ impl Stage {
     /// The first shard, its leader, the metadata's leader and the third node. The nodes differ.
     async fn roles(&self) -> anyhow::Result<(u64, [Arc<SimNode>; 3])> {
         let meta_leader = self.leader(META_GROUP)?;
-        let shard = cluster(&meta_leader)?.meta().shards().next().context("there is no shard")?.group_id;
+        let shard = internals(&meta_leader)?.meta.view().shards().next().context("there is no shard")?.group_id;
         let leader = self.leader(shard)?;
         if leader.number == meta_leader.number {
             self.transfer(META_GROUP, &self.other(&[&leader])?).await?;
@@ -109,18 +109,18 @@ impl Stage {
     }
 
     async fn transfer(&self, group: u64, to: &Arc<SimNode>) -> anyhow::Result<()> {
-        let (from, id) = (cluster(&*self.leader(group)?)?, to.id().context("the node has no id")?);
-        from.hand_over(group, id).await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+        let (from, id) = (internals(&*self.leader(group)?)?, to.id().context("the node has no id")?);
+        from.control.transfer_local_leader(group, id).await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
         until("the new leader", async || leads(to, group)).await
     }
 }
 
-fn cluster(node: &SimNode) -> anyhow::Result<Cluster> {
-    Ok(node.up().context("the node is down")?.cluster)
+fn internals(node: &SimNode) -> anyhow::Result<Internals> {
+    Ok(node.up().context("the node is down")?.internals)
 }
 
 fn leads(node: &SimNode, group: u64) -> bool {
-    let group = node.up().and_then(|up| up.cluster.parts().groups.0.group(group));
+    let group = node.up().and_then(|up| up.internals.groups.group(group));
     group.is_some_and(|group| group.leadership().borrow().is_local)
 }
 

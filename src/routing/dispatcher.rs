@@ -1,14 +1,21 @@
-//! Polls, and what a worker gets: history assembled, tokens sealed.
+//! Hands tasks to workers: parks their polls, attaches history to tasks and seals task tokens.
 
+mod queries;
+mod undo;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::activity::standalone;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{
-    ActivityStarted, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted, WorkflowTaskToken, input,
-    reply::Kind as ReplyKind,
+    ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
+    WorkflowTaskToken,
 };
-use bristlecone_proto::node::{EventPage, QueryDelivery, QueueKey, TaskKind, WorkflowDelivery, deliver};
+use bristlecone_proto::node::{
+    DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, WorkflowDelivery, deliver, request,
+    response,
+};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -19,23 +26,55 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
     RespondWorkflowTaskCompletedResponse, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
+use bristlecone_storage::runtime::{Entropy, Tasks};
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::route::overloaded;
-use super::{Cluster, Result, nonsense};
-use crate::matching::Delivered;
+use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
+use super::{HistoryClient, Result, Router, new_id};
+use crate::config::Dynamic;
+use crate::matching::{Delivered, Queues};
 use crate::memory;
+use crate::token::Tokens;
 
-/// Events of the first page of a workflow task.
+/// Most events that are read for the first page of a workflow task.
 const PAGE_EVENTS: u32 = 256;
-/// Covers the tokens, names and buffer by which the response to a poll exceeds the task that was delivered.
+/// Allowance for the tokens, names and buffer that a poll response adds to the delivered task.
 const RESPONSE_EXTRA_BYTES: usize = 16 << 10;
 
-impl Cluster {
-    /// Parks a poll until a task is handed to it or the deadline; `None`: nothing came. Dropping the
-    /// future ends the poll.
+/// Serves the calls that give tasks to workers. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct TaskDispatcher {
+    router: Router,
+    history: HistoryClient,
+    queues: Queues,
+    tokens: Arc<Tokens>,
+    dynamic: Arc<Dynamic>,
+    entropy: Arc<dyn Entropy>,
+    tasks: Tasks,
+}
+
+impl TaskDispatcher {
+    /// Creates a dispatcher that parks polls in `queues` and seals task tokens with `tokens`.
+    pub fn new(
+        router: Router,
+        history: HistoryClient,
+        queues: Queues,
+        tokens: Arc<Tokens>,
+        dynamic: Arc<Dynamic>,
+        entropy: Arc<dyn Entropy>,
+        tasks: Tasks,
+    ) -> Self {
+        Self { router, history, queues, tokens, dynamic, entropy, tasks }
+    }
+
+    /// Waits for a workflow or query task. Returns `None` if none arrives before the deadline. Dropping the future
+    /// cancels the poll.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this node has too many polls or no memory for the task, or `DATA_LOSS` if the history of
+    /// a query task is corrupt.
     pub async fn poll_workflow_task(
         &self,
         namespace: &record::Namespace,
@@ -45,7 +84,7 @@ impl Cluster {
         let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
         let task = match delivered.task {
             deliver::Task::Workflow(delivery) => match self.workflow_task(namespace, *delivery) {
-                // The workflow is being quarantined; the worker goes on with others.
+                // The workflow is being quarantined. An empty response lets the worker continue with others.
                 Err(rejection) if rejection.code == reply::code::DATA_LOSS => return Ok(None),
                 task => task?,
             },
@@ -59,6 +98,10 @@ impl Cluster {
         }))
     }
 
+    /// Waits for an activity task. Returns `None` if none arrives before the deadline.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this node has too many polls or no memory for the task.
     pub async fn poll_activity_task(
         &self,
         namespace: &record::Namespace,
@@ -75,10 +118,46 @@ impl Cluster {
         }
     }
 
-    /// Waits; there are no Nexus tasks to hand out.
+    /// Waits until the poll ends. The server does not produce Nexus tasks.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this node has too many polls.
     pub async fn poll_nexus_task(&self, namespace: &record::Namespace, poll: Poll, deadline: Instant) -> Result<()> {
         self.poll(namespace, TaskKind::Nexus, poll, deadline).await?;
         Ok(())
+    }
+
+    /// Returns a task queue's pollers and backlog, as reported by its broker.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the broker is unreachable, `RESOURCE_EXHAUSTED` if it is overloaded, or `DEADLINE_EXCEEDED`.
+    pub async fn describe_queue(
+        &self,
+        namespace_id: &str,
+        name: &str,
+        kind: TaskKind,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
+        let queue = QueueKey { namespace_id: namespace_id.to_string(), name: name.to_string(), kind: kind.into() };
+        self.ask_broker(queue, deadline).await
+    }
+
+    pub(super) async fn ask_broker(&self, queue: QueueKey, deadline: Instant) -> Result<QueueDescription> {
+        let broker = self.queues.broker_of(&queue);
+        if broker == self.router.node_id() {
+            return Ok(self.queues.describe(&queue));
+        }
+        let describe = request::Kind::DescribeQueue(DescribeQueue { queue: Some(queue) });
+        match self.router.peers().ask(broker, describe, deadline).await {
+            Ok(Some(response::Kind::Queue(description))) => Ok(description),
+            Ok(_) => Err(unavailable(&format!("node {broker}, the task queue's broker, did not describe it; retry"))),
+            Err(error) => Err(peer_failure(&error)),
+        }
+    }
+
+    /// Returns whether any member is shutting down and has begun to withdraw from matching.
+    pub fn is_member_departing(&self) -> bool {
+        self.queues.is_member_departing()
     }
 
     async fn poll(
@@ -88,23 +167,23 @@ impl Cluster {
         mut poll: Poll,
         deadline: Instant,
     ) -> Result<Option<Delivered>> {
-        poll.request_id = self.new_id();
+        poll.request_id = new_id(&*self.entropy);
         let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
-        let delivered = self.inner.queues.park(queue, poll, deadline).wait().await;
+        let delivered = self.queues.park(queue, poll, deadline).wait().await;
         let Some(delivered) = delivered.map_err(|error| overloaded(&error.to_string()))? else { return Ok(None) };
-        // Charged while the task can still be given back; the response adds little to it.
+        // Charge the memory now, while the task can still be returned to its queue.
         if let Err(exhausted) = memory::hold(delivered.task.encoded_len() + RESPONSE_EXTRA_BYTES) {
-            self.inner.queues.decline(delivered);
+            self.queues.decline(delivered);
             return Err(exhausted.into());
         }
         Ok(Some(delivered))
     }
 
-    /// `RespondWorkflowTaskCompleted`, with the next task and eager activities when there are some.
+    /// Completes a workflow task. The response includes the next workflow task and eager activities, if there are any.
     ///
     /// # Errors
-    /// The worker's mistake, after the task was failed for it.
+    /// Fails as [`Router::call`] does. If the worker's commands are invalid, the task is failed and the cause returned.
     pub async fn complete_workflow_task(
         &self,
         entity: &EntityId,
@@ -112,12 +191,8 @@ impl Cluster {
         request: RespondWorkflowTaskCompletedRequest,
         deadline: Instant,
     ) -> Result<RespondWorkflowTaskCompletedResponse> {
-        let complete =
-            bristlecone_proto::entity::CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
-        let completed = match self.call(entity, input::Kind::CompleteWorkflowTask(complete), deadline).await? {
-            ReplyKind::WorkflowTaskCompleted(completed) => completed,
-            other => return Err(nonsense(&other)),
-        };
+        let complete = CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
+        let completed = self.router.call(entity, complete, deadline).await?;
         if let Some(failed) = completed.failed {
             return Err(failed);
         }
@@ -141,7 +216,7 @@ impl Cluster {
         })
     }
 
-    /// What the activity was scheduled with is read when it goes with an answer for the second time.
+    /// Reads an eager activity's scheduled event from history if the reply lacks it, as the reply to a retry does.
     async fn with_scheduled(
         &self,
         entity: &EntityId,
@@ -149,31 +224,31 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<ActivityStarted> {
         let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else { return Ok(started) };
-        let scheduled = match self.read_event(entity, &token.run_id, token.scheduled_event_id, deadline).await? {
+        let scheduled = match self.history.read_event(entity, &token.run_id, token.scheduled_event_id, deadline).await?
+        {
             Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => Some(scheduled),
             _ => None,
         };
         Ok(ActivityStarted { scheduled, ..started })
     }
 
-    /// `StartWorkflowExecution`; an eager workflow task comes with its history.
+    /// Starts a workflow. If the response includes an eager workflow task, its token is sealed.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does.
     pub async fn start_workflow(
         &self,
         entity: &EntityId,
         request: StartWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<StartWorkflowExecutionResponse> {
-        match self.call(entity, input::Kind::Start(request.into()), deadline).await? {
-            ReplyKind::Start(mut response) => {
-                // The core knows what the token says; only the edge can seal it.
-                if let Some(task) = &mut response.eager_workflow_task {
-                    let token = WorkflowTaskToken::decode(task.task_token.clone()).map_err(|error| damaged(&error))?;
-                    task.task_token = self.inner.tokens.seal(&token);
-                }
-                Ok(*response)
-            }
-            other => Err(nonsense(&other)),
+        let mut response = self.router.call(entity, request, deadline).await?;
+        // The state machine fills in the token, but does not have the key to seal it.
+        if let Some(task) = &mut response.eager_workflow_task {
+            let token = WorkflowTaskToken::decode(task.task_token.clone()).map_err(|error| corrupt_history(&error))?;
+            task.task_token = self.tokens.seal(&token);
         }
+        Ok(*response)
     }
 
     async fn workflow_task_with_events(
@@ -184,7 +259,7 @@ impl Cluster {
     ) -> Result<PollWorkflowTaskQueueResponse> {
         let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
         let (first, end) = (started.first_event_id, started.next_event_id);
-        let events = self.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?;
+        let events = self.history.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?;
         let delivery =
             WorkflowDelivery { started: Some(started.into()), events: Some(events), ..WorkflowDelivery::default() };
         self.assemble(entity, delivery)
@@ -207,14 +282,14 @@ impl Cluster {
     fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let events_max = self.settings_of(&entity.namespace).frontend.workflow_task_page_max;
+        let events_max = self.dynamic.of(&entity.namespace).frontend.workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let (history, next_page_token) = self
             .first_page(entity, &token.run_id, events, page, started.virtual_events)
             .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
         Ok(PollWorkflowTaskQueueResponse {
-            task_token: self.inner.tokens.seal(&token),
+            task_token: self.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: token.run_id }),
             workflow_type: started.workflow_type,
             previous_started_event_id: started.previous_started_event_id,
@@ -233,10 +308,10 @@ impl Cluster {
 
     /// Quarantines a workflow whose task cannot be built. If the request is lost, the task's next attempt repeats it.
     fn quarantine(&self, entity: &EntityId, reason: &str) {
-        const CALL_TIME: Duration = Duration::from_secs(10);
-        let (cluster, entity) = (self.clone(), entity.clone());
-        let input = input::Kind::Quarantine(Quarantine { reason: reason.to_string() });
-        self.inner.tasks.spawn(async move { drop(cluster.call(&entity, input, Instant::now() + CALL_TIME).await) });
+        const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+        let (router, entity) = (self.router.clone(), entity.clone());
+        let request = Quarantine { reason: reason.to_string() };
+        self.tasks.spawn(async move { drop(router.call(&entity, request, Instant::now() + CALL_TIMEOUT).await) });
     }
 
     fn query_task(
@@ -250,12 +325,11 @@ impl Cluster {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page =
-            (delivery.events.unwrap_or_default(), self.settings_of(&namespace.name).frontend.query_task_page_max);
+        let page = (delivery.events.unwrap_or_default(), self.dynamic.of(&namespace.name).frontend.query_task_page_max);
         let (history, next_page_token) =
             self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {
-            task_token: self.inner.tokens.seal(&token),
+            task_token: self.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: delivery.run_id }),
             workflow_type: delivery.workflow_type,
             previous_started_event_id: delivery.previous_started_event_id,
@@ -268,8 +342,8 @@ impl Cluster {
         })
     }
 
-    /// The events of a page from `first` on, with the virtual ones at its end when nothing is left; else
-    /// the token with which the worker gets the rest. The page ends with the batch that reaches `events_max`.
+    /// Builds the first history page of a task, which ends with the batch that reaches `events_max`. If it is also the
+    /// last page, the virtual events are appended. Otherwise the token for the next page is returned with it.
     fn first_page(
         &self,
         entity: &EntityId,
@@ -280,7 +354,7 @@ impl Cluster {
     ) -> Result<(History, Bytes)> {
         let mut events = Vec::new();
         for batch in page.batches {
-            let batch = History::decode(batch).map_err(|error| damaged(&error))?;
+            let batch = History::decode(batch).map_err(|error| corrupt_history(&error))?;
             let is_full = events.len() >= events_max.max(1) as usize;
             if let Some(next) = batch.events.first().filter(|next| is_full && next.event_id < end) {
                 page.next_event_id = next.event_id;
@@ -301,13 +375,13 @@ impl Cluster {
             workflow_id: entity.workflow_id.clone(),
             virtual_events,
         };
-        Ok((History { events }, self.inner.tokens.seal(&token)))
+        Ok((History { events }, self.tokens.seal(&token)))
     }
 
     fn activity_task(&self, started: ActivityStarted) -> PollActivityTaskQueueResponse {
         let token = started.token.unwrap_or_default();
         let scheduled = started.scheduled.unwrap_or_default();
-        // A standalone activity has a run and no workflow; some SDKs read the names of one all the same.
+        // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
         let (workflow_execution, activity_run_id) = match standalone::activity_id(&token.workflow_id) {
             Some(_) => (WorkflowExecution::default(), token.run_id.clone()),
             None => {
@@ -316,7 +390,7 @@ impl Cluster {
             }
         };
         PollActivityTaskQueueResponse {
-            task_token: self.inner.tokens.seal(&token),
+            task_token: self.tokens.seal(&token),
             workflow_namespace: started.workflow_namespace,
             workflow_type: started.workflow_type,
             workflow_execution: Some(workflow_execution),
@@ -340,16 +414,11 @@ impl Cluster {
     }
 }
 
-/// What the broker thinks of the number of the worker's polls.
+/// Converts the broker's advice on the worker's number of pollers.
 fn scaling(poller_delta: i32) -> Option<PollerScalingDecision> {
     (poller_delta != 0).then_some(PollerScalingDecision { poll_request_delta_suggestion: poller_delta })
 }
 
 fn normal_queue(name: String) -> TaskQueue {
     TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() }
-}
-
-pub(super) fn damaged(error: &prost::DecodeError) -> bristlecone_proto::entity::Rejection {
-    let reason = crate::loader::report_undecodable("history", error);
-    reply::plain(reply::code::DATA_LOSS, reason)
 }

@@ -1,4 +1,4 @@
-//! Takes back the start of a task that reached this node after its poll had ended.
+//! Undoes the start of a task that reached this node after its poll had ended.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use bristlecone_proto::node::Undelivered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::TaskDispatcher;
 use crate::in_flight::Operation;
 
-/// How long an undo is retried. After that the task is left to its timeouts.
-const UNDO_TIME: Duration = Duration::from_secs(30);
+/// How long an undo is retried. After that, the task's own timeouts recover it.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-impl Cluster {
-    /// Sends each undo from [`crate::matching::Queues::undos`] to the current leader of its shard. Runs until the node stops.
+impl TaskDispatcher {
+    /// Sends each undo from [`crate::matching::Queues::undos`] to the leader of its shard. Runs until the node stops.
     pub async fn undo_starts(self, mut undos: mpsc::Receiver<(Box<Undelivered>, Operation)>) {
         while let Some((undelivered, operation)) = undos.recv().await {
-            let cluster = self.clone();
-            self.inner.tasks.spawn(async move {
-                cluster.undo_start(undelivered).await;
+            let dispatcher = self.clone();
+            self.tasks.spawn(async move {
+                dispatcher.undo_start(undelivered).await;
                 drop(operation);
             });
         }
@@ -31,8 +31,8 @@ impl Cluster {
         let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = &*undelivered else {
             return;
         };
-        let deadline = Instant::now() + UNDO_TIME;
-        while let Err(rejection) = self.call(entity, undo.clone(), deadline).await
+        let deadline = Instant::now() + UNDO_TIMEOUT;
+        while let Err(rejection) = self.router.send(entity, undo.clone(), deadline).await
             && matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
         {
             if Instant::now() + RETRY_PAUSE >= deadline {

@@ -1,10 +1,7 @@
-//! Updates and resets, as their callers see them: outcomes and histories are read where they stand.
+//! Workflow updates and resets, which combine an entity call with history reads.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{
-    EntityId, HistoryHead, Reset, RunHistory, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, input,
-    reply::Kind as ReplyKind,
-};
+use bristlecone_proto::entity::{EntityId, HistoryHead, Reset, RunHistory, UpdateStatus, UpdateWithStart};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -19,50 +16,67 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::route::{LEADERLESS_MAX, unavailable};
-use super::{Cluster, Result, nonsense};
+use super::errors::unavailable;
+use super::router::LEADERLESS_MAX;
+use super::{EntityRequest, HistoryClient, Result, Router};
 
-/// Events that are read at once for a reset.
+/// Events per history read during a reset.
 const PAGE_EVENTS: u32 = 1_000;
-/// Histories that a reset reads again because they grew meanwhile.
-const RESETS_MAX: u32 = 10;
-/// Runs that a reset looks through for what is to be applied again.
+/// Most attempts at a reset. It is retried when a history grows after it was read.
+const RESET_ATTEMPTS_MAX: u32 = 10;
+/// Most runs that a reset searches for events to reapply.
 const RUNS_MAX: usize = 1_000;
-/// Histories that a reset takes with it: they go to the shard's leader in one message.
+/// Most bytes of history in one reset, all of which go to the shard's leader in one message.
 const HISTORIES_BYTES_MAX: usize = 48 << 20;
 
-impl Cluster {
-    /// `UpdateWorkflowExecution`: answered when the update has come as far as the caller wants, or after
-    /// a while. The update id must be set: with it the request may be repeated.
+/// Updates and resets workflows. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct WorkflowClient {
+    router: Router,
+    history: HistoryClient,
+}
+
+impl WorkflowClient {
+    /// Creates a client that sends its inputs through `router`.
+    pub fn new(router: Router, history: HistoryClient) -> Self {
+        Self { router, history }
+    }
+
+    /// Sends an update, and waits until it reaches the requested stage or the long poll expires. The update id must be
+    /// set, because it makes the request idempotent.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does, or with `NOT_FOUND` if the run is deleted before the outcome is read.
     pub async fn update_workflow(
         &self,
         entity: &EntityId,
         request: UpdateWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
-        let status = match self.call_waiting(entity, &input::Kind::Update(request), deadline).await? {
-            ReplyKind::Update(status) => status,
-            other => return Err(nonsense(&other)),
-        };
+        let status = self.call_waiting(entity, &request, deadline).await?;
         self.update_response(entity, status, deadline).await
     }
 
+    /// Waits until an existing update reaches the requested stage or the long poll expires.
+    ///
+    /// # Errors
+    /// The same as for [`WorkflowClient::update_workflow`].
     pub async fn poll_update(
         &self,
         entity: &EntityId,
         request: PollWorkflowExecutionUpdateRequest,
         deadline: Instant,
     ) -> Result<PollWorkflowExecutionUpdateResponse> {
-        let status = match self.call_waiting(entity, &input::Kind::PollUpdate(request), deadline).await? {
-            ReplyKind::Update(status) => status,
-            other => return Err(nonsense(&other)),
-        };
+        let status = self.call_waiting(entity, &request, deadline).await?;
         let UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. } =
             self.update_response(entity, status, deadline).await?;
         Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref })
     }
 
-    /// `ExecuteMultiOperation`: a start and an update in one step.
+    /// Starts a workflow and sends it an update in one step, for `ExecuteMultiOperation`.
+    ///
+    /// # Errors
+    /// The same as for [`WorkflowClient::update_workflow`].
     pub async fn update_with_start(
         &self,
         entity: &EntityId,
@@ -70,28 +84,28 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<ExecuteMultiOperationResponse> {
         use execute_multi_operation_response::{Response, response};
-        let (start, status) = match self.call_waiting(entity, &input::Kind::UpdateWithStart(request), deadline).await? {
-            ReplyKind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(update) }) => {
-                (start, update)
-            }
-            other => return Err(nonsense(&other)),
-        };
+        let (start, status) = self.call_waiting(entity, &request, deadline).await?;
         let update = self.update_response(entity, status, deadline).await?;
         let responses = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)]
             .map(|r| Response { response: Some(r) });
         Ok(ExecuteMultiOperationResponse { responses: responses.into() })
     }
 
-    /// A call that waits in the leader's memory: one that a leader took with it is asked of the next.
-    async fn call_waiting(&self, entity: &EntityId, input: &input::Kind, deadline: Instant) -> Result<ReplyKind> {
+    /// Makes a call that waits in the leader's memory, and resends it if the leader fails during a long wait.
+    async fn call_waiting<R: EntityRequest + Clone>(
+        &self,
+        entity: &EntityId,
+        request: &R,
+        deadline: Instant,
+    ) -> Result<R::Reply> {
         loop {
             let asked = Instant::now();
-            match self.call(entity, input.clone(), deadline).await {
+            match self.router.call(entity, request.clone(), deadline).await {
                 Err(rejection)
                     if rejection.code == reply::code::UNAVAILABLE
                         && asked.elapsed() > LEADERLESS_MAX * 2
                         && Instant::now() < deadline => {}
-                answered => return answered,
+                result => return result,
             }
         }
     }
@@ -118,44 +132,45 @@ impl Cluster {
     }
 
     async fn read_outcome(&self, entity: &EntityId, run_id: &str, event_id: i64, deadline: Instant) -> Result<Outcome> {
-        match self.read_event(entity, run_id, event_id, deadline).await? {
+        match self.history.read_event(entity, run_id, event_id, deadline).await? {
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(completed)) => {
                 Ok(completed.outcome.unwrap_or_default())
             }
             // Retention may remove the run at any time.
-            _ => Err(reply::not_found("the outcome of the update is gone")),
+            _ => Err(reply::not_found("the update's outcome is no longer in the workflow's history")),
         }
     }
 
-    /// `ResetWorkflowExecution`: what is needed of the histories is read first; a run that went on meanwhile
-    /// is read again.
+    /// Resets a workflow. Reads the histories that the reset needs first, and starts over if a run advances meanwhile.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does, with `INVALID_ARGUMENT` if more than 1,000 runs or 48 MiB of history are needed,
+    /// or with `UNAVAILABLE` if the history changes during each of ten attempts.
     pub async fn reset_workflow(
         &self,
         entity: &EntityId,
         request: ResetWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<ResetWorkflowExecutionResponse> {
-        for _ in 0..RESETS_MAX {
+        for _ in 0..RESET_ATTEMPTS_MAX {
             let runs = self.histories(entity, &request, deadline).await?;
             let reset = Reset { request: Some(request.clone()), runs, ..Reset::default() };
-            match self.call(entity, input::Kind::Reset(reset), deadline).await {
-                Ok(ReplyKind::Reset(response)) => return Ok(response),
-                Ok(other) => return Err(nonsense(&other)),
+            match self.router.call(entity, reset, deadline).await {
                 Err(rejection) if rejection.code == reply::code::ABORTED => {}
-                Err(rejection) => return Err(rejection),
+                result => return result,
             }
         }
-        Err(unavailable("the workflow goes on too fast to be reset"))
+        Err(unavailable("the workflow's history changed during every attempt to reset it; retry"))
     }
 
-    /// Gives a reset that a chain asks of itself what it needs.
+    /// Attaches the histories to a reset that an entity sent to itself through its outbox.
     pub(super) async fn read_histories(&self, entity: &EntityId, reset: &mut Reset, deadline: Instant) -> Result<()> {
         let request = reset.request.clone().unwrap_or_default();
         reset.runs = self.histories(entity, &request, deadline).await?;
         Ok(())
     }
 
-    /// The history of the run that is meant, and of those as which it was continued.
+    /// Reads the history of the run to reset, and of each run that it continued as.
     async fn histories(
         &self,
         entity: &EntityId,
@@ -166,20 +181,20 @@ impl Cluster {
         let (mut runs, mut bytes) = (Vec::new(), 0);
         loop {
             if runs.len() == RUNS_MAX {
-                // What was said to the later ones would be lost.
+                // Stopping here would silently lose the signals and updates of the later runs.
                 return Err(reply::invalid_argument("Too many runs follow the one that is to be reset."));
             }
-            // The point may be the workflow task that a worker has just been given.
+            // The reset point may be a workflow task that has only just started.
             let head = HistoryHead { execution: Some(execution.clone()), with_start: true, ..HistoryHead::default() };
-            let end = self.history_end(entity, head, None, deadline).await?;
+            let end = self.history.history_end(entity, head, None, deadline).await?;
             let mut batches = self.whole_history(entity, &end.run_id, end.next_event_id, deadline).await?;
             if !runs.is_empty() {
-                compute(|| keep_what_was_said(&mut batches));
+                compute(|| keep_reapplied_batches(&mut batches));
             }
             bytes += batches.iter().map(Bytes::len).sum::<usize>();
             if bytes > HISTORIES_BYTES_MAX {
-                let said = "The histories of the workflow's runs are too large for a reset.";
-                return Err(reply::invalid_argument(said));
+                let message = "The histories of the workflow's runs are too large for a reset.";
+                return Err(reply::invalid_argument(message));
             }
             let next = compute(|| batches.last().and_then(continued_as));
             runs.push(RunHistory { run_id: end.run_id, batches });
@@ -195,7 +210,7 @@ impl Cluster {
         let mut batches = Vec::new();
         let mut first = 1;
         while first != 0 && first < end {
-            let page = self.read_events(entity, run_id, first, end, PAGE_EVENTS, false, deadline).await?;
+            let page = self.history.read_events(entity, run_id, first, end, PAGE_EVENTS, false, deadline).await?;
             batches.extend(page.batches);
             first = page.next_event_id;
         }
@@ -203,19 +218,19 @@ impl Cluster {
     }
 }
 
-/// Of a run that followed, a reset needs what was said to it, and how it begins and ends.
-fn keep_what_was_said(batches: &mut Vec<Bytes>) {
+/// Keeps the batches of a later run that a reset needs: the first, the last, and those with events to reapply.
+fn keep_reapplied_batches(batches: &mut Vec<Bytes>) {
     let last = batches.len().saturating_sub(1);
     let mut at = 0;
     batches.retain(|batch| {
         let is_end = at == 0 || at == last;
         at += 1;
-        is_end || says_something(batch)
+        is_end || has_reapplied_event(batch)
     });
 }
 
-fn says_something(batch: &Bytes) -> bool {
-    // One that cannot be read is for the core to refuse.
+fn has_reapplied_event(batch: &Bytes) -> bool {
+    // Keep a corrupt batch, so that the state machine rejects it.
     let Ok(history) = History::decode(batch.clone()) else { return true };
     history.events.iter().any(|event| {
         matches!(
@@ -230,7 +245,7 @@ fn says_something(batch: &Bytes) -> bool {
     })
 }
 
-/// The run as which a history that ends with this batch goes on.
+/// Returns the id of the next run if the batch ends with a continue-as-new event.
 fn continued_as(batch: &Bytes) -> Option<String> {
     match History::decode(batch.clone()).ok()?.events.pop()?.attributes? {
         Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued) => Some(continued.new_execution_run_id),

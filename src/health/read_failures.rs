@@ -1,0 +1,28 @@
+//! Stops the node when a read finds corrupt data.
+
+use bristlecone_storage::state::Error;
+use tokio::sync::mpsc::UnboundedSender;
+
+/// Handles failed reads of the state store. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct ReadFailures {
+    fatal: UnboundedSender<String>,
+}
+
+impl ReadFailures {
+    /// Creates a handler that sends the reason to `fatal` when the node must stop.
+    pub fn new(fatal: UnboundedSender<String>) -> Self {
+        Self { fatal }
+    }
+
+    /// Logs a failed read. A corrupt file also stops the node, which must not serve without data that the other
+    /// replicas still have.
+    pub fn report(&self, error: &Error) {
+        tracing::error!(%error, "failed to read the state store");
+        if matches!(error, Error::Corrupt { .. }) {
+            let reason = format!("{error}: remove this node and join with an empty data directory");
+            // The receiver is gone if the node is already stopping.
+            drop(self.fatal.send(reason));
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Constructs the components of a node in layer order, and gives each one its dependencies.
+
+use std::sync::Arc;
+
+use bristlecone_raft::Groups;
+use tokio::sync::{mpsc, watch};
+
+use super::Env;
+use super::readiness::ReadinessContext;
+use super::reconciler::ReconcilerContext;
+use crate::config::Dynamic;
+use crate::frontend::admin_service::Admin;
+use crate::frontend::{Backends, Frontend};
+use crate::health::{Clocks, Disk, Health, ReadFailures};
+use crate::jobs::namespace_deletion::NamespaceDeletion;
+use crate::matching::Queues;
+use crate::memory::{Budget, CacheShare};
+use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
+use crate::routing::{
+    ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo, PeerService, Router, ShardSender,
+    TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
+};
+use crate::shard::{ShardContext, Shards};
+use crate::token::Tokens;
+use crate::transport::Peers;
+
+/// Most idle entities that one shard caches.
+const ENTITIES_MAX: usize = 8_000;
+
+/// What startup has opened by the time the components can be constructed.
+pub(super) struct Foundation {
+    pub info: NodeInfo,
+    pub tokens: Tokens,
+    pub disk: Disk,
+    pub memory: Arc<Budget>,
+    pub dynamic: Arc<Dynamic>,
+    pub groups: Groups,
+    pub peers: Peers,
+    pub view: watch::Receiver<Arc<MetaView>>,
+    /// Receives the reason when the node has to stop.
+    pub fatal: mpsc::UnboundedSender<String>,
+}
+
+/// The top-level components, none of which is running yet.
+pub(super) struct Components {
+    pub meta_actor: MetaActor,
+    pub peer_service: PeerService,
+    pub frontend: Frontend,
+    pub admin: Admin,
+    pub namespace_deletion: NamespaceDeletion,
+    pub readiness: ReadinessContext,
+    pub reconciler: Arc<ReconcilerContext>,
+}
+
+/// Constructs the components of a node. Starts no tasks.
+pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
+    let Foundation { info, tokens, disk, memory, dynamic, groups, peers, view, fatal } = foundation;
+    let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
+    let (health, clocks) = (Arc::new(Health::default()), Arc::new(Clocks::new(env.clock.clone())));
+    let read_failures = ReadFailures::new(fatal);
+
+    let group = groups.group(META_GROUP).expect("startup has opened the metadata group");
+    let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), env.clock.clone());
+    let shards = Shards::default();
+    let brokers = CacheShare::new(&memory.brokers, me);
+    let queues =
+        Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), env.clock.clone(), brokers);
+
+    let router = Router::new(me, meta.clone(), shards.clone(), peers.clone());
+    let store = LocalStore::new(env.state.clone(), env.tasks.clone(), read_failures.clone());
+    let history = HistoryClient::new(router.clone(), store.clone(), memory.clone());
+    let dispatcher = TaskDispatcher::new(
+        router.clone(),
+        history.clone(),
+        queues.clone(),
+        tokens.clone(),
+        dynamic.clone(),
+        env.entropy.clone(),
+        env.tasks.clone(),
+    );
+    let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
+    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store));
+    let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
+    let control =
+        ClusterControl::new(info.clone(), router.clone(), groups.clone(), queues.clone(), health.clone(), disk.clone());
+    let control = Arc::new(control);
+
+    let shard_context = Arc::new(ShardContext {
+        me,
+        store: env.state.clone(),
+        clocks: clocks.clone(),
+        entropy: env.entropy.clone(),
+        tasks: env.tasks.clone(),
+        meta: view,
+        metadata: meta.clone(),
+        dynamic: dynamic.clone(),
+        queues: queues.clone(),
+        cluster: ShardSender::new(router.clone(), history.clone(), dispatcher.clone()),
+        entities_max: ENTITIES_MAX,
+        memory: memory.clone(),
+        read_failures,
+    });
+    let peer_service = PeerService::new(
+        router.clone(),
+        history.clone(),
+        dispatcher.clone(),
+        visibility.clone(),
+        namespace_data.clone(),
+        workers.clone(),
+        control.clone(),
+        queues.clone(),
+        clocks.clone(),
+    );
+    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone());
+    let namespace_deletion =
+        NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
+    let frontend = Frontend::new(Backends {
+        workflows: WorkflowClient::new(router.clone(), history.clone()),
+        router,
+        history,
+        dispatcher,
+        visibility,
+        namespace_data,
+        workers,
+        metadata: meta.clone(),
+        node: info,
+        tokens,
+        dynamic,
+        health: health.clone(),
+        memory,
+        clock: env.clock.clone(),
+        entropy: env.entropy.clone(),
+        tasks: env.tasks.clone(),
+    });
+    let readiness = ReadinessContext {
+        me,
+        meta: meta.clone(),
+        groups: groups.clone(),
+        shards: shards.clone(),
+        health: health.clone(),
+        control: control.clone(),
+    };
+    let reconciler =
+        ReconcilerContext { me, meta, groups, shards, shard_context, queues, peers, health, clocks, disk, control };
+    Components {
+        meta_actor,
+        peer_service,
+        frontend,
+        admin,
+        namespace_deletion,
+        readiness,
+        reconciler: Arc::new(reconciler),
+    }
+}

@@ -1,0 +1,192 @@
+//! Operations on nodes and Raft groups: status reports, leadership transfer and retirement.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_machine::context::duration;
+use bristlecone_machine::reply;
+use bristlecone_proto::node::{
+    Done, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response, shard_control,
+};
+use bristlecone_raft::{Group, Groups};
+use tokio::time::{Instant, timeout};
+
+use super::errors::{peer_failure, unavailable};
+use super::{Result, Router};
+use crate::health::{Disk, Health};
+use crate::matching::Queues;
+use crate::metadata::META_GROUP;
+use crate::shard::Shard;
+
+/// How long a leadership transfer waits for the shard to commit its last batch.
+const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The identity and addresses of this node.
+#[derive(Debug, Clone)]
+pub struct NodeInfo {
+    /// The id that the cluster assigned to this node.
+    pub node_id: u64,
+    /// The name that the operator chose.
+    pub name: String,
+    /// The version of the running binary.
+    pub version: String,
+    /// The advertised `host:port` of the gRPC API.
+    pub api_address: String,
+    /// The advertised `host:port` for other nodes.
+    pub internal_address: String,
+    /// When the node started.
+    pub started: Instant,
+}
+
+/// Inspects and controls this node and its peers, for the admin service and the node's background tasks.
+#[derive(Debug)]
+pub struct ClusterControl {
+    info: NodeInfo,
+    router: Router,
+    groups: Groups,
+    queues: Queues,
+    health: Arc<Health>,
+    disk: Arc<Disk>,
+}
+
+impl ClusterControl {
+    /// Creates the control interface of the node that `info` describes.
+    pub fn new(
+        info: NodeInfo,
+        router: Router,
+        groups: Groups,
+        queues: Queues,
+        health: Arc<Health>,
+        disk: Arc<Disk>,
+    ) -> Self {
+        Self { info, router, groups, queues, health, disk }
+    }
+
+    /// Returns the identity and addresses of this node.
+    pub fn node(&self) -> &NodeInfo {
+        &self.info
+    }
+
+    /// Returns the status of any member, or `None` if it does not respond within `time`.
+    pub async fn status_of(&self, node_id: u64, time: Duration) -> Option<StatusReply> {
+        if node_id == self.info.node_id {
+            return Some(self.local_status());
+        }
+        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
+        match self.router.peers().call(node_id, request, time).await.ok()?.kind {
+            Some(response::Kind::Status(status)) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Returns the status of this node and its replicas.
+    pub fn local_status(&self) -> StatusReply {
+        let info = &self.info;
+        let (data_bytes, free_bytes) = self.disk.usage();
+        let unready_reason = self.health.unready_reason();
+        let node = NodeStatus {
+            node_id: info.node_id,
+            name: info.name.clone(),
+            version: info.version.clone(),
+            uptime: Some(duration(i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX))),
+            data_bytes,
+            free_bytes,
+            memory_bytes: crate::process::resident_bytes(),
+            ready: unready_reason.is_none(),
+            unready_reason: unready_reason.unwrap_or_default(),
+            stopping: self.health.is_stopping(),
+            shedding: self.health.shedding(),
+            polls: self.queues.polls().len() as u64,
+            api_address: info.api_address.clone(),
+            internal_address: info.internal_address.clone(),
+        };
+        let groups = self.groups.list().iter().map(Group::status).collect();
+        let view = self.router.meta();
+        let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
+        StatusReply { node: Some(node), groups, shards }
+    }
+
+    /// Transfers the leadership of a group to its replica on node `to`, whichever node leads it now.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the leader is unknown or unreachable, or an error of
+    /// [`ClusterControl::transfer_local_leader`] on the leader.
+    pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
+        let known = self.groups.group(group_id).and_then(|group| group.leadership().borrow().leader);
+        let leader = known.or_else(|| self.router.meta().shard(group_id).map(|shard| shard.preferred_leader));
+        let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };
+        if leader == self.info.node_id {
+            return self.transfer_local_leader(group_id, to).await;
+        }
+        let control = ShardControl { group_id, kind: Some(shard_control::Kind::TransferTo(to)) };
+        match self.router.peers().ask(leader, request::Kind::ShardControl(control), deadline).await {
+            Ok(Some(response::Kind::Done(_))) => Ok(()),
+            Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+            Ok(_) => {
+                Err(unavailable(&format!("node {leader} did not confirm the transfer of group {group_id}; retry")))
+            }
+            Err(error) => Err(peer_failure(&error)),
+        }
+    }
+
+    /// Transfers the leadership of a group that this node leads, without failing any request. The shard pauses, the
+    /// target catches up, and then the target is elected.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if it does not lead the group, or
+    /// `UNAVAILABLE` if the target does not catch up or is not elected.
+    pub async fn transfer_local_leader(&self, group_id: u64, to: u64) -> Result<()> {
+        let me = self.info.node_id;
+        let Some(group) = self.groups.group(group_id) else {
+            return Err(reply::not_found(format!("node {me} has no replica of group {group_id}")));
+        };
+        // The reconciler follows the shard map, and may complete the same transfer first.
+        let is_done = || group.leadership().borrow().leader == Some(to);
+        if is_done() {
+            return Ok(());
+        }
+        if !group.leadership().borrow().is_local {
+            return Err(reply::failed_precondition(format!("node {me} does not lead group {group_id}")));
+        }
+        if to == me {
+            return Ok(());
+        }
+        let transfer = async {
+            // Keep serving until the target is reachable.
+            group.wait_following(to).await?;
+            let shard = (group_id != META_GROUP).then(|| self.router.local_shards().get(group_id)).flatten();
+            let paused = shard.map(ResumeOnDrop);
+            if let Some(ResumeOnDrop(shard)) = &paused {
+                shard.set_stopped(true);
+                let mut leads = shard.leads();
+                // Let the batch in flight commit, but transfer a shard that hangs anyway.
+                drop(timeout(LAST_BATCH_TIMEOUT, leads.wait_for(|leads| !leads)).await);
+            }
+            group.transfer_leader(to).await
+        };
+        match transfer.await {
+            Err(error) if !is_done() => Err(unavailable(&format!("group {group_id}: {error}"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Starts a graceful shutdown of this node because it is being removed, and waits until it reaches `phase`.
+    pub async fn retire_local(&self, phase: StopPhase) {
+        self.health.retire(phase).await;
+    }
+
+    /// Asks another node to shut down because it is being removed, and waits until it has drained or `deadline` passes.
+    pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
+        // Ignore errors, because the node may exit before it sends the response.
+        drop(self.router.peers().ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+    }
+}
+
+/// Resumes a paused shard, even if the transfer is cancelled.
+struct ResumeOnDrop(Shard);
+
+impl Drop for ResumeOnDrop {
+    fn drop(&mut self) {
+        self.0.set_stopped(false);
+    }
+}

@@ -1,0 +1,266 @@
+//! Serves the requests, notices and Raft messages that other nodes send to the internal port.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::node::{
+    AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, Notice, Request, Response, StopPhase, meta_call, notice,
+    request, response, shard_control,
+};
+use bristlecone_raft::{Groups, Lane as RaftLane};
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::errors::unavailable;
+use super::router::Ask;
+use super::{ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry};
+use crate::health::Clocks;
+use crate::matching::Queues;
+use crate::memory::{self, Priority};
+use crate::transport::{Handler, Lane, PeerIdentity};
+
+/// Timeout of a request that does not specify one.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Most notices that are buffered while the node starts.
+const STARTUP_NOTICES_MAX: usize = 20_000;
+
+/// The handler of the internal port. It exists before the rest of the node, and rejects requests until
+/// [`PeerHandler::set_service`] is called.
+#[derive(Debug, Default, Clone)]
+pub struct PeerHandler {
+    service: Arc<OnceLock<Arc<PeerService>>>,
+    groups: Arc<OnceLock<Groups>>,
+    /// Notices received during startup, with their senders. They must not be dropped: polls and offers are only resent
+    /// after ten seconds, and a task that was delivered to a poll of the previous process has to be undone.
+    startup_notices: Arc<Mutex<Vec<(u64, notice::Kind)>>>,
+}
+
+impl PeerHandler {
+    /// Starts to accept Raft messages. Later calls have no effect.
+    pub fn set_groups(&self, groups: Groups) {
+        drop(self.groups.set(groups));
+    }
+
+    /// Starts to serve requests and notices, beginning with the buffered notices.
+    pub fn set_service(&self, service: PeerService) {
+        // Hold the lock until the service is set, so that no new notice overtakes a buffered one.
+        let mut startup_notices = self.startup_notices.lock();
+        for (from, kind) in std::mem::take(&mut *startup_notices) {
+            service.handle_notice(from, kind);
+        }
+        drop(self.service.set(Arc::new(service)));
+    }
+}
+
+impl Handler for PeerHandler {
+    fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
+        let Some(service) = self.service.get().cloned() else {
+            let starting = response::Kind::Failed(unavailable("the node is starting; retry"));
+            return async { Response { kind: Some(starting) } }.boxed();
+        };
+        async move {
+            let time =
+                if request.timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(request.timeout_ms) };
+            let failed =
+                |exhausted: memory::Exhausted| Response { kind: Some(response::Kind::Failed(exhausted.into())) };
+            let tenant = request.kind.as_ref().and_then(tenant_of);
+            let is_client_request = tenant.is_some();
+            if let Some((namespace_id, priority)) = tenant
+                && let Err(exhausted) = memory::assign(namespace_id, Some(priority))
+            {
+                return failed(exhausted);
+            }
+            let kind = match request.kind {
+                Some(kind) => service.serve(&from, kind, Instant::now() + time).await,
+                None => response::Kind::Failed(reply::invalid_argument("the request is empty")),
+            };
+            let response = Response { kind: Some(kind) };
+            match is_client_request.then(|| memory::charge_response(response.encoded_len())) {
+                Some(Err(exhausted)) => failed(exhausted),
+                Some(Ok(())) | None => response,
+            }
+        }
+        .boxed()
+    }
+
+    fn notice(&self, from: &PeerIdentity, notice: Notice) {
+        let Some(kind) = notice.kind else { return };
+        if let Some(service) = self.service.get() {
+            return service.handle_notice(from.node_id, kind);
+        }
+        let mut startup_notices = self.startup_notices.lock();
+        match self.service.get() {
+            Some(service) => service.handle_notice(from.node_id, kind),
+            // A delayed clock reading would be wrong, and the next one arrives soon.
+            None if matches!(kind, notice::Kind::Clock(_)) || startup_notices.len() >= STARTUP_NOTICES_MAX => {}
+            None => startup_notices.push((from.node_id, kind)),
+        }
+    }
+
+    fn raft(&self, from: &PeerIdentity, _: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        let Some(groups) = self.groups.get() else {
+            return async { Err("the node is starting".to_string()) }.boxed();
+        };
+        // The lane only matters to the transport. The frame itself says what kind of message it is.
+        groups.handle(from.node_id, RaftLane::Control, message).map(Ok).boxed()
+    }
+}
+
+/// Returns the namespace and priority to which a request's memory is charged, or `None` for an internal request.
+fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
+    fn of(entity: Option<&EntityId>, priority: Priority) -> Option<(&str, Priority)> {
+        Some((&entity?.namespace_id, priority))
+    }
+    match request {
+        request::Kind::Entity(call) => of(call.entity.as_ref(), Priority::of_input(call.input.as_ref()?)),
+        request::Kind::AwaitHistory(head) => of(head.entity.as_ref(), Priority::of_reader(head.wait_after_event_id)),
+        request::Kind::History(read) => of(read.entity.as_ref(), Priority::Normal),
+        request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ListRemains(list) => Some((&list.namespace_id, Priority::Normal)),
+        request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
+        _ => None,
+    }
+}
+
+/// Dispatches each peer request and notice to the component that serves it.
+#[derive(Debug)]
+pub struct PeerService {
+    router: Router,
+    history: HistoryClient,
+    dispatcher: TaskDispatcher,
+    visibility: Arc<VisibilityClient>,
+    namespace_data: Arc<NamespaceData>,
+    workers: Arc<WorkerRegistry>,
+    control: Arc<ClusterControl>,
+    queues: Queues,
+    clocks: Arc<Clocks>,
+}
+
+impl PeerService {
+    /// Creates the service from the components that serve peers.
+    #[expect(clippy::too_many_arguments, reason = "one argument for each component that serves peers")]
+    pub fn new(
+        router: Router,
+        history: HistoryClient,
+        dispatcher: TaskDispatcher,
+        visibility: Arc<VisibilityClient>,
+        namespace_data: Arc<NamespaceData>,
+        workers: Arc<WorkerRegistry>,
+        control: Arc<ClusterControl>,
+        queues: Queues,
+        clocks: Arc<Clocks>,
+    ) -> Self {
+        Self { router, history, dispatcher, visibility, namespace_data, workers, control, queues, clocks }
+    }
+
+    fn handle_notice(&self, from: u64, kind: notice::Kind) {
+        match kind {
+            notice::Kind::Clock(reading) => {
+                self.queues.note_stop_phase(from, reading.stop_phase());
+                self.clocks.record_reading(from, reading);
+            }
+            kind => self.queues.notice(from, kind),
+        }
+    }
+
+    async fn serve(&self, from: &PeerIdentity, kind: request::Kind, deadline: Instant) -> response::Kind {
+        match kind {
+            request::Kind::Entity(call) => {
+                let entity = call.entity.unwrap_or_default();
+                let input = Ask::Input(Box::new(call.input.unwrap_or_default()));
+                self.router.serve_entity(call.group_id, &entity, input, deadline).await
+            }
+            request::Kind::AwaitHistory(head) => {
+                let entity = head.entity.clone().unwrap_or_default();
+                self.router.serve_entity(head.group_id, &entity, Ask::AwaitHistory(head), deadline).await
+            }
+            request::Kind::History(read) => match self.history.read_local(&read).await {
+                Ok(page) => response::Kind::History(page),
+                Err(rejection) => response::Kind::Failed(rejection),
+            },
+            request::Kind::Claim(claim) => {
+                let outcome = self.queues.decide(claim).await;
+                response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
+            }
+            request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
+            request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
+            request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::Meta(call) => {
+                let leads = self.router.metadata().group().leadership().borrow().is_local;
+                match call.kind {
+                    // Forward it: a node that moved may reach only us, and the leader has its old address.
+                    Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
+                        match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).await {
+                            Ok(reply) => response::Kind::Meta(reply),
+                            Err(rejection) => response::Kind::Failed(rejection),
+                        }
+                    }
+                    Some(kind) => self.router.metadata().serve(kind).await,
+                    None => response::Kind::Failed(reply::invalid_argument("the metadata call is empty")),
+                }
+            }
+            request::Kind::AwaitMetaIndex(index) => {
+                self.router.metadata().await_index(index, deadline.saturating_duration_since(Instant::now())).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
+            request::Kind::Status(_) => response::Kind::Status(self.control.local_status()),
+            request::Kind::DescribeQueue(describe) => {
+                response::Kind::Queue(self.queues.describe(&describe.queue.unwrap_or_default()))
+            }
+            request::Kind::QueryAnswer(answer) => self.dispatcher.serve_query_result(answer).await,
+            request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
+            request::Kind::ShutWorker(shut) => {
+                self.workers.serve_shut_worker(&shut);
+                response::Kind::Done(Done {})
+            }
+            request::Kind::ShardControl(control) => {
+                let Some(shard_control::Kind::TransferTo(to)) = control.kind else {
+                    return response::Kind::Failed(reply::invalid_argument("the shard control request is empty"));
+                };
+                match self.control.transfer_local_leader(control.group_id, to).await {
+                    Ok(()) => response::Kind::Done(Done {}),
+                    Err(rejection) => response::Kind::Failed(rejection),
+                }
+            }
+            request::Kind::WithdrawPolls(_) => {
+                self.queues.serve_withdrawal(from.node_id).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::FlushDeliveries(_) => {
+                self.queues.serve_flush(from.node_id, deadline).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::Ping(_) => response::Kind::Done(Done {}),
+            request::Kind::Retire(_) => {
+                self.control.retire_local(StopPhase::Drained).await;
+                response::Kind::Done(Done {})
+            }
+            request::Kind::ReadSnapshot(_) => {
+                response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))
+            }
+        }
+    }
+
+    async fn serve_join(&self, from: &PeerIdentity, join: JoinRequest, deadline: Instant) -> response::Kind {
+        let allocate = AllocateNode { member: join.member, request_key: join.request_key };
+        tracing::info!(address = %from.address, "received a join request");
+        match self.router.metadata().call(meta_call::Kind::AllocateNode(allocate), deadline).await {
+            Ok(reply) => response::Kind::Join(JoinReply {
+                cluster: reply.cluster,
+                member: reply.member,
+                members: self.router.meta().present_members().map(|member| (**member).clone()).collect(),
+                refused: String::new(),
+            }),
+            // The joining node retries after `Failed`, and gives up after `refused`.
+            Err(rejection) if rejection.code == reply::code::UNAVAILABLE => response::Kind::Failed(rejection),
+            Err(rejection) => response::Kind::Join(JoinReply { refused: rejection.message, ..JoinReply::default() }),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Carries out the calls that shards make to the rest of the cluster.
+
+use std::sync::Arc;
+
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::{ChildOutcome, EntityId, Input, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::node::{QueueDescription, QueueKey};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use futures::future::BoxFuture;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::router::Ask;
+use super::{HistoryClient, Result, Router, TaskDispatcher, WorkflowClient};
+use crate::shard::ClusterClient;
+
+/// The routing layer's implementation of [`ClusterClient`].
+#[derive(Debug)]
+pub struct ShardSender {
+    router: Router,
+    history: HistoryClient,
+    workflows: WorkflowClient,
+    dispatcher: TaskDispatcher,
+}
+
+impl ClusterClient for ShardSender {
+    fn deliver<'a>(&'a self, target: &'a EntityId, input: Input, deadline: Instant) -> BoxFuture<'a, Result<Reply>> {
+        Box::pin(self.deliver_input(target, input, deadline))
+    }
+
+    fn describe_queue(&self, queue: QueueKey, deadline: Instant) -> BoxFuture<'_, Result<QueueDescription>> {
+        Box::pin(self.dispatcher.ask_broker(queue, deadline))
+    }
+}
+
+impl ShardSender {
+    /// Creates the sender that all shards of a node share.
+    pub fn new(router: Router, history: HistoryClient, dispatcher: TaskDispatcher) -> Arc<Self> {
+        let workflows = WorkflowClient::new(router.clone(), history.clone());
+        Arc::new(Self { router, history, workflows, dispatcher })
+    }
+
+    async fn deliver_input(&self, entity: &EntityId, mut input: Input, deadline: Instant) -> Result<Reply> {
+        if let Some(input::Kind::Reset(reset)) = &mut input.kind
+            && let Err(rejection) = self.workflows.read_histories(entity, reset, deadline).await
+        {
+            let is_transient = matches!(
+                rejection.code,
+                reply::code::UNAVAILABLE | reply::code::DEADLINE_EXCEEDED | reply::code::RESOURCE_EXHAUSTED
+            );
+            return if is_transient { Err(rejection) } else { Ok(reply::rejected(rejection)) };
+        }
+        let mut reply = self.router.ask(entity, Ask::Input(Box::new(input)), deadline).await?;
+        if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {
+            // Boxed because it is rare, and would enlarge the future of every delivery.
+            Box::pin(self.read_child_outcome(entity, outcome, deadline)).await?;
+        }
+        Ok(reply)
+    }
+    /// Fills in a closed child's close event for a parent that was reset. It stays empty if the run has been deleted.
+    ///
+    /// # Errors
+    /// Fails if the history is temporarily unavailable. The delivery is then retried.
+    async fn read_child_outcome(&self, child: &EntityId, outcome: &mut ChildOutcome, deadline: Instant) -> Result<()> {
+        if outcome.close_event_id == 0 {
+            return Ok(());
+        }
+        let attributes = match self.history.read_event(child, &outcome.run_id, outcome.close_event_id, deadline).await {
+            Err(rejection) if rejection.code == reply::code::NOT_FOUND => None,
+            read => read?,
+        };
+        outcome.close_event = HistoryEvent { attributes, ..HistoryEvent::default() }.encode_to_vec().into();
+        Ok(())
+    }
+}
