@@ -176,16 +176,6 @@ impl Clocks {
             && !self.shard_time.lock().is_some_and(|shard_time| shard_time.agreed)
     }
 
-    /// Returns whether a majority of the members, including this node, has reported its time recently. Without that,
-    /// a lack of agreement does not indicate clock skew.
-    pub fn is_measured(&self) -> bool {
-        let is_fresh =
-            |readings: &&VecDeque<PeerReading>| readings.back().is_some_and(|last| last.at.elapsed() < READING_TTL);
-        let reporting = 1 + self.readings.lock().values().filter(is_fresh).count();
-        let members = self.members.load(Ordering::Relaxed);
-        members > 0 && reporting > members / 2
-    }
-
     /// Returns whether a majority, including this node, agrees with `wall` in readings received after `since`.
     fn agrees(&self, wall: i64, since: Instant) -> bool {
         let readings = self.readings.lock();
