@@ -1,4 +1,4 @@
-//! From stored rows back to a chain: what the reader task fetches before a step.
+//! Loads entities and runs from their stored rows.
 //!
 //! # Contract
 //! Runs are keyed by slot and run id only, and a slot is shared by all namespaces. [`run`] is the only way a run id
@@ -30,17 +30,21 @@ pub struct WrittenHistory {
     pub bytes: Bytes,
 }
 
-/// Why a chain cannot be loaded.
+/// Why an entity or run could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] Error),
-    /// The rows contradict each other or cannot be decoded: the entity is quarantined.
+    /// The rows are inconsistent or cannot be decoded. The shard quarantines the entity.
     #[error("corrupt rows: {0}")]
     Corrupt(String),
 }
 
-/// The chain itself, without its runs.
+/// Loads an entity without its runs. An unknown id yields an empty entity.
+///
+/// # Errors
+/// Fails if the store cannot be read or the entity's rows are corrupt.
 pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Entity, LoadError> {
     let mut loader = Loader::new(id.clone());
     let mut known = false;
@@ -60,8 +64,11 @@ pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
     assemble(loader)
 }
 
-/// One run with everything that it waits for, and its first batch of events; `None` when there is no such run of this
-/// chain. A run of another namespace is `None`, even if its rows are corrupt.
+/// Loads a run with its pending state and its first batch of events. Returns `None` if the entity has no such run,
+/// including when the run belongs to another namespace and is corrupt.
+///
+/// # Errors
+/// Fails if the store cannot be read or the run's rows are corrupt.
 pub fn run(
     rows: &(impl Read + ?Sized),
     slot: Slot,
@@ -77,8 +84,11 @@ pub fn run(
     if is_owned || planted::has(Bug::RunOwnerUnchecked) { found } else { Ok(None) }
 }
 
-/// Whether a run belongs to the entity, judged by rows whose keys name the namespace. This works for runs that cannot
-/// be decoded, and for runs created before heads recorded their namespace.
+/// Returns whether a run belongs to the entity, using only rows whose keys include the namespace. This works for runs
+/// that cannot be decoded, and for runs created before heads recorded their namespace.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str) -> Result<bool, Error> {
     if record(rows, slot, id)?.is_some_and(|record| record.current_run_id == run_id) {
         return Ok(true);
@@ -86,14 +96,20 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str
     Ok(indexed_workflow_id(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.workflow_id))
 }
 
-/// The entity's own row; `None` if it is absent or cannot be decoded.
+/// Reads the entity record. Returns `None` if it is absent or cannot be decoded.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Option<record::Entity>, Error> {
     let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
     Ok(rows.get(&key)?.and_then(|value| record::Entity::decode(value).ok()))
 }
 
-/// The workflow id under which a namespace lists a run. If the visibility record cannot be decoded, the keys of the
-/// index by workflow id tell it.
+/// Returns the workflow id in a run's visibility record. If the record cannot be decoded, falls back to scanning the
+/// workflow id index.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn indexed_workflow_id(
     rows: &(impl Read + ?Sized),
     slot: Slot,
@@ -121,7 +137,7 @@ pub fn indexed_workflow_id(
 
 /// Logs and counts a row that cannot be decoded. Returns a description for callers and operators.
 pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
-    // The full text names every enclosing field: kilobytes, if the nesting is too deep.
+    // The full message names every enclosing field, which runs to kilobytes for a too deeply nested value.
     let text = error.to_string();
     let cause = text.rsplit(": ").next().unwrap_or_default();
     tracing::error!(table, cause, "a stored row cannot be decoded");
@@ -129,7 +145,7 @@ pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
     format!("a {table} row cannot be decoded: {cause}")
 }
 
-/// As [`run`], without checking the namespace. Never for a run id that comes from a request.
+/// Like [`run`], but without the namespace check. Never call it with a run id from a request.
 pub(crate) fn run_in_any_namespace(
     rows: &(impl Read + ?Sized),
     slot: Slot,
@@ -156,17 +172,18 @@ pub(crate) fn run_in_any_namespace(
         )));
     };
     let run = std::sync::Arc::unwrap_or_clone(run);
-    // A slot holds many chains; a run id names one run of one of them.
+    // A slot holds many entities, and the run may belong to another one.
     Ok((run.started.workflow_id == id.workflow_id).then_some((run, first)))
 }
 
-/// Derived state is computed from stored values here. If that panicked in a reader task, it would end every node that
-/// leads the shard.
+/// Computes derived state from the loaded rows. Catches panics, which would otherwise crash every node that becomes
+/// the shard's leader.
 fn assemble(loader: Loader) -> Result<Entity, LoadError> {
     catch_unwind(AssertUnwindSafe(|| loader.finish()))
         .map_err(|panic| LoadError::Corrupt(format!("loading panicked: {}", panic_message(&*panic))))
 }
 
+/// Decodes one of an entity's own rows.
 pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
     let Key::Entity { row, .. } = key else { return Ok(Row::Entity(None)) };
     Ok(match row {

@@ -1,4 +1,7 @@
-//! The loop of one epoch: take what waits, decide, have it applied, answer; again.
+//! The actor: the loop that takes messages, decides them, commits a batch and sends the replies, for one epoch.
+//!
+//! The actor only orchestrates. Its state is divided among components in the sibling modules, none of which can see the
+//! actor. The child modules hold the operations that span several components.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -41,36 +44,40 @@ use crate::loader::{self, LoadError};
 use crate::memory::Charge;
 use crate::visibility::Repair;
 
-/// Inputs taken from each lane for one batch.
+/// Maximum number of messages taken from each lane at a time.
 const TAKE: [(Lane, usize); 4] =
     [(Lane::Completions, 512), (Lane::Changes, 256), (Lane::Starts, 256), (Lane::Reads, 256)];
-/// With so many messages ready, new work stays in its lane.
+/// Backpressure: starts stay in the mailbox while this many messages are ready.
 const READY_FEW: usize = 128;
-/// Chains that one reader task fetches; several fetch at the same time where the disk has to be asked.
+/// Maximum number of entities per reader task. Several tasks run in parallel, in case the reads go to disk.
 const FETCHED_AT_ONCE: usize = 32;
-/// Reader tasks that they are spread over first.
+/// Fetches are spread over this many reader tasks before the tasks are filled up.
 const READERS: usize = 8;
-/// Bytes in memory of an input, and of its entity, up to which a step is short.
+/// A step counts as short if its input and its entity use at most this much memory.
 const SHORT_INPUT_BYTES: usize = 256 << 10;
 const SHORT_ENTITY_BYTES: usize = 1 << 20;
-/// Inputs that wait for one chain to be loaded.
+/// Maximum number of messages that wait for one blocked entity.
 const WAITING_MAX: usize = 1_024;
-/// How often queries and readers that ran out of time are looked for.
+/// How often query and update timeouts are checked.
 const EXPIRE: Duration = Duration::from_millis(250);
-/// How long a new epoch wakes nobody. Heartbeats and answers of workers found no leader for a second, and are sent
-/// again now: a timeout that came before them would end what is in good hands.
+/// Delay before a new leader fires timers. It lets workers retry heartbeats and completions that failed during the
+/// election, so healthy tasks do not time out.
 pub const FAILOVER_TIMER_GRACE: Duration = Duration::from_millis(300);
 
-/// Why an epoch is over.
+/// Why an epoch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EpochEndReason {
-    #[error("this node does not lead the shard any more")]
+    /// Another node has become the leader, or an election is in progress.
+    #[error("leadership lost")]
     NotLeader,
-    #[error("a proposal was refused or its outcome is unknown")]
+    /// A batch could not be committed, or may still commit.
+    #[error("proposal rejected or outcome unknown")]
     Unknown,
-    #[error("the rows cannot be read")]
+    /// The store could not be read.
+    #[error("storage read failed")]
     Storage,
-    #[error("the shard stops deciding so that another node can lead")]
+    /// The actor was stopped so that another node can lead.
+    #[error("leadership transfer requested")]
     LeadershipTransfer,
 }
 
@@ -91,23 +98,23 @@ pub enum Event {
     Quarantined(Result<Quarantined, bristlecone_storage::state::Error>),
 }
 
-/// Rows to be fetched: of a chain, or (with `runs`) of further runs of one that is in memory.
+/// A request to load an entity, or more runs of a cached entity if `runs` is set.
 #[derive(Debug)]
 pub struct Fetch {
     pub key: EntityKey,
     pub entity: EntityId,
     pub runs: Option<Vec<String>>,
-    /// A run that is fetched together with the chain.
+    /// A run to load in addition to the entity's current one.
     pub also: Option<String>,
 }
 
-/// What was fetched: runs with their first events.
+/// The result of a fetch.
 #[derive(Debug)]
 pub struct Loaded {
     entity: Option<Entity>,
     runs: Vec<(String, Option<(machine::Run, WrittenHistory)>)>,
     faults: Faults,
-    /// In memory.
+    /// Memory use in bytes.
     bytes: usize,
 }
 
@@ -157,7 +164,7 @@ pub struct Actor {
     pub recount: Recount,
 }
 
-/// The shard's clock: never backwards, and never faster than the wall clock when that was set back.
+/// The shard's clock. It never goes backwards, even if the wall clock is set back.
 #[derive(Debug, Clone, Copy)]
 pub struct ShardTime {
     now: UnixNanos,
@@ -165,11 +172,12 @@ pub struct ShardTime {
 }
 
 impl ShardTime {
+    /// Starts the clock at the time of the last decision in the log.
     pub fn new(last: UnixNanos) -> Self {
         Self { now: last, read_at: Instant::now() }
     }
 
-    /// max(wall, shard time); while the log is ahead of the wall, time passes at the monotonic rate.
+    /// Advances the clock to `wall` and returns it. While the clock is ahead of `wall`, it advances at the monotonic rate.
     pub fn read(&mut self, wall: UnixNanos) -> UnixNanos {
         let passed = UnixNanos::try_from(self.read_at.elapsed().as_nanos()).unwrap_or(0);
         self.read_at = Instant::now();
@@ -177,15 +185,16 @@ impl ShardTime {
         self.now
     }
 
+    /// Returns the time of the last reading.
     pub fn last(&self) -> UnixNanos {
         self.now
     }
 }
 
 impl Actor {
-    /// Decides until the epoch is over.
+    /// Runs the actor until the epoch ends.
     pub async fn run(&mut self) -> EpochEndReason {
-        // What the outbox held when the epoch began is sent at once.
+        // Confirm leadership first, so that the recovered outbox can be sent right away.
         let asked_at = self.ctx.clocks.wall();
         if self.group.confirm(&self.epoch).await.is_err() {
             return EpochEndReason::Unknown;
@@ -197,7 +206,7 @@ impl Actor {
                 self.harden_all();
                 return self.commit().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
             }
-            // A shard that is never idle has to hear of it too.
+            // Check here too, because a busy shard never reaches `wait`.
             if self.reoffer.notified().now_or_never().is_some() {
                 self.offer_again();
             }
@@ -211,7 +220,7 @@ impl Actor {
             if let Err(over) = self.commit().await {
                 return over;
             }
-            // What is applied is all that there is: nothing else may be decided before it.
+            // A repair reads the store directly, so run it now, while no batch is pending.
             if let Some((slot, repair, respond)) = self.repairs.pop_front() {
                 if let Err(over) = self.repair(slot, &repair, respond) {
                     return over;
@@ -221,10 +230,10 @@ impl Actor {
             if !idle {
                 continue;
             }
-            // Offers and effects of a new epoch, or of rows that were read, wait for no batch.
+            // Offers and messages that were recovered or read from the store do not depend on a batch.
             self.pursue();
             if !self.ready.is_empty() || !self.mailbox.is_empty() {
-                // An empty batch awaited nothing, and other tasks need this thread.
+                // The empty batch awaited nothing, so let other tasks use this thread.
                 tokio::task::yield_now().await;
             } else if let Err(over) = self.wait().await {
                 return over;
@@ -252,8 +261,8 @@ impl Actor {
         }
     }
 
-    /// Whether a step is certain to take no more than a few milliseconds. Its cost follows from the sizes of its input
-    /// and its entity, except for a schedule: a small spec can need a long search.
+    /// Returns whether a step is certain to take at most a few milliseconds. Its cost follows from the sizes of its input
+    /// and its entity, except for a schedule, where a small spec can need a long search.
     fn is_short(&mut self, message: &ShardMessage) -> bool {
         let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
         let is_small_input = match &message.body {
@@ -273,7 +282,7 @@ impl Actor {
         self.start_rate.admit(rows, (&self.slots, now), rate_of, exists)
     }
 
-    /// Waits for something to do.
+    /// Waits for a message, a background result, a deadline, or a change of leadership.
     async fn wait(&mut self) -> Result<(), EpochEndReason> {
         self.monitor.idle();
         let wake_at = self.next_wake();
@@ -319,20 +328,20 @@ impl Actor {
         self.time.read(self.ctx.clocks.wall())
     }
 
-    /// Takes messages out of the mailbox; those whose chains are not in memory wait for a reader task.
+    /// Takes messages from the mailbox and admits them.
     pub fn take_mail(&mut self) {
-        // In its lane new work waits behind everything else, and is refused when that takes too long.
+        // Starts left in their lane wait behind all other work, and are shed if that takes too long.
         let has_room = self.ready.len() < READY_FEW;
         let mut taken = VecDeque::new();
         let deferred = self.ready.deferred();
         for (lane, max) in TAKE.into_iter().filter(|(lane, _)| has_room || *lane != Lane::Starts) {
             self.mailbox.take_except(&deferred, lane, max, &mut taken);
         }
-        // Only a chain that is in memory can get rows meanwhile.
+        // One probe can serve all messages: only cached entities get new rows, and those are never probed.
         let store = Arc::clone(&self.ctx.store);
         let mut probe = store.probe();
         for message in taken {
-            // Nothing is fetched for a caller who is gone.
+            // Do not load an entity for a caller that has timed out.
             if message.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 reject(message, CallError::Busy);
             } else {
@@ -341,7 +350,7 @@ impl Actor {
         }
     }
 
-    /// Puts a message where it belongs: among the ready ones, or behind the loading of its chain.
+    /// Makes a message ready, or queues it until its entity is loaded or unblocked.
     pub fn admit(&mut self, message: ShardMessage) {
         let store = Arc::clone(&self.ctx.store);
         self.admit_with(message, &mut store.probe());
@@ -370,7 +379,7 @@ impl Actor {
 
     fn admit_first(&mut self, key: EntityKey, message: ShardMessage, is_surely_empty: &mut Probe<'_>) {
         let also = explicit_run(&message.body);
-        // Most starts are of workflows that nobody has heard of: they need no reader task.
+        // Most starts are for a new workflow id. If the store has no rows for it, skip the reader task.
         if also.is_none() && is_surely_empty(&keys::entity_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
             let cached = Some(Box::new(CachedEntity::new(Entity::new(message.entity.clone()))));
             self.entities.insert(key, Entry { cached, waiting: None });
@@ -511,7 +520,7 @@ impl Actor {
         }
     }
 
-    /// Offers the tasks, and reads the task rows, that there is room for.
+    /// Sends the backlog's pending offers and starts its refills.
     pub fn pursue_backlog(&mut self) {
         let (offers, refills) = self.backlog.take_work(self.group.id());
         for offer in offers {
@@ -575,7 +584,7 @@ impl Actor {
         self.expire_at = now + EXPIRE;
         if self.sweep_at.is_some_and(|at| at <= now) {
             self.sweep_at = None;
-            // The retention may have been raised, and a purge cannot be undone.
+            // The retention may have been extended and a purge is irreversible, so refresh the metadata first.
             if planted::has(Bug::StaleRetention) {
                 self.sweep();
             } else {
@@ -594,12 +603,12 @@ impl Actor {
     }
 }
 
-/// Asks the broker of a query's queue whether anybody polls it: the query's caller is better told than kept waiting.
+/// Asks the broker whether a query's queue has pollers, so that the query can fail early if it has none.
 async fn ask_for_polls(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
     let described = ctx.cluster.describe_queue(queue, by).await;
     if described.is_ok_and(|described| !described.polled_lately) {
-        // A shard that is too busy lets the query time out.
+        // If the mailbox is full, the query times out.
         drop(mailbox.push(ShardMessage {
             entity,
             body: Body::QueryEvent { query_id, event: QueryEvent::NotPolled },
@@ -627,7 +636,7 @@ fn fetch(store: &dyn StateStore, fetch: Fetch) -> (EntityKey, Result<Loaded, bri
     let loaded = match fetch_rows(store, key.slot(), &entity, runs, also) {
         Ok(loaded) => Ok(loaded),
         Err(LoadError::Store(error)) => Err(error),
-        // Only the entity's own row is kept: enough to quarantine and delete it.
+        // Keep only the entity record, which is enough to quarantine and delete the entity.
         Err(LoadError::Corrupt(reason)) => loader::record(store, key.slot(), &entity).map(|record| Loaded {
             entity: Some(Entity { record, ..Entity::new(entity) }),
             runs: Vec::new(),
@@ -667,7 +676,7 @@ fn fetch_rows(
         let is_current = current == Some(&run_id);
         let run = match loader::run(store, slot, id, &run_id) {
             Ok(None) if is_current => return Err(LoadError::Corrupt(format!("the current run {run_id} is missing"))),
-            // A closed run that is corrupt does not stop the current one.
+            // A corrupt closed run does not affect the current one.
             Err(LoadError::Corrupt(reason)) if !is_current => {
                 faults.corrupt_runs.insert(run_id.clone(), reason);
                 None
@@ -681,17 +690,18 @@ fn fetch_rows(
     Ok(Loaded { entity, runs, faults, bytes })
 }
 
-/// Nobody repeats a wake, or the answer to a message that the chain sent: they are never refused.
+/// Returns whether the message is a wake or an outbox reply. No caller retries those, so they are exempt from the limit.
 fn comes_once(body: &Body) -> bool {
     use input::Kind::{Answer, Wake};
     matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | Answer(_))))
 }
 
+/// Returns whether the message is a timer wake.
 pub fn is_wake(body: &Body) -> bool {
     matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Wake(_))))
 }
 
-/// A run that the message names and that is worth fetching together with the chain.
+/// Returns the run that the message names, if any, so that it can be loaded together with the entity.
 pub fn explicit_run(body: &Body) -> Option<String> {
     match body {
         Body::Input { input, .. } => machine::entity::load::runs_needed(input, None).into_iter().next(),
@@ -703,7 +713,7 @@ pub fn explicit_run(body: &Body) -> Option<String> {
     }
 }
 
-/// Answers a message that was not carried out.
+/// Fails a message that was not executed.
 pub fn reject(message: ShardMessage, error: CallError) {
     match message.body {
         Body::Input { respond: ReplyTo::Caller(respond), .. }
@@ -711,7 +721,7 @@ pub fn reject(message: ShardMessage, error: CallError) {
         | Body::AnswerQuery { respond, .. }
         | Body::AwaitHistory { respond, .. }
         | Body::Repair { respond, .. } => drop(respond.send(Err(error))),
-        // A claim whose sender is dropped is tried again.
+        // Dropping a claim's channel makes the broker retry it.
         Body::Input { respond: ReplyTo::Claim(_) | ReplyTo::Discard, .. } | Body::QueryEvent { .. } => {}
     }
 }

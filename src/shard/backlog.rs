@@ -1,17 +1,12 @@
-//! The tasks that wait in this shard, by queue, and which of them are offered to brokers.
-//!
-//! ```text
-//! level.rs   the tasks of one priority, by fairness key       read.rs   from rows to tasks
-//! evict.rs   staying within the memory budget
-//! ```
+//! Tracks the shard's waiting tasks by queue, and which of them have been offered to brokers.
 //!
 //! # Contract
-//! Mirrors the task rows: of each priority and fairness key the oldest tasks are held, the others are only counted,
-//! and read when room comes. A task is offered until its row goes or it is taken by a soft start;
-//! [`Backlog::give_back`] undoes that. Nothing is offered while a more urgent task of its queue is not.
+//! The backlog mirrors the task rows. For each priority and fairness key it holds the oldest tasks in memory; the rest
+//! are only counted, and are read as the window drains. A task stays on offer until its row is deleted or a soft start
+//! takes it, which [`Backlog::give_back`] undoes. A task is offered only after all more urgent tasks of its queue.
 //!
-//! Offering everything again is paced, so that a shard with very many queues does not flood the connections to the
-//! brokers. Namespaces take turns, and new tasks never wait for it.
+//! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
+//! broker connections. A round serves namespaces round-robin, and never delays new tasks.
 
 mod evict;
 mod level;
@@ -39,48 +34,49 @@ pub use read::Refill;
 
 // Brokers size their queues for 16 full priority levels per shard.
 const _: () = assert!(OFFERED_IN_ALL_MAX == 16 * level::OFFERED_MAX);
-/// Queues, and their tasks, that are offered again at a time, and the pause before the next ones.
+/// A round re-offers at most this many queues and tasks, then pauses before it continues.
 const REOFFER_QUEUES: usize = 256;
 const REOFFER_TASKS: usize = 4_096;
 const REOFFER_PAUSE: Duration = Duration::from_millis(50);
 
+/// The waiting tasks of one shard.
 #[derive(Debug, Default)]
 pub struct Backlog {
     queues: HashMap<QueueKey, Queue>,
     /// Queues that have changed since [`Backlog::take_work`].
     changed: Vec<QueueKey>,
-    /// Tasks in workers' hands whose rows are still there, by run and event: their namespaces, and where they stand.
+    /// Tasks that a worker has taken but whose rows still exist: namespace id and row key, by run id and event id.
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
-    /// Queues that the current round has yet to offer again; the last is next.
+    /// Queues that the current round has yet to re-offer, in reverse order.
     round: Vec<QueueKey>,
     /// Whether another round has to follow the current one.
     another_round: bool,
-    /// When the round goes on; `None` when there is none.
+    /// When the round continues; `None` if no round is in progress.
     round_at: Option<Instant>,
     share: CacheShare,
     evicted: Evicted,
     /// Whether a round has begun since [`Backlog::take_announcement`].
     announces: bool,
-    /// Counts uses of queues.
+    /// A logical clock for LRU eviction, incremented whenever a queue is used.
     uses: u64,
-    /// Refills that have not come back.
+    /// Number of refills in flight.
     reads: usize,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// By priority: the most urgent first.
+    /// By priority, most urgent first.
     levels: BTreeMap<u8, Box<Level>>,
     /// Whether it is among [`Backlog::changed`].
     is_changed: bool,
-    /// It may have rows that no level knows of, because it was evicted.
+    /// The queue may have been evicted earlier, so it may have rows that no level tracks.
     is_partial: bool,
     awaits_reload: bool,
     /// [`Backlog::uses`] at its last use.
     used: u64,
 }
 
-/// A task's place among those of its priority: its age, and what it is for.
+/// Orders the tasks of one priority: by schedule time, then by run and event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct TaskPosition {
     scheduled: UnixNanos,
@@ -89,7 +85,7 @@ struct TaskPosition {
 }
 
 impl Backlog {
-    /// A task row was written or removed.
+    /// Records that a task row was written, or deleted if `task` is `None`.
     pub fn on_row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
         let position = TaskPosition::of(key);
         if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&position.run_id), position.event))
@@ -106,7 +102,7 @@ impl Backlog {
         }
     }
 
-    /// A speculative workflow task came or went. It has no row to be read from: it is held however many wait.
+    /// Adds or removes a speculative workflow task. It has no row, so it is held even if the window is full.
     pub fn on_speculative(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
         match task {
             Some(task) => self.level_of(namespace_id, key).put_without_row(TaskPosition::of(key), task),
@@ -114,7 +110,7 @@ impl Backlog {
         }
     }
 
-    /// A worker has the task. If its row stays for now and may have been evicted, `row` has to give its content.
+    /// Marks a task as taken by a worker. If its row remains and may have been evicted, `row` must return the content.
     pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
         let position = TaskPosition::of(&key);
         let row = self.evicted.has_namespace(namespace_id).then(row).flatten();
@@ -123,27 +119,27 @@ impl Backlog {
         }
     }
 
-    /// The worker does not have it after all.
+    /// Makes a taken task available again after its start was undone.
     pub fn give_back(&mut self, run_id: &str, event: i64) {
         if let Some((namespace_id, key)) = self.taken.remove(&(run_id.into(), event)) {
             self.level_of(&namespace_id, &key).give_back(TaskPosition::of(&key));
         }
     }
 
-    /// The chain did not start this task. If it is on offer still, and not another attempt of it or the same with other
-    /// options, the rows say whether it waits.
+    /// Handles a claim that did not start its task. If the same attempt and stamp are still on offer, the row is read
+    /// again to find out whether the task is still waiting.
     pub fn on_stale_claim(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
         self.level_of(namespace_id, key).recheck(TaskPosition::of(key), attempt, stamp);
     }
 
-    /// Brokers may have forgotten what they were offered: offers everything again, over as many calls of
-    /// [`Backlog::take_work`] as it takes.
+    /// Schedules a round that re-offers everything, because brokers may have lost their offers. The round is spread
+    /// over as many calls of [`Backlog::take_work`] as it needs.
     pub fn reoffer(&mut self) {
         self.another_round = true;
         self.round_at.get_or_insert_with(Instant::now);
     }
 
-    /// Offers one queue again with the next [`Backlog::take_work`]. Returns roughly how many tasks that is.
+    /// Re-offers one queue on the next [`Backlog::take_work`]. Returns the approximate number of tasks.
     pub fn reoffer_queue(&mut self, key: &QueueKey) -> usize {
         let Some(queue) = self.queues.get_mut(key) else { return 0 };
         if !std::mem::replace(&mut queue.is_changed, true) {
@@ -153,7 +149,7 @@ impl Backlog {
         queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
     }
 
-    /// When [`Backlog::take_work`] has more to offer again, even if nothing changes.
+    /// Returns when [`Backlog::take_work`] must be called to continue the current round.
     pub fn next_reoffer(&self) -> Option<Instant> {
         self.round_at
     }
@@ -179,7 +175,7 @@ impl Backlog {
         self.round_at = (self.another_round || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
     }
 
-    /// All queues, ordered so that popping gives every namespace's first, then every namespace's second, and so on.
+    /// Returns all queues, ordered so that popping yields the first queue of every namespace, then the second, etc.
     fn keys_round_robin(&self) -> Vec<QueueKey> {
         let mut counts: HashMap<&str, usize> = HashMap::new();
         let mut keys = Vec::with_capacity(self.queues.len());
@@ -192,8 +188,8 @@ impl Backlog {
         keys.into_iter().rev().map(|(_, key)| key.clone()).collect()
     }
 
-    /// Takes what is to be offered now, and the rows that are to be read: each [`Refill`] has to come back to
-    /// [`Backlog::refilled`]. Only while all rows that this was told of are applied.
+    /// Returns the offers to send and the rows to read. Each [`Refill`] must be passed back to [`Backlog::refilled`].
+    /// Call this only when every row reported to the backlog has been applied.
     pub fn take_work(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
         let (mut offers, mut refills) = (Vec::new(), Vec::new());
         self.continue_round();
@@ -206,7 +202,7 @@ impl Backlog {
             queue.is_changed = false;
             queue.levels.retain(|_, level| !level.is_empty());
             if queue.levels.is_empty() {
-                // A queue that was read back stays, or each of its next tasks would have it read again.
+                // Keep a reloaded queue even when it is empty, or each new task would trigger another reload.
                 if !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key)) {
                     self.queues.remove(&key);
                 }
@@ -226,7 +222,7 @@ impl Backlog {
         (offers, refills)
     }
 
-    /// Takes in what was read; if that failed, it is asked for again.
+    /// Adds the rows that a refill read. If the read failed, the rows are requested again.
     pub fn refilled(&mut self, refill: Refill) {
         self.reads = self.reads.saturating_sub(1);
         let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
@@ -239,12 +235,12 @@ impl Backlog {
         self.level(QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind }, key.priority)
     }
 
-    /// A level that is about to change.
+    /// Returns a level for modification, and marks its queue as changed.
     fn level(&mut self, key: QueueKey, priority: u8) -> &mut Level {
         self.queue(key).levels.entry(priority).or_default()
     }
 
-    /// A queue that is about to change.
+    /// Returns a queue for modification, and marks it as changed.
     fn queue(&mut self, key: QueueKey) -> &mut Queue {
         if !self.queues.get(&key).is_some_and(|queue| queue.is_changed) {
             self.changed.push(key.clone());
@@ -260,7 +256,8 @@ impl Backlog {
 }
 
 impl Queue {
-    /// What the broker has to hear: tasks that there is room for, or only that more have come.
+    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown, the offer
+    /// carries only the new counts.
     fn offer(&mut self, key: &QueueKey, group_id: u64) -> Option<Offer> {
         let mut tasks = Vec::new();
         for (priority, level) in &mut self.levels {
@@ -278,7 +275,7 @@ impl Queue {
 }
 
 impl TaskPosition {
-    /// Before all tasks.
+    /// Returns a position before all tasks.
     fn first() -> Self {
         Self { scheduled: UnixNanos::MIN, run_id: "".into(), event: 0 }
     }

@@ -1,10 +1,12 @@
-//! Chains in memory: what is loaded, what is being loaded, and what waits for either.
+//! The entity cache: the entities in memory, and the messages that wait for them.
 //!
 //! # Contract
-//! A chain is here when it was used lately or something depends on its memory (a soft start, a waiting
-//! query, an update, a reader, an effect under way). Forgetting is by generations: what was not used during the
-//! time that it took to fill the current one goes. When the cache exceeds its bytes (`memory.rs`), entities are evicted
-//! earlier, the older generation first; readers of their histories keep waiting without them.
+//! An entity stays cached while it is recently used or has in-memory state that something depends on: a soft start, a
+//! waiting query, update or history reader, or an unapplied write.
+//!
+//! Eviction uses two generations. When the young generation fills up, entities that were not used during its lifetime
+//! are dropped. When the cache exceeds its byte budget (`memory.rs`), entities are evicted sooner, old generation
+//! first. History readers keep waiting after their entity is evicted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -21,39 +23,44 @@ use super::updates::WaitingUpdate;
 use super::{CallError, EntityKey};
 use crate::loader::WrittenHistory;
 
-/// Bytes of recent events kept for one chain.
+/// Maximum bytes of recent events cached per entity.
 const RECENT_MAX: usize = 64 << 10;
-/// Runs of one chain that are kept in memory.
+/// Maximum number of runs cached per entity.
 const RUNS_MAX: usize = 8;
-/// Run ids that one entity remembers as unknown.
+/// Maximum number of run ids that an entity remembers as nonexistent.
 const UNKNOWN_RUNS_MAX: usize = 32;
 
-/// One chain in memory.
+/// An entity in memory, with its waiting callers.
 #[derive(Debug)]
 pub struct CachedEntity {
+    /// The state, including changes in the pending batch.
     pub entity: Entity,
+    /// The latest events of its history.
     pub recent: RecentEvents,
-    /// Queries that ride with the next workflow task, or are with the current one.
+    /// Queries that wait for the next workflow task, or were sent with the current one.
     pub queries: Vec<WaitingQuery>,
     /// Callers that wait for updates.
     pub updates: Vec<WaitingUpdate>,
-    /// Readers that wait for more events.
+    /// Long polls that wait for more events.
     pub waiters: Vec<HistoryWaiter>,
-    /// Steps of this chain that failed one after another.
+    /// Number of failed steps since the last successful write.
     pub failures: u32,
     /// Changed by a batch that is not applied yet.
     pub in_flight: bool,
-    /// A message is ready that it was loaded for: forgotten before that is decided, it would be loaded again and again.
+    /// A message for this entity is ready. Evicting it before that message is decided could make it reload endlessly.
     pub has_ready_message: bool,
-    /// Run ids that were looked for and do not exist.
+    /// Run ids known not to exist.
     pub unknown_runs: BTreeSet<String>,
+    /// Corruption and quarantine state.
     pub faults: Faults,
     /// The next message has waited for a metadata read barrier.
     pub passed_barrier: bool,
+    /// Its charge against the memory budget.
     pub weight: Weight,
 }
 
 impl CachedEntity {
+    /// Wraps an entity that was loaded or created for a ready message.
     pub fn new(entity: Entity) -> Self {
         Self {
             entity,
@@ -71,15 +78,15 @@ impl CachedEntity {
         }
     }
 
-    /// The batch that changed the chain is applied: whatever is not here can be read.
+    /// Records that the batch that changed this entity is applied, so the store is up to date again.
     pub fn applied(&mut self) {
         self.in_flight = false;
         self.forget_runs_except(&[]);
     }
 
-    /// Limits the former and the unknown runs of an entity that is always in use, and therefore never evicted.
+    /// Bounds the cached and unknown runs. Without this, an entity that is never evicted would accumulate them.
     pub fn forget_runs_except(&mut self, needed: &[String]) {
-        // The rows are older than what is known here.
+        // The store is stale until the batch is applied, so dropped runs could not be reloaded correctly.
         if self.in_flight {
             return;
         }
@@ -97,7 +104,7 @@ impl CachedEntity {
         self.is_pinned() || self.waiters.iter().any(|waiter| !waiter.respond.is_closed())
     }
 
-    /// Whether something other than a reader of its history depends on the entity's memory.
+    /// Returns whether anything other than a history reader needs the entity to stay in memory.
     fn is_pinned(&self) -> bool {
         self.is_in_use() || self.entity.runs.values().any(|run| !run.admitted.is_empty())
     }
@@ -105,21 +112,21 @@ impl CachedEntity {
     fn is_in_use(&self) -> bool {
         self.in_flight
             || self.has_ready_message
-            // Callers who have gone keep nothing here.
+            // Cancelled callers do not pin the entity.
             || self.queries.iter().any(|query| !query.respond.is_closed())
             || !self.updates.is_empty()
             || self.entity.runs.values().any(|run| run.soft_start.is_some())
     }
 
-    /// Whether it is pinned only by admitted updates that no worker has seen and no caller waits for. Losing those is
-    /// what a failover does too: a caller that comes back sends its update again.
+    /// Returns whether it is pinned only by admitted updates that no worker has seen and no caller waits for. Dropping
+    /// those is safe: a failover drops them too, and a returning caller resends its update.
     fn is_abandoned(&self) -> bool {
         let is_known = |run: &Run| run.speculative.is_some() || run.admitted.iter().any(|update| update.sent);
         self.is_pinned() && !self.is_in_use() && !self.entity.runs.values().any(|run| is_known(run))
     }
 }
 
-/// The last batches of events that were written, so that a worker's next task needs no disk.
+/// The most recently written event batches of a run, cached so that its next task needs no disk read.
 #[derive(Debug, Default)]
 pub struct RecentEvents {
     run_id: String,
@@ -129,10 +136,12 @@ pub struct RecentEvents {
 }
 
 impl RecentEvents {
+    /// Returns the encoded size of the cached batches.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
+    /// Adds a batch and evicts the oldest beyond the limit. A batch of a different run clears the cache first.
     pub fn push(&mut self, written: WrittenHistory) {
         if self.run_id != written.run_id {
             *self = Self { run_id: written.run_id, ..Self::default() };
@@ -146,7 +155,7 @@ impl RecentEvents {
         }
     }
 
-    /// The batches that hold events [first, end), when all of them are here.
+    /// Returns a page of events `first..end` and the next page's first event id, if the events are cached.
     pub fn page(&self, run_id: &str, first: i64, end: i64, max_events: i64) -> Option<(Vec<Bytes>, i64)> {
         if self.run_id != run_id {
             return None;
@@ -155,11 +164,11 @@ impl RecentEvents {
     }
 }
 
-/// A chain's place in memory.
+/// A cache entry.
 #[derive(Debug, Default)]
 pub struct Entry {
     pub cached: Option<Box<CachedEntity>>,
-    /// Set while a reader task fetches rows: the inputs that wait for them, in order.
+    /// Set while the entity is blocked on a read or a barrier: the messages that wait for it, in order.
     pub waiting: Option<VecDeque<ShardMessage>>,
 }
 
@@ -169,25 +178,26 @@ impl Entry {
     }
 }
 
-/// The chains of one shard.
+/// The cached entities of one shard.
 #[derive(Debug)]
 pub struct EntityCache {
     young: HashMap<EntityKey, Entry>,
     old: HashMap<EntityKey, Entry>,
     max: usize,
-    /// With so many chains the young generation is full.
+    /// Number of entries at which the young generation is full.
     full_at: usize,
-    /// Readers of the histories of entities that were evicted.
+    /// History readers whose entity was evicted.
     parked: HashMap<EntityKey, Vec<HistoryWaiter>>,
 }
 
 impl EntityCache {
+    /// Creates a cache that keeps about `max` unpinned entities.
     pub fn new(max: usize) -> Self {
         let max = max.max(2);
         Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, parked: HashMap::new() }
     }
 
-    /// The chain's entry, if there is one; it counts as used.
+    /// Returns the entity's entry and marks it as recently used.
     pub fn get(&mut self, key: &EntityKey) -> Option<&mut Entry> {
         if !self.young.contains_key(key) {
             let entry = self.old.remove(key)?;
@@ -196,18 +206,19 @@ impl EntityCache {
         self.young.get_mut(key)
     }
 
+    /// Returns the entity if it is in memory, and marks it as recently used.
     pub fn loaded(&mut self, key: &EntityKey) -> Option<&mut CachedEntity> {
         self.get(key)?.cached.as_deref_mut()
     }
 
-    /// Events of a chain were read or written.
+    /// Caches a batch of events that was just read or written.
     pub fn push_recent(&mut self, key: &EntityKey, written: WrittenHistory) {
         if let Some(cached) = self.loaded(key) {
             cached.recent.push(written);
         }
     }
 
-    /// Takes the readers that wait for the entity's histories to grow.
+    /// Takes the long polls that wait for the entity's history to grow.
     pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<HistoryWaiter> {
         let mut waiters = self.loaded(key).map(|cached| std::mem::take(&mut cached.waiters)).unwrap_or_default();
         if !self.parked.is_empty() {
@@ -216,7 +227,7 @@ impl EntityCache {
         waiters
     }
 
-    /// Evicts entities that are not pinned until `bytes` are freed; returns how many were.
+    /// Evicts unpinned entities until `bytes` are freed or none are left. Returns the bytes freed.
     pub fn evict(&mut self, bytes: usize) -> usize {
         let mut freed = 0;
         let mut is_enough = |generation: &mut HashMap<EntityKey, Entry>| {
@@ -229,14 +240,15 @@ impl EntityCache {
         };
         if !is_enough(&mut self.old) {
             is_enough(&mut self.young);
-            // A new generation, so that the next eviction can tell what was used since.
+            // Start a new generation, so that the next eviction can tell which entities were used in between.
             self.old.extend(self.young.drain());
             self.full_at = self.max / 2;
         }
         freed
     }
 
-    /// Drops the messages of callers that have gone; with `evicts_abandoned` also the updates that they left.
+    /// Drops the requests of cancelled callers. With `evicts_abandoned`, also evicts entities pinned only by their
+    /// updates.
     pub fn sweep(&mut self, evicts_abandoned: bool) {
         for cached in self.all_loaded() {
             cached.waiters.retain(|waiter| !waiter.respond.is_closed());
@@ -254,7 +266,7 @@ impl EntityCache {
         }
     }
 
-    /// Tells callers to retry whose queries and updates keep an entity of more than `bytes` in memory.
+    /// Rejects, with a retryable error, the queries and updates that pin an entity larger than `bytes`.
     pub fn reject_callers_of_large(&mut self, bytes: usize) {
         for cached in self.all_loaded().filter(|cached| cached.weight.bytes() > bytes) {
             let queries = cached.queries.drain(..).map(|query| query.respond);
@@ -278,12 +290,12 @@ impl EntityCache {
                     self.young.insert(key, entry);
                 }
             }
-            // What is needed takes no room from new chains: they would be forgotten before their turn comes.
+            // Pinned entries do not count, or new entities would be evicted before they are used.
             self.full_at = self.young.len() + self.max / 2;
         }
     }
 
-    /// Runs whose durable workflow tasks are soft-started: the run's id and the chain's.
+    /// Returns the run id and entity id of each soft-started workflow task that is not speculative.
     pub fn soft_starts(&self) -> Vec<(String, EntityId)> {
         let cached = self.young.values().chain(self.old.values()).filter_map(|entry| entry.cached.as_deref());
         let runs = cached.flat_map(|cached| cached.entity.runs.values().map(move |run| (cached, run)));
@@ -292,15 +304,15 @@ impl EntityCache {
             .collect()
     }
 
-    /// Takes everything out.
+    /// Removes and returns all entries.
     pub fn drain(&mut self) -> impl Iterator<Item = (EntityKey, Entry)> {
-        // These readers see their channels close, and ask again.
+        // These readers see their channels close and retry.
         self.parked.clear();
         std::mem::take(&mut self.young).into_iter().chain(std::mem::take(&mut self.old))
     }
 }
 
-/// Removes the entities that `should_evict` picks, unless they are being loaded, and parks their readers.
+/// Removes the unblocked entities that `should_evict` selects, and parks their history readers.
 fn unload(
     generation: &mut HashMap<EntityKey, Entry>,
     parked: &mut HashMap<EntityKey, Vec<HistoryWaiter>>,

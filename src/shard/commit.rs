@@ -23,9 +23,9 @@ use super::metrics::BatchMetrics;
 use super::{CallError, EntityKey, ShardContext, outbox};
 use crate::loader::report_undecodable;
 
-/// Events of the first page that a worker gets with its task.
+/// Number of events in the first history page that is sent with a task.
 pub const PAGE_EVENTS: i64 = 256;
-/// Format of the rows that this version writes.
+/// The row format that this version writes.
 const FEATURE_LEVEL: u16 = 0;
 
 /// The batch that is being built, and what happens once it is applied.
@@ -64,11 +64,14 @@ pub enum PostCommit {
     CountQuarantined,
 }
 
-/// A task on its way to a worker.
+/// A started task on its way to a worker.
 #[derive(Debug)]
 pub enum Delivery {
+    /// A workflow task.
     Workflow(Box<WorkflowDelivery>),
+    /// An activity task.
     Activity(Box<ActivityStarted>),
+    /// A direct query task.
     Query(Box<QueryDelivery>),
 }
 
@@ -238,7 +241,7 @@ impl Actor {
 
     // ---------------------------------------------------------------- deliveries
 
-    /// Adds the events that the task needs when they were written lately.
+    /// Attaches the events that the task needs if they are cached.
     pub fn with_events_at_hand(&mut self, key: &EntityKey, mut delivery: Delivery) -> Delivery {
         let Some(wanted) = delivery.wanted() else { return delivery };
         let page = self
@@ -246,7 +249,7 @@ impl Actor {
             .loaded(key)
             .and_then(|cached| cached.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
         if let Some((batches, next_event_id)) = page {
-            // After a failure the events are still wanted; the reader task fails too and quarantines the entity.
+            // On failure the events stay missing. The reader task then fails too, and quarantines the entity.
             drop(delivery.add_events(EventPage { batches, next_event_id }));
         }
         delivery
@@ -255,8 +258,8 @@ impl Actor {
     fn finish_claim(&self, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let Claim { task, poll, backlog_count_hint, poller_delta, done, .. } = claim;
         self.deliver(task, &poll, (backlog_count_hint, poller_delta), delivery);
-        // After the delivery has begun, so that a stopping node that waits for the claim also waits for the delivery.
-        // The broker may be gone; the task is started all the same.
+        // Report only after the delivery has begun, so that a stopping node that waits for the claim also waits for the
+        // delivery. The task stays started even if the broker is gone.
         let _ = done.send(outcome);
     }
 
@@ -284,7 +287,7 @@ impl Actor {
                 self.ctx.tasks.spawn(async move {
                     let _starting = starting;
                     let Some(page) = read(&ctx, EntityKey::of(&entity).slot(), wanted).await else {
-                        return tracing::error!("the events of a task cannot be read; it will time out");
+                        return tracing::error!("failed to read the history for a task; the task will time out");
                     };
                     match delivery.add_events(page) {
                         Ok(()) => {
@@ -333,7 +336,7 @@ impl Actor {
         }
     }
 
-    /// Makes soft starts durable, so that the next leader finds them.
+    /// Persists soft starts, so that the next leader knows about them.
     pub fn harden_all(&mut self) {
         for (run_id, id) in self.entities.soft_starts() {
             // The remaining starts are recovered from their task tokens, as after a crash.
@@ -351,13 +354,14 @@ const READY_MAX: usize = 4_096;
 fn fail(release: PostCommit, error: &CallError) {
     match release {
         PostCommit::Reply { respond, .. } => drop(respond.send(Err(error.clone()))),
-        // The task may have been started all the same.
+        // The outcome is unknown: the task may have started.
         PostCommit::Claim { claim, .. } => drop(claim.done.send(Outcome::Unspecified)),
         PostCommit::Requeue(message) => reject(*message, CallError::NotLeader { hint: None }),
         PostCommit::OfferQuery(_) | PostCommit::CountQuarantined => {}
     }
 }
 
+/// Reads events from the store, retrying for up to five seconds.
 async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<EventPage> {
     let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
@@ -366,7 +370,7 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<Even
         match reader.read(slot, wanted.clone()).await {
             Ok(page) => return Some(page),
             Err(ReadError::Store(error)) => ctx.read_failures.report(&error),
-            Err(error) => tracing::warn!(%error, "events cannot be read"),
+            Err(error) => tracing::warn!(%error, "failed to read history events; retrying"),
         }
         drop(turn);
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -375,7 +379,7 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<Even
 }
 
 impl Delivery {
-    /// The events that are still missing.
+    /// Returns the range of events that the task still needs.
     fn wanted(&self) -> Option<EventRange> {
         let (run_id, first, end, max_events) = match self {
             Self::Workflow(workflow) if workflow.events.is_none() => {
@@ -393,10 +397,10 @@ impl Delivery {
         Some(EventRange { run_id, first, end, max_events, reverse: false })
     }
 
-    /// Adds the events that [`Delivery::wanted`] named.
+    /// Attaches the events that [`Delivery::wanted`] asked for.
     ///
     /// # Errors
-    /// Why an activity's input cannot be read. The activity must not run without it.
+    /// Returns the reason if an activity's input cannot be read. The activity must not run without it.
     fn add_events(&mut self, page: EventPage) -> Result<(), String> {
         match self {
             Self::Workflow(workflow) => workflow.events = Some(page),
@@ -421,7 +425,7 @@ impl Delivery {
         }
     }
 
-    /// What takes the start back.
+    /// Builds the input that undoes the task's start if the delivery fails.
     fn undo(&self, request_id: &str) -> Option<Input> {
         let request_id = request_id.to_string();
         let kind = match self {
@@ -442,7 +446,7 @@ impl Delivery {
                     request_id,
                 })
             }
-            // It is offered again when its sticky time is over, or fails with its caller.
+            // A query has no start to undo. It is offered again or times out.
             Self::Query(_) => return None,
         };
         Some(Input { kind: Some(kind), origin: None })

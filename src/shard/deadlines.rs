@@ -1,9 +1,9 @@
-//! When chains have to be woken: the near future in memory, the rest in the deadline rows.
+//! Tracks when entities must be woken. Near deadlines are kept in memory; the rest stay in the deadline rows.
 //!
 //! # Contract
-//! [`Deadlines::due`] names every chain of the shard whose row is due, and every chain whose soft state
-//! is. Rows are read only when their time comes within the horizon: nothing polls all slots. If those
-//! exceed the shard's share of memory, the latest are left in their rows and read again as the earlier ones go.
+//! [`Deadlines::due`] returns every entity whose deadline row or soft (in-memory) deadline is due. A slot's rows are
+//! read only when they come within the horizon, so slots are never polled. If the near rows exceed the shard's share of
+//! memory, the latest are evicted and read again as the earlier ones fire.
 
 mod near;
 
@@ -20,14 +20,15 @@ use super::EntityKey;
 use crate::memory::CacheShare;
 use near::{Near, Row};
 
-/// How far ahead rows are in memory.
+/// How far ahead deadline rows are loaded into memory.
 const HORIZON: Duration = Duration::from_secs(60);
-/// Chains that are woken in one go. While so many are on their way no others are woken, so that a restart with many due
-/// timers does not starve the rest.
+/// Maximum number of entities woken at a time. No more are woken while this many wakes are in flight, so that a restart
+/// with many overdue timers does not starve other work.
 pub const WAKES_MAX: usize = 256;
-/// Due rows that one call looks through to find those of namespaces that are not skipped.
+/// Maximum number of due rows that one call examines while skipping deferred namespaces.
 const SCANNED_MAX: usize = 32_768;
 
+/// The deadlines of one shard.
 #[derive(Debug)]
 pub struct Deadlines {
     /// Rows that are due before the horizon.
@@ -43,16 +44,16 @@ pub struct Deadlines {
     is_scanning: bool,
 }
 
-/// Deadline rows to be read.
+/// A request to read deadline rows.
 #[derive(Debug)]
 pub struct Scan {
-    /// With the row to begin at; `None` for the slot's first.
+    /// Each slot with the row to start at, or `None` to start at its first row.
     slots: BTreeMap<Slot, Option<Row>>,
     horizon: UnixNanos,
     bytes_max: usize,
 }
 
-/// What a look at the rows of some slots brought.
+/// The rows that a [`Scan`] read.
 #[derive(Debug)]
 pub struct ScanResult {
     near: Near,
@@ -60,7 +61,7 @@ pub struct ScanResult {
 }
 
 impl Deadlines {
-    /// Deadlines whose near rows stay within `share`.
+    /// Creates an empty set whose near rows stay within `share`.
     pub fn new(share: CacheShare) -> Self {
         Self {
             near: Near::new(share.equal_part()),
@@ -74,7 +75,7 @@ impl Deadlines {
         }
     }
 
-    /// A row was written or removed by the batch that is being built.
+    /// Records that the pending batch writes a deadline row, or deletes it if `armed` is false.
     pub fn on_row(&mut self, slot: Slot, entity: &EntityKey, due: UnixNanos, armed: bool) {
         if due >= self.horizon {
             if armed {
@@ -88,7 +89,7 @@ impl Deadlines {
         }
     }
 
-    /// The chain's soft state wants to be looked at by then, or no more.
+    /// Replaces the entity's soft deadline. `None` clears it.
     pub fn set_soft(&mut self, entity: &EntityKey, due: Option<UnixNanos>) {
         if let Some(before) = self.soft_of.get(entity).copied() {
             if Some(before) == due {
@@ -103,12 +104,12 @@ impl Deadlines {
         }
     }
 
-    /// A wake of the chain failed: it is to be woken again then.
+    /// Schedules an extra wake of the entity, for example after a failed one.
     pub fn retry_at(&mut self, entity: &EntityKey, due: UnixNanos) {
         self.retries.insert((due, entity.clone()));
     }
 
-    /// When [`Deadlines::due`] has something to say next, or [`Deadlines::next_scan`] has evicted rows to read.
+    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has evicted rows to reload.
     pub fn next(&self) -> Option<UnixNanos> {
         if !self.is_scanning && self.near.needs_reload() {
             return Some(0);
@@ -116,9 +117,9 @@ impl Deadlines {
         self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
     }
 
-    /// Takes the chains that are due; the oldest first, a bounded number at once.
+    /// Takes the entities with the oldest due deadlines, at most [`WAKES_MAX`].
     ///
-    /// A taken row is not named again until it is written again. Rows of the `skipped` namespaces (by id) stay.
+    /// A taken row is not returned again until it is rewritten. Rows of the `skipped` namespaces (by id) stay.
     pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<EntityKey> {
         let mut entities = BTreeSet::new();
         let mut all = Vec::new();
@@ -144,16 +145,16 @@ impl Deadlines {
         [&self.retries, self.near.rows(), &self.soft]
     }
 
-    /// The scan with which an epoch begins.
+    /// Returns the scan of all slots that starts an epoch.
     pub fn first_scan(&mut self, slots: Range<Slot>, now: UnixNanos) -> Scan {
         self.horizon = now + nanos(HORIZON);
         self.begin_scan(slots.map(|slot| (slot, None)).collect())
     }
 
-    /// The rows to read now, if any: those that `now` has come near to, or that were left out for lack of memory. The
-    /// result has to come back to [`Deadlines::finish_scan`]. Only while all rows that this was told of are applied.
+    /// Returns a scan of the rows that have come within the horizon or must be reloaded, if there are any. Its result
+    /// must be passed to [`Deadlines::finish_scan`]. Call this only when every reported row has been applied.
     ///
-    /// May move the horizon: rows written from now on are near if they are due before the new one.
+    /// May advance the horizon. Rows reported afterwards count as near if they are due before the new one.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
         self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
         self.near.resize(self.share.equal_part());
@@ -177,7 +178,7 @@ impl Deadlines {
         Scan { slots, horizon: self.horizon, bytes_max: self.share.equal_part() / 2 }
     }
 
-    /// Takes in what a [`Scan`] found.
+    /// Adds the rows that a [`Scan`] read.
     pub fn finish_scan(&mut self, found: ScanResult) {
         self.is_scanning = false;
         if planted::has(Bug::DeadlinesForgotten) {
@@ -192,7 +193,10 @@ impl Deadlines {
 }
 
 impl Scan {
-    /// Reads the earliest rows that are due before the horizon, and each slot's first one after it.
+    /// Reads the earliest rows that are due before the horizon, and each slot's first row after it.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
     pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<ScanResult, Error> {
         let mut found = ScanResult { near: Near::new(self.bytes_max), far: Vec::new() };
         for (slot, first) in self.slots {
@@ -250,7 +254,7 @@ mod tests {
         assert_eq!((slots, horizon), ([(3, None)].into(), 105 * SECOND));
     }
 
-    /// No row is ever removed here, and hundreds are due at the same instant: neither may keep later rows unread.
+    /// Rows are never deleted here, and hundreds are due at the same instant. Neither may prevent reading later rows.
     #[test]
     fn rows_that_do_not_fit_are_woken_on_time() {
         const BYTES_MAX: usize = 20_000;

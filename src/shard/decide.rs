@@ -1,4 +1,4 @@
-//! One message: load what is missing, take the step, note what it changes.
+//! Decides one message: loads missing runs, runs the state machine, and updates the components to match.
 
 mod claim;
 mod guard;
@@ -25,21 +25,21 @@ use super::{CallError, EntityKey, memory};
 use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
 
-/// Readers that wait for one chain's histories to grow.
+/// Maximum number of history long polls per entity.
 const WAITERS_MAX: usize = 10_000;
-/// When a chain is woken again whose wake failed.
+/// Delay before retrying a failed wake.
 const WAKE_AGAIN_NANOS: i64 = 1_000_000_000;
 
-/// What a step did that concerns those who wait.
+/// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
 struct Noted {
     history_grew: bool,
-    /// A workflow task of this chain closed, or the run did.
+    /// A workflow task or the run itself closed.
     task_closed: bool,
 }
 
 impl Actor {
-    /// Decides one message whose chain is in memory.
+    /// Decides one ready message.
     pub fn decide(&mut self, message: ShardMessage) {
         let key = EntityKey::of(&message.entity);
         match self.entities.get(&key) {
@@ -47,7 +47,7 @@ impl Actor {
                 cached.has_ready_message = false;
                 self.passed_barrier = std::mem::take(&mut cached.passed_barrier);
             }
-            // It was forgotten, or is being fetched, since the message was taken.
+            // The entity was evicted or blocked after the message became ready.
             _ => return self.admit(message),
         }
         if let Some(deadline) = message.deadline
@@ -97,7 +97,7 @@ impl Actor {
         }
     }
 
-    /// Whether the message's namespace, as this node knows it, exists and is in a state to take it.
+    /// Returns whether the message's namespace exists and accepts it, according to this node's metadata.
     fn namespace_takes(&self, message: &ShardMessage) -> bool {
         let meta = self.ctx.meta.borrow();
         meta.namespace_by_id(&message.entity.namespace_id).is_some_and(|namespace| match &message.body {
@@ -106,7 +106,7 @@ impl Actor {
         })
     }
 
-    /// Starts to fetch runs that the message needs; whether there were any.
+    /// Requests any runs that the message needs and that are not in memory. Returns whether the message must wait.
     fn fetch_missing_runs(&mut self, key: &EntityKey, message: &ShardMessage) -> bool {
         let Some(cached) = self.entities.loaded(key) else { return true };
         let record = cached.entity.record.as_ref();
@@ -182,22 +182,22 @@ impl Actor {
         }
     }
 
-    /// Deals with an input whose step was discarded.
+    /// Handles an input whose step was discarded.
     fn input_failed(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
         match error {
             CallError::StaleMetadata => {
-                // It was counted as decided.
+                // The wake was counted as finished, but it is queued again.
                 self.waking += usize::from(is_wake(&message.body));
                 self.await_barrier(key, message);
             }
-            // A deletion must succeed even if the core cannot carry it out.
+            // A deletion must succeed even if the state machine cannot perform it.
             CallError::Quarantined(_) if Target::of_deletion(&message.body).is_some() => self.erase(key, message),
             CallError::Quarantined(_) => reject(message, error),
             _ => self.retry_later(key, message, error),
         }
     }
 
-    /// Rejects a message for now. Wakes and outbox answers have no sender to retry them, so that is arranged here.
+    /// Rejects a message with a transient error. Wakes and outbox replies have no caller, so schedules their retry.
     pub(super) fn retry_later(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
         if let Body::Input { input, .. } = &message.body {
             match &input.kind {
@@ -212,7 +212,7 @@ impl Actor {
         reject(message, error);
     }
 
-    /// Takes the step of the core and writes what it changes into the batch.
+    /// Runs one step of the state machine and adds its rows to the batch.
     fn step(
         &mut self,
         key: &EntityKey,
@@ -241,7 +241,7 @@ impl Actor {
             caller_timeout_ms,
             schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
         };
-        // Rows know the id only, and the name is another while the namespace is deleted.
+        // Rows store only the namespace id, and deleting a namespace changes its name.
         if cached.entity.id.namespace != namespace.record.name {
             cached.entity.id.namespace.clone_from(&namespace.record.name);
         }
@@ -282,7 +282,7 @@ impl Actor {
             && let Some(cached) = self.entities.loaded(key)
         {
             let continues = planted::has(Bug::ReceiptsLost) && is_another_run(&cached.entity, &next);
-            // The former chain goes first, so that settling copies nothing.
+            // Drop the previous state first, so that `settle` does not have to copy shared data.
             cached.entity = next;
             cached.entity.settle();
             if continues {
@@ -307,7 +307,7 @@ impl Actor {
         Ok((step.reply, noted))
     }
 
-    /// Notes in memory what the rows, which are in the batch already, say.
+    /// Updates the in-memory components to match rows that were just added to the batch.
     fn note_rows(&mut self, key: &EntityKey, id: &EntityId, rows: Vec<Row>, written: Vec<WrittenHistory>) -> Noted {
         let mut noted = Noted::default();
         let slot = key.slot();
@@ -324,11 +324,11 @@ impl Actor {
                         self.pending.forgets.push((id.clone(), *sequence, target));
                     }
                 }
-                // Readers of a standalone activity wait for its state; of a run that goes nothing more comes.
+                // Wake long polls: they also wait for a standalone activity's state, and must learn of a purged run.
                 Row::Head { head: Some(head), .. } if head.standalone.is_some() => noted.history_grew = true,
                 Row::PurgeRun { run_id } => {
                     noted.history_grew = true;
-                    // Its rows can be read until the batch is applied.
+                    // The store still has its rows until the batch is applied.
                     if let Some(cached) = self.entities.loaded(key) {
                         cached.unknown_runs.insert(run_id.clone());
                     }
@@ -346,7 +346,7 @@ impl Actor {
         noted
     }
 
-    /// Answers a reader, or lets it wait for more events.
+    /// Replies with the end of a run's history, or parks the long poll until there are more events.
     pub fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
         let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
         let reply = match self.step(key, entity, &input, 0) {
@@ -361,8 +361,8 @@ impl Actor {
             _ => false,
         };
         if waits && let Some(cached) = self.entities.loaded(key) {
-            // While nothing happens to the run, nobody else notices that a reader has gone. When something does, all
-            // come here at once: so it is looked for only as often as their number doubles.
+            // On an idle run, nothing else here removes cancelled readers. On an active run, all readers pass through
+            // here at once, so prune only when their number doubles, to avoid quadratic cost.
             let waiting = cached.waiters.len();
             if waiting.is_power_of_two() || waiting >= WAITERS_MAX {
                 cached.waiters.retain(|waiter| !waiter.respond.is_closed());
@@ -397,8 +397,8 @@ fn closes_task(attributes: Option<&Attributes>) -> bool {
     )
 }
 
-/// When a copy of another chain's message has been on its way for too long: its receipt may be forgotten. Nodes of
-/// earlier versions set no limit.
+/// Returns when a message from another entity expires. After that, its receipt may have been deleted, so it could be
+/// applied twice. Earlier versions set no expiry.
 fn valid_until(body: &Body) -> Option<UnixNanos> {
     let Body::Input { input, .. } = body else { return None };
     input.origin.as_ref().map(|origin| origin.valid_until).filter(|until| *until != 0)
@@ -413,8 +413,8 @@ fn is_another_run(before: &Entity, now: &Entity) -> bool {
     run(before) != run(now)
 }
 
-/// A namespace that is deleted for good begins no more runs. A deprecated one, and one that may be undeleted, begins none
-/// for clients, whom the edge refuses, nor for schedules; its workflows go on with their children.
+/// Returns whether the namespace accepts the input. A permanently deleted namespace starts no new runs. A deprecated or
+/// restorable one rejects scheduled starts here and client starts in the frontend, but still starts children.
 fn takes(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
     // under which they were written.
@@ -432,13 +432,13 @@ fn takes(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     }
 }
 
-/// Whether a message names the namespace by a name that it does not have, or is about to lose, which happens when it is
-/// deleted or undeleted. A fenced leader knows of the deletion, but perhaps not of the rename that follows it.
+/// Returns whether a message uses a name that its namespace has lost or is about to lose, through deletion or
+/// undeletion. A fenced leader knows of the deletion, but may not know of the rename that follows it.
 fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
     !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
 }
 
-/// Whether the input may begin a run.
+/// Returns whether the input may start a run.
 fn begins(input: &Input) -> bool {
     use input::Kind;
     let kind = input.kind.as_ref();

@@ -1,9 +1,9 @@
-//! Deletes a run, or a quarantined entity, by its keys alone. It is the fallback when the core cannot delete it.
+//! Deletes a run or a quarantined entity by its keys alone. This is the fallback when the state machine cannot.
 //!
 //! # Contract
 //! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to
-//! a batch. Nothing has to decode. Outbox rows and receipts that do decode are kept, so acknowledged messages are still
-//! delivered exactly once. Parents, children and schedules are not told that the run has ended.
+//! a batch. No row needs to be decodable. Outbox rows and receipts that do decode are kept, so acknowledged messages
+//! are still delivered exactly once. Parents, children and schedules are not notified that the run has ended.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -33,25 +33,31 @@ use crate::visibility::{audit, index};
 pub enum Target {
     /// The current run, or the schedule.
     Current,
+    /// The run with this id.
     Run(String),
-    /// All that is left of the entity, its messages too: its namespace is being removed.
+    /// Everything left of the entity, including its messages, because its namespace is being deleted.
     Everything,
 }
 
 /// The plan of one deletion.
 #[derive(Debug)]
 pub struct ErasurePlan {
+    /// What was requested.
     target: Target,
+    /// The writes that perform the deletion.
     rows: BatchBuilder,
+    /// The runs that are deleted.
     run_ids: BTreeSet<String>,
+    /// The task rows that are deleted.
     tasks: Vec<TaskKey>,
     /// Sequences of the outbox rows that are deleted.
     sends: Vec<u64>,
-    /// What is left of the entity; `None` when only a closed run is deleted.
+    /// What remains of the entity; `None` if only a closed run is deleted.
     left: Option<Entity>,
 }
 
 impl Target {
+    /// Returns the target of a deletion input, or `None` for any other input.
     pub fn of_input(input: &Input) -> Option<Self> {
         let run_id = match input.kind.as_ref()? {
             Kind::Delete(request) => request.workflow_execution.as_ref().map_or("", |execution| &execution.run_id),
@@ -63,26 +69,27 @@ impl Target {
         Some(if run_id.is_empty() { Self::Current } else { Self::Run(run_id.to_string()) })
     }
 
-    /// The target of a deletion that an operator asked for.
+    /// Returns the target of an explicit deletion.
     pub fn of_deletion(body: &Body) -> Option<Self> {
         let Body::Input { input, .. } = body else { return None };
         Self::of_input(input)
     }
 
-    /// The target of a deletion by retention.
+    /// Returns the target of a deletion by retention.
     pub fn of_purge(body: &Body) -> Option<Self> {
         let Body::Input { input, .. } = body else { return None };
         let Some(Kind::Purge(purge)) = &input.kind else { return None };
         Some(Self::Run(purge.run_id.clone()))
     }
 
+    /// Returns whether the target is a specific run.
     pub fn names_a_run(&self) -> bool {
         matches!(self, Self::Run(_))
     }
 }
 
 impl Actor {
-    /// Carries out a deletion. The message comes here twice: to have it planned, and with the plan.
+    /// Erases a message's target. The message passes through here twice: to start the planning, then to apply the plan.
     pub fn erase(&mut self, key: &EntityKey, message: ShardMessage) {
         let now = self.now();
         let target = Target::of_deletion(&message.body).or_else(|| Target::of_purge(&message.body));
@@ -96,7 +103,7 @@ impl Actor {
         if let Some(erasure) = cached.faults.erasure.take().filter(|erasure| erasure.target == target) {
             return self.apply_erasure(key, *erasure, message);
         }
-        // Of an entity that is in service, only a closed run is deleted this way.
+        // Unless the entity is quarantined, only a closed run is deleted this way.
         let is_quarantined = cached.quarantine_reason().is_some();
         let (key, id) = (key.clone(), message.entity.clone());
         entry.waiting = Some(VecDeque::from([message]));
@@ -141,7 +148,7 @@ impl Actor {
                     workflow,
                     ?run_ids,
                     lost_messages = sends.len(),
-                    "deleted without decoding"
+                    "erased workflow data without decoding it"
                 );
                 for task in &tasks {
                     self.backlog.on_row(namespace_id, task, None);
@@ -167,7 +174,7 @@ impl Actor {
         limits.check(batch, start).inspect_err(|_| batch.roll_back(savepoint))
     }
 
-    /// Makes memory agree with the batch.
+    /// Updates the cached entity to match the erasure.
     fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
         let Some(cached) = self.entities.loaded(key) else { return };
         cached.in_flight = true;
@@ -176,7 +183,7 @@ impl Actor {
         for run_id in run_ids {
             cached.entity.runs.remove(&run_id);
             cached.faults.corrupt_runs.remove(&run_id);
-            // Its rows can be read until the batch is applied.
+            // The store still has its rows until the batch is applied.
             cached.unknown_runs.insert(run_id);
         }
         if let Some(left) = left {
@@ -187,6 +194,10 @@ impl Actor {
     }
 }
 
+/// Plans the deletion of `target` from the stored rows.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 fn plan(
     store: &dyn Read,
     slot: Slot,
@@ -214,8 +225,8 @@ fn plan(
     Ok(erasure)
 }
 
-/// The run that the entity's own row names, and whatever is listed as open under its id, schedules included. If the
-/// row names none because it is corrupt, the run that closed last.
+/// Returns the current run according to the entity record, plus any run or schedule indexed as open under its id. If
+/// the record is corrupt and nothing is open, returns the most recently closed run.
 fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<String>, Error> {
     let record = loader::record(store, slot, id)?;
     let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
@@ -243,7 +254,7 @@ impl ErasurePlan {
             let listed = audit::record(store, slot, namespace_id, run_id)?;
             index::write(slot, namespace_id, run_id, listed.as_ref(), None, &mut self.rows);
             if listed.is_none() {
-                // Without the record its index rows have to be searched for, and its counter is unknown.
+                // Without the record, the index rows must be found by a scan, and the counter cannot be corrected.
                 visit(store, &keys::indexes(slot, namespace_id), |raw, key, _| {
                     if matches!(key, Some(Key::Index { run, .. }) if run == Id::new(run_id)) {
                         self.rows.single_delete(raw);
@@ -289,7 +300,7 @@ impl ErasurePlan {
             }
         })?;
         if let Some(last) = last_kept {
-            // Sequences begin with the time, so that none is ever used twice.
+            // Sequences start from the current time, so that none is ever reused.
             let next_send = u64::try_from(now).unwrap_or(0).max(last.saturating_add(1));
             let record = Row::Entity(Some(record::Entity { next_send, ..record::Entity::default() }));
             rows::write(slot, id, &record, &mut self.rows);
@@ -311,7 +322,7 @@ impl ErasurePlan {
     }
 }
 
-/// Shows each row of a range: its key as stored, its key parsed if it is of a known kind, and its value.
+/// Calls `row` for each row in a range with its raw key, its parsed key if it parses, and its value.
 fn visit(store: &dyn Read, range: &KeyRange, mut row: impl FnMut(&[u8], Option<Key<'_>>, &[u8])) -> Result<(), Error> {
     store.scan(range, Direction::Forward, &mut |key, value| {
         row(key, Key::parse(key).ok().map(|(_, parsed)| parsed), value);

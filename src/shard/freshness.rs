@@ -1,11 +1,12 @@
-//! Keeps a stale copy of the metadata from producing a final decision.
+//! Prevents stale metadata from causing a final decision.
 //!
 //! # Contract
-//! A step that rejects or drops something because the metadata lacks it (a namespace, a search attribute) is discarded,
-//! unless its message has waited for a metadata read barrier. The message then waits for one, with the entity's later
-//! messages behind it, and is decided again. If the barrier fails, it gets a retryable error. Other entities go on.
+//! A step may reject or drop something because the metadata lacks a namespace or search attribute. Such a step is
+//! discarded unless its message has already waited for a metadata read barrier. The message then waits for a barrier,
+//! ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable error. Other
+//! entities are not delayed.
 //!
-//! A stale leader would still accept writes for a namespace that was deleted. So a deletion *fences* every shard before
+//! A stale leader would still accept writes for a deleted namespace. A deletion therefore *fences* every shard before
 //! it frees the name or removes anything: the leader passes a barrier and commits its meta index to the shard's cursor,
 //! and no later epoch starts on a node that has not applied that index.
 
@@ -31,10 +32,12 @@ pub struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
+    /// Wraps `view` for one step.
     pub fn new(view: &'a MetaView) -> Self {
         Self { view, missed: Cell::new(false) }
     }
 
+    /// Returns whether the step looked for something that the view lacks.
     pub fn missed(&self) -> bool {
         self.missed.get()
     }
@@ -58,7 +61,7 @@ impl NamespaceLookup for Lookup<'_> {
     }
 }
 
-/// Whether this node's metadata is older than the shard's last fence, so that it must not decide for the shard.
+/// Returns whether this node's metadata is older than the shard's last fence. If so, it must not run the actor.
 pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
     meta.group().applied() < shard.cursor().meta_index && !planted::has(Bug::FenceForgotten)
 }

@@ -1,9 +1,9 @@
-//! Reading events: whole batches, by key, oldest or newest first.
+//! Reads history events in whole batches, forwards or backwards.
 //!
 //! # Contract
-//! Events below a run's next event id never change, so they are read outside of the actor, from any
-//! replica that has applied them. A node cannot know that it is the leader still, and may be behind: whoever has not
-//! applied all that is wanted says so, instead of giving a shorter page.
+//! Events below a run's next event id never change, so they are read outside the actor, from any replica that has
+//! applied them. A node may be behind even if it believes that it leads. A replica that lacks some of the requested
+//! events therefore returns an error, never a shorter page.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -21,50 +21,61 @@ use prost::{DecodeError, Message};
 
 use crate::memory::next_field;
 
-/// Bytes of events in one page; one larger batch still goes, alone.
+/// Maximum bytes of events in a page. A single larger batch gets a page to itself.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// Why there is no page.
+/// Why a page of events could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] Error),
-    /// Another replica, or this one later, has them.
+    /// This replica has not applied all of the events. Retry later or on another replica.
     #[error("this node has not applied all of the events")]
     Behind,
 }
 
-/// Which events of a run are wanted.
+/// The events of a run to read.
 #[derive(Debug, Clone)]
 pub struct EventRange {
+    /// The run whose history to read.
     pub run_id: String,
-    /// Events [first, end).
+    /// The first event id, inclusive.
     pub first: i64,
+    /// The last event id, exclusive.
     pub end: i64,
+    /// The page ends with the batch that reaches this number of events.
     pub max_events: i64,
+    /// Whether to read the newest batches first.
     pub reverse: bool,
 }
 
-/// Reads events from a node's rows; clones are cheap.
+/// Reads events from this node's store. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct EventReader {
+    /// The store to read from.
     pub store: Arc<dyn StateStore>,
+    /// Runs the blocking reads.
     pub tasks: Tasks,
 }
 
 impl EventReader {
-    /// A page of whole batches. The batch at either edge may hold events outside of what is wanted.
+    /// Reads a page of whole batches. The first and last batch may include events outside the range.
+    ///
+    /// # Errors
+    /// - [`ReadError::Behind`] if this replica has not applied the whole range.
+    /// - [`ReadError::Store`] if the store cannot be read.
     pub async fn read(&self, slot: Slot, wanted: EventRange) -> Result<EventPage, ReadError> {
         let store = Arc::clone(&self.store);
         self.tasks.blocking(move || page(&*store, slot, &wanted)).await
     }
 }
 
-/// The attributes of one event of a page; `None` if the page does not hold it. Decodes only that event and the first
-/// of each batch: a batch can schedule thousands of activities, and each of their tasks looks for its own event.
+/// Returns the attributes of one event, or `None` if the page does not contain it. Normally decodes only that event and
+/// the first of its batch, because a batch can schedule thousands of activities that each look up their own event.
 ///
 /// # Errors
-/// A batch cannot be decoded.
+/// Fails if a batch cannot be decoded.
 pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, DecodeError> {
     for batch in page.batches {
         let nth = |index| encoded_events(&batch).nth(index).map(|event| HistoryEvent::decode(batch.slice_ref(event)));
@@ -98,7 +109,7 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Event
     store.scan(&range, direction, &mut |key, value| {
         let Ok((_, Key::History { first_event, .. })) = Key::parse(key) else { return ControlFlow::Continue(()) };
         if !page.batches.is_empty() && (events >= wanted.max_events || bytes + value.len() > PAGE_BYTES_MAX) {
-            // Forward: the first event that is left. Reverse: the one before is where to go on, downwards.
+            // Forward: the first unread event. Reverse: the exclusive end of the unread events.
             page.next_event_id = if wanted.reverse { first_event_after(&page, wanted) } else { first_event };
             return ControlFlow::Break(());
         }
@@ -110,13 +121,13 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Event
         page.batches.push(batch);
         ControlFlow::Continue(())
     })?;
-    // Downwards the first batch is the last one of the run.
+    // In reverse, every page starts with the end of the range, so it can always be checked.
     let ends = wanted.reverse || page.next_event_id == 0;
     let behind = ends && read_to < wanted.end && !planted::has(Bug::ShortPages);
     if behind { Err(ReadError::Behind) } else { Ok(page) }
 }
 
-/// Key of the batch that holds the first wanted event.
+/// Returns the key of the batch that contains the first requested event.
 fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Vec<u8>, Error> {
     let range = bristlecone_storage::state::KeyRange::new(
         Key::history(&wanted.run_id, i64::MIN).encode(slot),
@@ -130,23 +141,24 @@ fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Resul
     Ok(start)
 }
 
-/// Exclusive end of what is left when reading downwards: the first event of the last batch of the page.
+/// Returns the exclusive end of the unread events in a reverse read: the first event of the page's last batch.
 fn first_event_after(page: &EventPage, wanted: &EventRange) -> i64 {
     let last = page.batches.last().and_then(|batch| History::decode(batch.clone()).ok());
     last.and_then(|history| history.events.first().map(|event| event.event_id)).unwrap_or(wanted.first)
 }
 
-/// Number of events in an encoded batch, without decoding them.
+/// Counts the events in an encoded batch without decoding them.
 fn count_events(batch: &Bytes) -> i64 {
     i64::try_from(encoded_events(batch).count()).unwrap_or(i64::MAX)
 }
 
-/// The events of an encoded batch, up to the first malformed byte.
+/// Iterates over the encoded events of a batch, stopping at the first malformed byte.
 fn encoded_events(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || next_field(&mut batch)?.1)
 }
 
-/// Picks the batches with events [first, end) out of those that are at hand, when they are complete.
+/// Builds a page of events `first..end` from cached batches, or returns `None` if some are missing. The second value is
+/// the first event id of the next page, or 0 on the last page.
 pub fn page_from_cache(
     batches: &BTreeMap<i64, (i64, Bytes)>,
     first: i64,

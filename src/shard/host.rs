@@ -1,4 +1,4 @@
-//! One replica of a shard on this node: while it leads, epoch after epoch.
+//! Runs one actor per epoch for as long as this node leads the shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -44,6 +44,7 @@ pub struct Host {
     monitor: Arc<Monitor>,
 }
 
+/// Creates a replica's handle and the host that serves it.
 pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
     let mailbox = Mailbox::default();
     let reoffer = Arc::new(ReofferRequests::default());
@@ -68,11 +69,11 @@ impl Host {
         let mut leadership = self.group.leadership();
         loop {
             let leads = leadership.borrow_and_update().is_local;
-            // With a wrong clock it would fire timers early: then it waits until the leadership has gone elsewhere.
+            // A skewed clock would fire timers early, so wait for leadership to move instead.
             if leads && !*self.stop.borrow() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
                 self.epoch().await;
             }
-            // Whoever saw it lead a moment ago may still write.
+            // A sender that saw this node as leader a moment ago may still have queued a message.
             for message in self.mailbox.drain() {
                 reject(message, CallError::NotLeader { hint: None });
             }
@@ -88,7 +89,7 @@ impl Host {
                         return;
                     }
                 }
-                // An epoch that ended while this node still leads is followed by another.
+                // If this node still leads, start another epoch shortly.
                 () = tokio::time::sleep(Duration::from_millis(20)), if leads && !*self.stop.borrow() => {}
             }
         }
@@ -102,11 +103,11 @@ impl Host {
         let epoch = match self.group.begin().await {
             Ok(epoch) => epoch,
             Err(error) => {
-                tracing::debug!(group = self.group.id(), %error, "no epoch");
+                tracing::debug!(group = self.group.id(), %error, "failed to begin a shard epoch");
                 return;
             }
         };
-        // The cursor is certain to be current only now.
+        // Check again: only now is the cursor guaranteed to be current.
         if !self.has_fenced_metadata() {
             return;
         }
@@ -119,12 +120,12 @@ impl Host {
             term = epoch.id().term,
             restart = epoch.id().restart,
             ready_ms = started.elapsed().as_millis(),
-            "leads the shard"
+            "shard leadership acquired"
         );
         let over = actor.run().await;
         self.leads.send_replace(false);
         self.monitor.epoch_ended(self.group.id(), over);
-        tracing::info!(group = self.group.id(), reason = %over, "the epoch is over");
+        tracing::info!(group = self.group.id(), reason = %over, "shard epoch ended");
         let outcome = match over {
             EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader => {
                 CallError::NotLeader { hint: self.group.leadership().borrow().leader }
@@ -243,7 +244,7 @@ impl Recovered {
                 std::ops::ControlFlow::Continue(())
             })?;
         }
-        // Their other messages must not overtake the one that cannot be sent.
+        // A sender's other messages must not overtake the corrupt one.
         sends.retain(|(sender, ..)| !corrupt_senders.contains(sender));
         Ok(Self { backlog, deadlines, sends, corrupt_senders })
     }

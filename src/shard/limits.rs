@@ -1,9 +1,9 @@
-//! Measures a step against the store's limits before it joins the batch.
+//! Checks a step against the store's limits before it joins the batch.
 //!
 //! # Contract
-//! A batch that breaks a limit ends the epoch for every entity in the shard, so rows enter a batch only through here.
-//! A batch is closed once it has [`BatchLimits::full`] bytes, and a step may add at most an entry minus twice that.
-//! So whether a step fits does not depend on the other steps in its batch, and room is left to quarantine it.
+//! A batch that exceeds a limit ends the epoch for every entity in the shard, so all rows must pass through here.
+//! A batch is closed at [`BatchLimits::full`] bytes, and a step may add at most the maximum log entry size minus twice
+//! that. Whether a step fits is therefore independent of the rest of its batch, and space remains to quarantine it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -17,13 +17,13 @@ use super::actor::Actor;
 use super::rows;
 use crate::loader::WrittenHistory;
 
-/// Bytes at which a batch is closed, unless log entries are very small.
+/// Size at which a batch is closed, unless the maximum log entry size is very small.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Sizes in bytes, derived from the largest entry of the log.
+/// Size limits in bytes, derived from the maximum log entry size.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchLimits {
-    /// No further step is decided for a batch of this size.
+    /// A batch of this size accepts no further steps.
     pub full: usize,
     step_max: usize,
     entry_max: usize,
@@ -32,24 +32,28 @@ pub struct BatchLimits {
 /// Why rows cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unwritable {
+    /// The store rejects a key.
     #[error(transparent)]
     Key(Malformed),
+    /// The rows exceed the limit for one step.
     #[error("more than {max} bytes in one transaction")]
     TooLarge { max: usize },
+    /// Encoding a row panicked.
     #[error("encoding panicked: {0}")]
     Panicked(String),
 }
 
 impl BatchLimits {
+    /// Derives the limits from the maximum log entry size in bytes.
     pub fn new(entry_max: usize) -> Self {
         let full = BATCH_BYTES.min(entry_max / 8);
         Self { full, step_max: entry_max - 2 * full, entry_max }
     }
 
-    /// Appends an entity's rows to the batch, all or none. Returns the batches of events among them.
+    /// Appends an entity's rows to the batch, all or none. Returns the event batches among them.
     ///
     /// # Errors
-    /// The limit that the rows break; the batch is unchanged.
+    /// Returns the limit that the rows exceed, and leaves the batch unchanged.
     pub fn append(
         self,
         slot: Slot,
@@ -73,7 +77,7 @@ impl BatchLimits {
     /// Checks what was added to the batch since it had `start` bytes.
     ///
     /// # Errors
-    /// The limit that is broken.
+    /// Returns the limit that is exceeded.
     pub fn check(self, batch: &BatchBuilder, start: usize) -> Result<(), Unwritable> {
         match batch.malformed() {
             _ if planted::has(Bug::StepNotMeasured) => Ok(()),
@@ -97,7 +101,7 @@ impl Actor {
 }
 
 fn write(slot: Slot, entity: &Entity, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
-    // A run that this very step closed has more rows than `entity` knows: it is removed by range.
+    // A run that this step closed has rows that `entity` does not have yet, so it must be deleted by range.
     if let Row::PurgeRun { run_id } = row
         && let Some(run) = entity.runs.get(run_id).filter(|run| !run.is_running())
     {

@@ -1,11 +1,13 @@
-//! What waits for a shard's actor: bounded lanes, fair between namespaces.
+//! The actor's mailbox: bounded lanes, each served round-robin by namespace.
 //!
 //! # Contract
-//! A full lane refuses (`RESOURCE_EXHAUSTED` to the caller): nothing waits for room. So does, when the shard has had
-//! more to do than it can for a while, the lane of what begins new work, to those whose namespace has waited there too
-//! long already: what is refused at once can be tried elsewhere or later, what is answered late was done for nobody. The
-//! actor takes from the lanes in the order of [`Lane`], a bounded number from each, so that none starves, save that new
-//! work waits until little else does.
+//! A sender never waits for space. A full lane rejects the message, and the caller gets `RESOURCE_EXHAUSTED`.
+//!
+//! Under sustained overload, the lane for starts also sheds load from namespaces whose messages have waited too long.
+//! A caller can retry a quick rejection, whereas work done after it has timed out is wasted.
+//!
+//! The actor takes a bounded number of messages from each lane, in the order of [`Lane`], so no lane starves. The
+//! exception is starts, which wait until little other work is ready.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,63 +26,66 @@ use super::CallError;
 use crate::memory::{Budget, Charge, Exhausted, Priority, weigh};
 use crate::visibility::Repair;
 
-/// Messages that one lane holds.
+/// Capacity of a lane, in messages.
 const LANE_MAX: usize = 8_192;
-/// A namespace with fewer messages than this in a lane may add one even when others have filled the lane, up to twice
-/// its size.
+/// A namespace with fewer messages than this in a lane may add more even when the lane is full, up to twice the lane's
+/// capacity.
 const NAMESPACE_RESERVE: usize = 64;
-/// Client calls for one entity that one lane holds: enough for all pending activities of a run to complete at once.
+/// Maximum client calls per entity and lane: enough for all pending activities of a run to complete at once.
 const ENTITY_MAX: usize = 2_048;
-/// How long new work may wait, and for how long all of it has to have waited longer before any is refused: a burst, or
-/// a disk that hangs for a moment, is not too much to do.
+/// Starts are shed once their queueing delay has exceeded `WAIT_MAX` for `SLOW_FOR`. The second condition keeps a burst
+/// or a brief disk stall from counting as overload.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 const SLOW_FOR: Duration = Duration::from_secs(1);
 
 /// A message to a shard's actor.
 #[derive(Debug)]
 pub struct ShardMessage {
+    /// The target entity.
     pub entity: EntityId,
+    /// The request.
     pub body: Body,
-    /// When its caller gives up (messages without one are never dropped).
+    /// When the caller times out. Messages without a deadline never expire.
     pub deadline: Option<Instant>,
 }
 
 impl ShardMessage {
-    /// An input for whose reply nobody waits.
+    /// Creates a message for an input whose reply is discarded.
     pub fn one_way(entity: EntityId, kind: input::Kind) -> Self {
         let input = Box::new(Input { kind: Some(kind), origin: None });
         Self { entity, body: Body::Input { input, respond: ReplyTo::Discard }, deadline: None }
     }
 }
 
+/// The request in a [`ShardMessage`].
 #[derive(Debug)]
 pub enum Body {
-    /// An input for the pure core.
+    /// An input for the state machine.
     Input { input: Box<Input>, respond: ReplyTo },
-    /// A query: answered by a worker.
+    /// A workflow query, which a worker must answer.
     Query { request: Box<QueryWorkflowRequest>, respond: Responder },
-    /// A worker's answer to a query that it was handed by itself.
+    /// A worker's response to a direct query task.
     AnswerQuery { query_id: u64, answer: Box<RespondQueryTaskCompletedRequest>, respond: Responder },
-    /// What became of the offer of a query.
+    /// A report that a direct query did not reach a worker.
     QueryEvent { query_id: u64, event: QueryEvent },
-    /// Wait until a run's history has grown beyond an event.
+    /// A long poll for history events after a given one.
     AwaitHistory { head: node::AwaitHistory, respond: Responder },
-    /// Rows behind listings that are to be made right; of no chain.
+    /// A visibility repair. It applies to a slot, so the message's entity is ignored.
     Repair { slot: Slot, repair: Box<Repair>, respond: Responder },
 }
 
-/// Why a query is not with a worker.
+/// Why a direct query did not reach a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryEvent {
-    /// Nobody polls the sticky queue on which it was offered.
+    /// No worker polls the sticky queue on which it was offered.
     StickyUnclaimed,
-    /// The poll that it was handed to is gone.
+    /// The poll that it was matched with has ended.
     Undelivered,
-    /// The broker of its queue has seen no poll lately.
+    /// The broker has seen no recent poll on its queue.
     NotPolled,
 }
 
-/// The way back to a caller. It carries the memory charge of the caller's message wherever that waits.
+/// The reply channel to a caller. It also holds the request's memory charge, wherever the request waits.
 #[derive(Debug)]
 pub struct Responder {
     sender: oneshot::Sender<Result<Reply, CallError>>,
@@ -89,6 +94,7 @@ pub struct Responder {
 }
 
 impl Responder {
+    /// Wraps a reply channel and the charge for its request.
     pub fn new(sender: oneshot::Sender<Result<Reply, CallError>>, charge: Charge, budget: Arc<Budget>) -> Self {
         Self { sender, charge, budget }
     }
@@ -99,25 +105,26 @@ impl Responder {
         (Self::new(sender, budget.requests.charge(crate::memory::Tenant::NONE, 1), budget), answered)
     }
 
-    /// Returns the outcome if the caller has gone.
+    /// Sends the outcome. Returns it if the caller has stopped waiting.
     pub fn send(self, outcome: Result<Reply, CallError>) -> Option<Result<Reply, CallError>> {
         self.sender.send(outcome).err()
     }
 
+    /// Returns whether the caller has stopped waiting.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Bytes that the request takes in memory.
+    /// Returns the bytes currently charged for the request.
     pub fn charged_bytes(&self) -> usize {
         self.charge.bytes()
     }
 
-    /// Charges a reply that waits for its batch in place of the request. Only descriptions are charged: they
-    /// copy an entity's state, hundreds can ride with one batch, and dropping one loses nothing.
+    /// Replaces the request's charge with one for a reply that waits for its batch. Only describe replies are charged:
+    /// they copy an entity's state, one batch can have hundreds, and dropping one is harmless.
     ///
     /// # Errors
-    /// The account for responses has no room.
+    /// Fails if the memory account for responses is exhausted.
     pub fn charge_reply(&mut self, reply: &Reply) -> Result<(), Exhausted> {
         const SMALL_BYTES: usize = 4 << 10;
         use reply::Kind::{Describe, DescribeStandalone, Schedule};
@@ -128,7 +135,7 @@ impl Responder {
         if length <= SMALL_BYTES {
             return Ok(());
         }
-        // The length is known cheaply, the weight is not.
+        // Check the encoded length first, because weighing is expensive.
         let charge = account
             .check(tenant, length, Priority::Normal)
             .and_then(|()| account.try_charge(tenant, weigh(reply), Priority::Normal));
@@ -136,28 +143,36 @@ impl Responder {
     }
 }
 
-/// What happens with the reply once it may leave.
+/// Where the reply to an input goes once its batch commits.
 #[derive(Debug)]
 pub enum ReplyTo {
+    /// To a waiting caller.
     Caller(Responder),
-    /// The start of a task that a broker matched with a poll: it goes straight to the poll's node.
+    /// The input starts a task that a broker matched with a poll. The task goes directly to the poll's node.
     Claim(Box<Claim>),
+    /// The reply is dropped.
     Discard,
 }
 
+/// A broker's request to start a task for a poll.
 #[derive(Debug)]
 pub struct Claim {
+    /// The queue on which the task was offered.
     pub queue: QueueKey,
+    /// The task as it was offered.
     pub task: OfferedTask,
+    /// The poll that gets the task.
     pub poll: Poll,
-    /// What the broker has to say to the poll: its queue's backlog, and whether more polls would help.
+    /// The size of the queue's backlog, passed on to the worker.
     pub backlog_count_hint: i64,
+    /// The suggested change in the number of pollers, passed on to the worker.
     pub poller_delta: i32,
+    /// Reports the outcome to the broker.
     pub done: oneshot::Sender<node::claim_result::Outcome>,
 }
 
 impl Claim {
-    /// What the claim asks of the chain.
+    /// Builds the input that starts the task.
     pub fn input(&self) -> Input {
         let task = &self.task;
         let poll = Some(self.poll.clone());
@@ -182,19 +197,22 @@ impl Claim {
     }
 }
 
-/// In the order in which the actor serves them.
+/// The lanes, in the order in which the actor serves them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
+    /// Task starts and results, wakes, and messages between entities.
     Completions,
-    /// What concerns runs that are there already.
+    /// Changes to existing entities.
     Changes,
+    /// Client requests that may create an entity.
     Starts,
+    /// Reads, queries and visibility repairs.
     Reads,
 }
 
 const LANES: [Lane; 4] = [Lane::Completions, Lane::Changes, Lane::Starts, Lane::Reads];
 
-/// The lanes of one shard; clones share them.
+/// The lanes of one shard. Clones share the same lanes.
 #[derive(Debug, Clone, Default)]
 pub struct Mailbox {
     inner: Arc<Inner>,
@@ -206,7 +224,7 @@ struct Inner {
     arrived: Notify,
 }
 
-/// One lane: a queue a namespace, served in turn.
+/// One lane: a queue per namespace, served round-robin.
 #[derive(Debug, Default)]
 struct Queue {
     waiting: HashMap<String, Waiting>,
@@ -214,12 +232,12 @@ struct Queue {
     len: usize,
 }
 
-/// What waits of one namespace; there is none when nothing does.
+/// One namespace's queue in a lane. It is removed when it becomes empty.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// With when each came.
+    /// Each message with its arrival time.
     message: VecDeque<(Instant, ShardMessage)>,
-    /// Since when what was taken had waited too long.
+    /// When the queueing delay first exceeded [`WAIT_MAX`], unless it has recovered since.
     slow_since: Option<Instant>,
     /// Number of client calls, by [`capped_entity`].
     by_entity: HashMap<u64, usize>,
@@ -229,7 +247,7 @@ impl Mailbox {
     /// Puts a message in its lane.
     ///
     /// # Errors
-    /// The message itself when the lane is full, or slow.
+    /// Returns the message if its lane is full or is shedding load.
     pub fn push(&self, message: ShardMessage) -> Result<(), Box<ShardMessage>> {
         let lane = lane_of(&message.body);
         {
@@ -258,7 +276,7 @@ impl Mailbox {
         }
     }
 
-    /// As [`Mailbox::take`], leaving the messages of the `excluded` namespaces (by id) in the lane.
+    /// Like [`Mailbox::take`], but leaves the messages of the `excluded` namespaces (by id) in the lane.
     pub fn take_except(&self, excluded: &[&str], lane: Lane, max: usize, into: &mut VecDeque<ShardMessage>) {
         if excluded.is_empty() {
             return self.take(lane, max, into);
@@ -274,6 +292,7 @@ impl Mailbox {
         }
     }
 
+    /// Returns whether all lanes are empty.
     pub fn is_empty(&self) -> bool {
         self.inner.lanes.lock().iter().all(|queue| queue.len == 0)
     }
@@ -330,7 +349,7 @@ impl Queue {
         Some(message)
     }
 
-    /// Names the count limit that leaves no room for the message, if one does.
+    /// Returns the name of the count limit that rejects the message, if any.
     fn limit_reached(&self, message: &ShardMessage) -> Option<&'static str> {
         // Hot path: nothing can be at a limit yet.
         if self.len < ENTITY_MAX {
@@ -351,27 +370,27 @@ impl Queue {
 }
 
 impl Waiting {
-    /// Whether this has been too much for a while, and whoever comes now would wait too long.
+    /// Returns whether the overload is sustained and a new message would wait too long.
     fn is_slow(&self) -> bool {
         let waits = self.message.front().map_or(Duration::ZERO, |(arrived_at, _)| arrived_at.elapsed());
-        // Where nothing is taken for so long, nothing is noted either.
+        // If the actor takes nothing at all, `slow_since` is never set, so also check the age of the oldest message.
         waits >= WAIT_MAX + SLOW_FOR
             || (waits >= WAIT_MAX && self.slow_since.is_some_and(|since| since.elapsed() >= SLOW_FOR))
     }
 
-    /// Notes how long what is taken has waited.
+    /// Records the queueing delay of a message that was just taken.
     fn record_wait(&mut self, waited: Duration) {
         if waited >= WAIT_MAX {
             self.slow_since.get_or_insert_with(Instant::now);
         } else if waited < WAIT_MAX / 2 {
-            // In between is where refusing holds it.
+            // Hysteresis: shedding itself keeps the delay between the two thresholds.
             self.slow_since = None;
         }
     }
 }
 
-/// A hash of the entity whose cap the message counts against. Messages without a deadline are the server's own (claims,
-/// outbox replies); the entity's pending work already bounds them.
+/// Returns a hash of the entity whose cap the message counts against. Messages without a deadline are internal (claims,
+/// outbox replies) and have no cap, because the entity's pending work already bounds them.
 fn capped_entity(message: &ShardMessage) -> Option<u64> {
     message.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.workflow_id.as_bytes()))
 }
@@ -479,13 +498,13 @@ mod tests {
         tokio::time::advance(WAIT_MAX * 2).await;
         assert_eq!(take(1), 1);
         mailbox.push(start("busy")).expect("it is not too much yet");
-        // It goes on.
+        // The overload continues.
         tokio::time::advance(SLOW_FOR).await;
         assert_eq!(take(1), 1);
         mailbox.push(start("busy")).expect_err("those before wait too long");
         mailbox.push(start("quiet")).expect("it has not been waited for");
         mailbox.push(wake("busy", 1)).expect("it is no new work");
-        // It is over.
+        // The overload ends.
         assert_eq!(take(100), 10);
         mailbox.push(start("busy")).expect("nobody waits");
         assert_eq!(take(1), 1);

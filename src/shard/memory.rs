@@ -1,9 +1,8 @@
-//! A shard's use of the memory budget: the weight of its entities, eviction, loading, and state that is pinned.
+//! A shard's use of the memory budget: entity weights, eviction, and pinned state.
 //!
 //! # Contract
 //! Half of the `entities` account is cache, divided equally among the shards that this node leads. The other half is
-//! for entities that are being loaded or wait for their step. When it is full a shard still loads one entity at a time,
-//! so committed work always makes progress.
+//! for entities that are being loaded or wait for their step.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,21 +27,21 @@ const LOAD_BYTES: usize = 4 << 20;
 pub const LOADED_BYTES_MAX: usize = LOAD_BYTES / 2;
 /// While there is no room and inputs are waiting to be decided, a shard loads this often anyway.
 const FORCED_LOAD_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the cache is searched for callers that have gone.
+/// How often the cache is swept for cancelled callers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Until an entity is weighed again, each byte that its steps write is assumed to take so many in memory.
+/// Assumed bytes of memory per byte of rows written, until the entity is weighed again.
 const GROWTH_FACTOR: usize = 32;
-/// No byte of a row takes more than so many in memory: four bytes can make a map allocate its first node.
+/// Upper bound on bytes of memory per byte of rows. Four encoded bytes can make a map allocate its first node.
 const AMPLIFICATION_MAX: usize = 256;
 /// Share of the `responses` account, in percent, that the payloads of one run may take. Its description must fit into
 /// one namespace's share of that account.
 const STATE_PERCENT: usize = 40;
-/// Memory that the starts which one step of a schedule sends may take, unless a single one is larger.
+/// Memory limit for the starts that one step of a schedule sends. A single larger start is still allowed.
 const STEP_STARTS_BYTES: usize = 1 << 20;
-/// An entity's entry in the cache, and the empty tables of a run.
+/// Overhead of an entity's cache entry, and of a run's empty tables.
 const ENTITY_BYTES: usize = 1 << 10;
 const RUN_BYTES: usize = 2 << 10;
-/// The place of a row in its table and in the indexes derived from it.
+/// Overhead of a row in its table and in the indexes derived from it.
 const ROW_BYTES: usize = 192;
 
 /// What the actor keeps for the budget.
@@ -74,11 +73,12 @@ pub struct Weight {
 }
 
 impl Weight {
+    /// Returns the bytes currently charged.
     pub fn bytes(&self) -> usize {
         self.charge.as_ref().map_or(0, Charge::bytes)
     }
 
-    /// The entity has shrunk: it is weighed again after its next step.
+    /// Forces the entity to be weighed again after its next step, because it has shrunk.
     pub fn forget(&mut self) {
         self.written = self.weighed;
     }
@@ -160,7 +160,7 @@ impl Actor {
 /// entities. It passes while its namespace is below its share, so a step of any size passes eventually.
 ///
 /// # Errors
-/// The step has to be dropped.
+/// Fails if the namespace has used up its share of the `pinned` account. The step must then be dropped.
 pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Step) -> Result<(), Exhausted> {
     let sent_bytes = |row: &Row| if let Row::Send { send: Some(send), .. } = row { send.encoded_len() } else { 0 };
     let pins = match input.kind {
@@ -181,7 +181,7 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
 /// and many small payloads take far more than that in memory.
 ///
 /// # Errors
-/// `StateTooLarge`: the step has to be dropped. One that does not add to the state always passes.
+/// Returns `StateTooLarge` if the step must be dropped. A step that does not grow the state always passes.
 pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, written: usize) -> Result<(), CallError> {
     let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
     let bound = &mut cached.weight.payloads_bound;
@@ -195,7 +195,7 @@ pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, wri
     Ok(())
 }
 
-/// How many starts a step of a schedule may send: none while its namespace has used up its share of `pinned`.
+/// Returns how many starts a schedule's step may send: none while its namespace has used up its share of `pinned`.
 pub fn schedule_starts_max(budget: &Budget, entity: &Entity, input: &Input) -> usize {
     let new_bytes = match &input.kind {
         Some(input::Kind::CreateSchedule(_) | input::Kind::UpdateSchedule(_)) => weigh(input),
@@ -209,7 +209,7 @@ pub fn schedule_starts_max(budget: &Budget, entity: &Entity, input: &Input) -> u
     (STEP_STARTS_BYTES / new_bytes.max(stored_bytes).max(1)).max(1)
 }
 
-/// Bytes that the parts of an entity take whose size a client controls: a schedule's definition, or those of an open run.
+/// Weighs the parts of an entity whose size a client controls: a schedule's definition, or an open run's payloads.
 fn weigh_payloads(entity: &Entity) -> usize {
     let open_runs = entity.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
     open_runs.chain(entity.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
@@ -239,7 +239,7 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     }
 }
 
-/// Bytes that an entity and its loaded runs take in memory, without admitted updates.
+/// Returns the bytes of memory used by an entity and its loaded runs, excluding admitted updates.
 pub fn weigh_entity(entity: &Entity) -> usize {
     // The compiled spec is about as large as the definition.
     let schedule = entity.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
@@ -252,7 +252,7 @@ pub fn weigh_entity(entity: &Entity) -> usize {
         + entity.runs.values().map(|run| weigh_run(run)).sum::<usize>()
 }
 
-/// Bytes that a run takes in memory, without admitted updates.
+/// Returns the bytes of memory used by a run, excluding admitted updates.
 pub fn weigh_run(run: &Run) -> usize {
     RUN_BYTES
         + weigh_run_payloads(run)
@@ -279,7 +279,7 @@ fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> u
     rows.iter().map(|(_, row)| ROW_BYTES + weigh(row)).sum()
 }
 
-/// For rows without payloads, of which there can be tens of thousands. Their ids are in an index too.
+/// Cheaply weighs rows without payloads, which can number tens of thousands. Their ids count twice, as they are indexed.
 fn weigh_flat_rows<K: Ord + Clone, V: Message + Clone>(rows: &Rows<K, V>) -> usize {
     rows.iter().map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len()).sum()
 }

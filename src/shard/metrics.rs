@@ -1,8 +1,8 @@
-//! What steps add to the counters of `/metrics`: how runs end, and what schedules leave out.
+//! Counts closed runs and missed schedule actions for `/metrics`.
 //!
 //! # Contract
-//! The leader counts, once the batch is applied; so the sum over all nodes has nothing twice. What a leader had under
-//! way when it died is in no counter.
+//! Only the leader counts, after the batch is applied, so the sum over all nodes has no duplicates. A batch that was in
+//! flight when its leader crashed is not counted.
 
 use std::collections::BTreeSet;
 
@@ -12,19 +12,20 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use metrics::Counter;
 use parking_lot::RwLock;
 
-/// Namespaces with series of their own. The recorder never forgets a series, and clients can create and delete
-/// namespaces without end.
+/// Maximum number of distinct namespace labels. The recorder never drops a series, and clients can create and delete
+/// any number of namespaces.
 const LABELS_MAX: usize = 1_000;
 const OTHER: &str = "__other__";
 
 /// The names in use as labels. Like the recorder, one per process.
 static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
-/// What the steps of one batch count: the counter's name, the namespace, and by how much.
+/// The counter increments of one batch: counter name, namespace and amount.
 #[derive(Debug, Default)]
 pub struct BatchMetrics(Vec<(&'static str, String, u64)>);
 
 impl BatchMetrics {
+    /// Adds the runs that a step closes and the schedule actions that it misses.
     pub fn record(&mut self, namespace: &str, step: &Step) {
         let ends = step.rows.iter().filter_map(|row| match row {
             Row::History { events, .. } => close_counter(events.last()?.event_type()),
@@ -38,6 +39,7 @@ impl BatchMetrics {
         }
     }
 
+    /// Increments the counters. Call this after the batch is applied.
     pub fn publish(self) {
         for (name, namespace, count) in self.0 {
             counter(name, namespace).increment(count);
@@ -45,7 +47,8 @@ impl BatchMetrics {
     }
 }
 
-/// Shows the counters of missed actions before there is one: a series that begins with 1 has no increase to alert on.
+/// Registers a namespace's missed-action counters at zero. A series that first appears at 1 shows no increase, so it
+/// would not trigger an alert.
 pub fn announce_counters(namespace: &str) {
     for reason in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Refused] {
         counter(missed_counter(reason), namespace.to_owned()).increment(0);
@@ -56,7 +59,7 @@ fn counter(name: &'static str, namespace: String) -> Counter {
     metrics::counter!(name, "namespace" => label(&LABELS, namespace))
 }
 
-/// The `namespace` label: the name itself for the first [`LABELS_MAX`] names, and [`OTHER`] for the rest.
+/// Returns the `namespace` label: the name itself for the first [`LABELS_MAX`] names, and [`OTHER`] for the rest.
 fn label(labels: &RwLock<BTreeSet<String>>, namespace: String) -> String {
     if labels.read().contains(&namespace) {
         return namespace;

@@ -1,31 +1,16 @@
-//! Shards: on its leader, one actor owns a shard and takes all of its decisions, one batch after another.
+//! Shards. On a shard's leader, a single actor makes all of the shard's decisions, one batch at a time.
 //!
-//! ```text
-//! mailbox.rs   what waits for the actor            load.rs       rows → chain
-//! host.rs      epochs: begins, ends, begins again   rows.rs       the core's rows → operations of a batch
-//! actor.rs     the loop: take, decide, commit       visibility.rs rows behind listings
-//! decide.rs    one input: load, step, collect       deadlines.rs  when chains have to be woken
-//! commit.rs    what follows an applied batch        backlog.rs    tasks that wait, by queue
-//! live.rs      chains in memory                     outbox.rs     effects on other chains
-//! queries.rs   queries that wait for a worker       history.rs    reading events
-//! updates.rs   callers who wait for updates         search.rs     the shard's part of a listing
-//! retention.rs closed runs that are old enough to go  audit.rs, mend.rs  are rows behind listings right? make them
-//! ready.rs     the work budget of a batch           start_rate.rs the rate limit for scheduled starts
-//! reoffer.rs   requests to offer tasks again        memory.rs     entity weights, eviction, pinned state
-//! tally.rs     what batches add to metrics          sizes.rs      warnings of workflows that grow large
-//! limits.rs    what fits into a batch               quarantine.rs entities that cannot be decided
-//! erase.rs     deleting without decoding            freshness.rs  waiting for current metadata
-//! status.rs    whether the shard can commit
-//! ```
+//! A [`Shard`] handle puts messages into the mailbox. While this node leads, `host` runs one actor per epoch. The actor
+//! loads each message's entity, runs the state machine, adds the resulting rows to a batch, and proposes the batch to
+//! Raft. Most other modules here are components of the actor, each owning one part of its in-memory state.
 //!
 //! # Contract
-//! Whenever the actor decides, its memory equals what is applied, save the batch that it is building.
-//! An answer leaves when the batch that it rode with is applied, or, when the batch wrote nothing, after
-//! a read barrier that began after it was decided. The first failure ends the epoch: memory is dropped,
-//! callers hear «unknown», and a new epoch begins while this node still leads.
+//! Whenever the actor decides a message, its memory equals the applied state plus the batch that it is building.
+//! A reply is sent only after its batch is applied. If the batch writes nothing, the reply waits instead for a read
+//! barrier that began after the decision.
 //!
-//! # Depends on
-//! `raft` (propose, read barrier), `storage` (rows), `machine` (decisions).
+//! The first failure ends the epoch. The in-memory state is dropped, callers are told that the outcome is unknown, and
+//! a new epoch begins if this node still leads.
 
 mod actor;
 mod backlog;
@@ -83,97 +68,117 @@ use crate::metadata::{Meta, MetaView};
 use crate::visibility::Repair;
 use mailbox::{Body, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
 
-/// Names a chain within its shard; clones share the text.
+/// Identifies an entity within its shard. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntityKey(Arc<(String, String)>);
 
 impl EntityKey {
+    /// Creates a key from a namespace id and the entity's stored id.
     pub fn new(namespace_id: &str, workflow_id: &str) -> Self {
         Self(Arc::new((namespace_id.to_string(), workflow_id.to_string())))
     }
 
+    /// Returns the key of an entity.
     pub fn of(id: &EntityId) -> Self {
         Self::new(&id.namespace_id, &id.workflow_id)
     }
 
+    /// Returns the id of the entity's namespace.
     pub fn namespace_id(&self) -> &str {
         &self.0.0
     }
 
+    /// Returns the entity's id as it appears in storage keys.
     pub fn workflow_id(&self) -> &str {
         &self.0.1
     }
 
+    /// Returns the hash slot that holds the entity.
     pub fn slot(&self) -> Slot {
         slot_of(&self.0.0, &self.0.1)
     }
 }
 
-/// Why a call to a shard brought no reply.
+/// Why a call to a shard failed. Only `Unknown` leaves open whether the call took effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// Surely not carried out: ask the leader.
+    /// Not executed: this node does not lead the shard. Retry on the leader.
     #[error("not the leader")]
-    NotLeader { hint: Option<u64> },
-    /// Surely not carried out: the slot is another shard's.
+    NotLeader {
+        /// The leader's node id, if known.
+        hint: Option<u64>,
+    },
+    /// Not executed: the slot belongs to another shard.
     #[error("another shard owns the slot")]
     WrongShard,
-    /// Surely not carried out: the shard has too much to do.
+    /// Not executed: the shard is overloaded.
     #[error("the shard is overloaded")]
     Busy,
-    /// Surely not carried out: the memory budget has no room for the message or its reply.
+    /// Not executed: the message or its reply does not fit into the memory budget.
     #[error(transparent)]
     OverBudget(Exhausted),
-    /// Surely not carried out: the entity would grow too large for the memory budget.
+    /// Not executed: the entity would grow too large for the memory budget.
     #[error(
         "the pending state would take more than {} MiB of memory; send fewer payloads, or raise --memory-limit",
         .bytes_max >> 20
     )]
-    StateTooLarge { bytes_max: usize },
-    /// It may or may not have been carried out.
+    StateTooLarge {
+        /// The limit on the entity's payloads in memory.
+        bytes_max: usize,
+    },
+    /// The call may or may not have been executed.
     #[error("the outcome is unknown")]
     Unknown,
-    /// The entity is quarantined, for this reason.
+    /// The entity is quarantined for the given reason.
     #[error("{0}")]
     Quarantined(String),
-    /// Surely not carried out: the answer depends on metadata that may be outdated.
+    /// Not executed: the result depends on metadata that may be stale.
     #[error("the shard's leader cannot confirm that its copy of the cluster's metadata is current; retry")]
     StaleMetadata,
 }
 
-/// What every shard of a node works with.
+/// The services shared by all shards of a node.
 #[derive(Debug)]
 pub struct ShardContext {
+    /// This node's id.
     pub me: u64,
+    /// The applied state of all local replicas.
     pub store: Arc<dyn StateStore>,
-    /// The time that shards go by: the wall clock, without steps that others do not confirm.
+    /// The time source for shards: the wall clock, ignoring jumps that peers do not confirm.
     pub clocks: Arc<Clocks>,
+    /// The source of step seeds and query ids.
     pub entropy: Arc<dyn Entropy>,
+    /// Spawns background tasks.
     pub tasks: Tasks,
+    /// This node's latest view of the cluster metadata.
     pub meta: watch::Receiver<Arc<MetaView>>,
     /// The metadata service, for read barriers and fences.
     pub metadata: Meta,
+    /// The dynamic configuration.
     pub dynamic: Arc<Dynamic>,
+    /// Sends offers to brokers and started tasks to polls.
     pub queues: Queues,
     /// Sends calls to other shards and to brokers.
     pub cluster: Arc<dyn ClusterClient>,
-    /// Chains that one shard keeps in memory when nothing waits for them.
+    /// Maximum number of unpinned entities that one shard caches.
     pub entities_max: usize,
+    /// The node's memory budget.
     pub memory: Arc<Budget>,
     /// Receives failed reads of `store`.
     pub read_failures: ReadFailures,
 }
 
 impl ShardContext {
-    /// Whether this node's clock may decide.
+    /// Returns whether this node's clock is accurate enough for it to lead shards.
     pub fn clock_is_good(&self) -> bool {
         self.clocks.is_trusted()
     }
 }
 
-/// A handle of one shard's replica on this node; clones are cheap.
+/// A handle to this node's replica of a shard. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Shard {
+    /// The shard's Raft group.
     pub group: Group,
     mailbox: Mailbox,
     memory: Arc<Budget>,
@@ -184,12 +189,15 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Stops (or resumes) deciding, so that the leadership can be handed over without a failed proposal.
+    /// Stops or resumes the actor, so that leadership can be transferred without failing a proposal.
     pub fn set_stopped(&self, stopped: bool) {
         self.stop.send_replace(stopped);
     }
 
-    /// Sends an input to a chain and waits for the reply.
+    /// Sends an input to an entity and waits for the reply.
+    ///
+    /// # Errors
+    /// Any [`CallError`]. The state machine's rejections are replies, not errors.
     pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
         let (respond, reply) = self.responder(&entity, input_bytes(&input), Priority::of_input(&input))?;
         let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
@@ -197,7 +205,10 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
-    /// Asks a worker; the whole of a query on the shard's side.
+    /// Dispatches a workflow query to a worker and waits for the result.
+    ///
+    /// # Errors
+    /// As for [`Shard::call`].
     pub async fn query(
         &self,
         entity: EntityId,
@@ -209,7 +220,10 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
-    /// A worker's answer to a query that was handed to it by itself.
+    /// Submits a worker's response to a direct query task.
+    ///
+    /// # Errors
+    /// As for [`Shard::call`].
     pub async fn answer_query(
         &self,
         entity: EntityId,
@@ -221,7 +235,10 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
-    /// Where a run's history ends, once it has grown beyond an event.
+    /// Waits until a run closes or has events after `head.wait_after_event_id`, and returns the end of its history.
+    ///
+    /// # Errors
+    /// As for [`Shard::call`].
     pub async fn await_history(&self, head: AwaitHistory, deadline: Instant) -> Result<Reply, CallError> {
         let entity = head.entity.clone().unwrap_or_default();
         let (respond, reply) = self.responder(&entity, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
@@ -229,7 +246,10 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
-    /// Makes rows behind listings right in one slot.
+    /// Repairs visibility rows in one slot. The repair may be partial, so audit the slot again afterwards.
+    ///
+    /// # Errors
+    /// Fails if this node does not lead the slot's shard, the shard is overloaded, or the outcome is unknown.
     pub async fn repair(&self, slot: Slot, repair: Repair, deadline: Instant) -> Result<(), CallError> {
         let (respond, reply) = self.responder(&EntityId::default(), 0, Priority::Completion)?;
         let body = Body::Repair { slot, repair: Box::new(repair), respond };
@@ -237,13 +257,13 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
     }
 
-    /// Whether this replica's actor decides at the moment.
+    /// Returns a watch that is true while this replica's actor is running.
     pub fn leads(&self) -> watch::Receiver<bool> {
         self.leads.clone()
     }
 
-    /// The way back for a message of `bytes`, which stay charged for as long as the actor keeps the message, even if its
-    /// caller has gone.
+    /// Creates the reply channel for a message of `bytes`. They stay charged while the actor keeps the message, even if
+    /// the caller has stopped waiting.
     fn responder(
         &self,
         entity: &EntityId,
@@ -258,7 +278,7 @@ impl Shard {
     fn send_one_way(&self, entity: EntityId, input: input::Kind) {
         let input = Input { kind: Some(input), origin: None };
         let body = Body::Input { input: Box::new(input), respond: ReplyTo::Discard };
-        // What is lost here is repeated by its sender or times out.
+        // If the message is dropped, its sender retries or a timeout recovers.
         drop(self.send(entity, body, None));
     }
 
@@ -273,10 +293,10 @@ impl Shard {
 
 type ReplyReceiver = oneshot::Receiver<Result<Reply, CallError>>;
 
-/// A message's place in a mailbox or among the waiters, and its channel.
+/// Overhead of a queued or waiting message, including its reply channel.
 const MESSAGE_BYTES: usize = 2 << 10;
 
-/// Bytes that an input takes in memory while it is decided.
+/// Returns the bytes of memory that an input needs while it is decided.
 fn input_bytes(input: &Input) -> usize {
     match &input.kind {
         // The step decodes these histories.
@@ -289,14 +309,14 @@ fn input_bytes(input: &Input) -> usize {
     }
 }
 
-/// The shards of which this node has a replica.
+/// The shards that have a replica on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Shards {
     by_group: Arc<RwLock<BTreeMap<u64, Shard>>>,
 }
 
 impl Shards {
-    /// Starts to host a group's replica.
+    /// Registers a group's replica and spawns the task that runs its epochs.
     pub fn open(&self, group: Group, shard_context: &Arc<ShardContext>) -> Shard {
         let (shard, host) = host::new(group, Arc::clone(shard_context));
         self.by_group.write().insert(shard.group.id(), shard.clone());
@@ -304,19 +324,22 @@ impl Shards {
         shard
     }
 
+    /// Unregisters a replica and returns its handle.
     pub fn close(&self, group_id: u64) -> Option<Shard> {
         self.by_group.write().remove(&group_id)
     }
 
+    /// Returns the local replica of a group.
     pub fn get(&self, group_id: u64) -> Option<Shard> {
         self.by_group.read().get(&group_id).cloned()
     }
 
+    /// Returns all local replicas.
     pub fn all(&self) -> Vec<Shard> {
         self.by_group.read().values().cloned().collect()
     }
 
-    /// The local replica that holds a chain's slot.
+    /// Returns the local replica that holds an entity's slot.
     pub fn of_entity(&self, entity: &EntityId) -> Option<Shard> {
         let slot = u32::from(slot_of(&entity.namespace_id, &entity.workflow_id));
         let shards = self.by_group.read();
@@ -330,21 +353,21 @@ impl LocalShards for Shards {
         self.by_group.read().get(&group_id).map(|shard| shard.group.clone())
     }
 
-    /// Brokers may have changed: every backlog is offered again.
+    /// Re-offers every backlog, because the brokers may have changed.
     fn reoffer(&self) {
         for shard in self.by_group.read().values() {
             shard.reoffer.request_all();
         }
     }
 
-    /// A broker has a poll for a queue whose offers it had no room for: the shards led here offer that queue again.
+    /// Makes the shards led here re-offer a queue whose offers its broker had to drop, now that it has a poll.
     fn reoffer_queue(&self, queue: &QueueKey) {
         for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
             shard.reoffer.request(queue);
         }
     }
 
-    /// A broker matched a task with a poll.
+    /// Asks a shard to start a task that a broker matched with a poll.
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
         let (Some(shard), Some(queue), Some(task), Some(poll)) =
             (self.get(claim.group_id), claim.queue, claim.task, claim.poll)
@@ -360,7 +383,7 @@ impl LocalShards for Shards {
         shard.send(entity, body, None).ok().map(|()| outcome)
     }
 
-    /// A broker could do nothing for a task.
+    /// Handles a broker's report that no worker polls a task's sticky queue.
     fn claim_result(&self, result: ClaimResult) {
         if result.outcome() != Outcome::NoPollers {
             return;
@@ -383,12 +406,12 @@ impl LocalShards for Shards {
         shard.send_one_way(entity, input::Kind::StickyUnavailable(unavailable));
     }
 
-    /// Nobody has the task that was started.
+    /// Undoes the start of a task that did not reach its worker.
     fn undelivered(&self, undelivered: Box<Undelivered>) {
         let Undelivered { entity: Some(entity), undo, query_id } = *undelivered else { return };
         let Some(shard) = self.of_entity(&entity) else { return };
         if query_id != 0 {
-            // A shard that is too busy lets the query time out.
+            // If the mailbox is full, the query times out.
             drop(shard.send(entity, Body::QueryEvent { query_id, event: QueryEvent::Undelivered }, None));
         } else if let Some(Input { kind: Some(kind), .. }) = undo {
             shard.send_one_way(entity, kind);

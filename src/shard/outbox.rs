@@ -1,18 +1,18 @@
-//! Effects on other chains: delivered at least once, in order for each pair of chains.
+//! Delivers messages between entities: at least once, and in order for each sender and receiver.
 //!
 //! # Contract
-//! A row stays until its answer is applied by the chain that wrote it. For each pair (sender, receiver)
-//! one row is under way at a time; what fails is tried again for ever, with a growing pause.
+//! An outbox row remains until its sender has applied the reply. Each (sender, receiver) pair has one message in flight
+//! at a time. Failed deliveries are retried indefinitely with exponential backoff, and the receiver deduplicates them
+//! with a receipt.
 //!
-//! | dies after … | what is left | what recovers it |
+//! | Crash after | Stored state | Recovery |
 //! |---|---|---|
-//! | the row is applied | the row | the next epoch sends it |
-//! | the receiver took it | row and receipt | it is sent again; the receipt answers |
-//! | the answer is applied | the receipt | the forget that follows, or nothing: it is small and never looked at again |
+//! | the row is applied | row | The next epoch sends it. |
+//! | the receiver applied it | row and receipt | It is resent, and the receipt supplies the reply. |
+//! | the reply is applied | receipt | The receipt may leak. It is small and never used again. |
 //!
-//! A copy of a message can be on its way for long: on a connection that hangs, in a node that was suspended. So each is
-//! valid for a while after its sender was last known to lead, and a receipt is kept for longer than that once the row
-//! is gone.
+//! A duplicate can be delayed for a long time, by a stalled connection or a suspended node. Each attempt therefore
+//! expires a fixed time after its sender last confirmed its leadership, and the receipt outlives the row by longer.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,30 +26,30 @@ use tokio::time::Instant;
 use super::mailbox::{Mailbox, ShardMessage};
 use super::{EntityKey, ShardContext};
 
-/// How long one attempt may take.
+/// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// After this it has to be asked again whether the sender leads.
+/// The sender confirms its leadership again if the last confirmation is older than this.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Before a quorum that did not answer is asked again.
+/// Delay before retrying a leadership confirmation that reached no quorum.
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a receipt is kept once its row is gone: until no copy is valid any more, by any leader's clock.
+/// How long a receipt outlives its row: until every attempt has expired by any leader's clock.
 const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
-/// Attempts to have a receipt forgotten.
+/// Number of attempts to delete a receipt.
 const FORGET_ATTEMPTS: u32 = 10;
 
-/// The effects that wait, by pair of chains; the first of each queue is under way.
+/// The undelivered messages, queued by (sender, receiver). The head of each queue is in flight.
 #[derive(Debug, Default)]
 pub struct Outbox {
     pairs: HashMap<(EntityKey, EntityKey), VecDeque<(u64, Send)>>,
     /// The receiver of each row.
     targets: HashMap<(EntityKey, u64), EntityKey>,
-    /// Heads that are to be sent once the batch that wrote them is applied.
+    /// Pairs whose head must be sent once the pending batch is applied.
     ready: Vec<(EntityKey, EntityKey)>,
 }
 
 impl Outbox {
-    /// A row was written.
+    /// Queues the message of a newly written row. Ignores a row that is already queued.
     pub fn added(&mut self, sender: &EntityKey, sequence: u64, send: Send) {
         let Some(target) = &send.target else { return };
         let pair = (sender.clone(), EntityKey::of(target));
@@ -63,7 +63,7 @@ impl Outbox {
         }
     }
 
-    /// A row was removed: its answer was applied. Returns the receiver, who may forget it.
+    /// Dequeues the message of a deleted row. Returns the receiver, whose receipt is no longer needed.
     pub fn removed(&mut self, sender: &EntityKey, sequence: u64) -> Option<EntityId> {
         let pair = (sender.clone(), self.targets.remove(&(sender.clone(), sequence))?);
         let queue = self.pairs.get_mut(&pair)?;
@@ -77,25 +77,25 @@ impl Outbox {
         send.target
     }
 
-    /// An answer came. Is its row still there, then the step failed, or the run has ended over it, as one does that hits
-    /// a limit: sent again, the row is answered once more, or to the closed run.
+    /// Resends a message if its row still exists after its reply was decided. That happens when the step failed, or
+    /// when it ended the run instead, for example at a limit. The next reply then goes to the closed run.
     pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
         }
     }
 
-    /// The sender is in service again. Answers that came meanwhile were refused: they are asked for once more.
+    /// Resends all in-flight messages of a sender that leaves quarantine, because their replies were rejected.
     pub fn resend_all(&mut self, sender: &EntityKey) {
         self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
-    /// Whether the row still waits for its reply.
+    /// Returns whether the row still waits for its reply.
     pub fn contains(&self, sender: &EntityKey, sequence: u64) -> bool {
         self.targets.contains_key(&(sender.clone(), sequence))
     }
 
-    /// Takes what is to be sent now.
+    /// Takes the queue heads that are ready to be sent.
     pub fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
         let ready = std::mem::take(&mut self.ready);
         let heads = ready.into_iter().filter_map(|pair| {
@@ -106,35 +106,39 @@ impl Outbox {
     }
 }
 
-/// Who sends: the leader of an epoch.
+/// What a delivery task needs from the epoch that started it.
 #[derive(Debug, Clone)]
 pub struct Sender {
+    /// The node's shared services.
     pub ctx: Arc<ShardContext>,
+    /// Receives the reply.
     pub mailbox: Mailbox,
+    /// The shard's Raft group, for confirming leadership.
     pub group: Group,
+    /// Delivery stops when this epoch ends.
     pub epoch: Epoch,
-    /// It led at this time or later.
+    /// This node was still the leader at this wall time.
     pub led_at: UnixNanos,
 }
 
 impl Sender {
-    /// Until when a copy that leaves now is valid; `None` when the epoch is over: the next one sends the row.
+    /// Returns the expiry time for an attempt made now, or `None` if the epoch has ended. The next epoch then resends.
     async fn valid_until(&mut self) -> Option<UnixNanos> {
         let mut now = self.ctx.clocks.wall();
         while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
             match self.group.confirm(&self.epoch).await {
-                // However long that took, most of the copy's time is left.
+                // Even after a slow confirmation, most of the validity period remains.
                 Ok(()) => {
                     self.led_at = now;
                     break;
                 }
-                // The epoch may outlast this, and nobody else sends the row in it.
+                // The epoch may survive this, and no other task would send the row during it.
                 Err(ReadError::NoQuorum) => tokio::time::sleep(QUORUM_RETRY_DELAY).await,
                 Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
             }
             now = self.ctx.clocks.wall();
         }
-        // Should all clocks have been set back meanwhile, a copy is not valid for longer.
+        // Do not extend the validity if the clocks were set back in the meantime.
         Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT_TIMEOUT)))
     }
 }
@@ -143,7 +147,7 @@ fn nanos(duration: Duration) -> UnixNanos {
     UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
 }
 
-/// Sends one effect until it is answered, and puts the answer into the sender's mailbox.
+/// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.
 pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Send) {
     let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
     input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
@@ -156,7 +160,7 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
     }
 }
 
-/// Tells a receiver that a row is gone.
+/// Asks the receiver to delete its receipt, after every duplicate of the message has expired.
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     tokio::time::sleep(RECEIPT_RETENTION).await;
     for _ in 0..FORGET_ATTEMPTS {

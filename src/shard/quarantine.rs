@@ -1,10 +1,9 @@
-//! Entities that cannot be decided: their rows are corrupt, or their steps fail or exceed a storage limit.
+//! Isolates entities whose rows are corrupt, or whose steps fail or exceed a storage limit.
 //!
 //! # Contract
-//! The reason is stored in the entity's own row and in an index, from which operators list them. A quarantined entity
-//! can be released or deleted and takes nothing else. It costs the shard nothing: it is not woken and its task rows are
-//! removed, until a release restores both. Its other rows are kept. Messages from other entities stay in their senders'
-//! outboxes.
+//! The reason is stored in the entity record and in an index that operators can list. A quarantined entity accepts only
+//! a release or a deletion. It puts no load on the shard: it is not woken and its task rows are deleted, until a release
+//! restores both. Its other rows are kept. Messages from other entities stay in their senders' outboxes.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -25,29 +24,30 @@ use super::erase::{ErasurePlan, Target};
 use super::mailbox::{Body, ReplyTo, ShardMessage};
 use super::{CallError, EntityKey};
 
-/// Bytes that are kept of a reason.
+/// Reasons are truncated to this length.
 const REASON_BYTES_MAX: usize = 512;
-/// Quarantined entities that a shard names in its status; the others are only counted.
+/// Maximum number of quarantined entities listed in a shard's status. The rest are only counted.
 const LISTED_MAX: usize = 100;
 
-/// What is wrong with an entity in memory.
+/// The corruption and quarantine state of a cached entity.
 #[derive(Debug, Default)]
 pub struct Faults {
-    /// Why its rows could not be loaded. Only its own row is in memory then, if that could be decoded.
+    /// Why its rows could not be loaded. At most the entity record is then in memory.
     pub corrupt: Option<String>,
     /// The same for closed runs, by run id. They do not quarantine the entity.
     pub corrupt_runs: BTreeMap<String, String>,
-    /// The index of quarantined entities has its row.
+    /// Whether the quarantine index has a row for the entity.
     is_indexed: bool,
-    /// The plan for the deletion that is next in line; void once the entity changes.
+    /// The plan for the next deletion. It is discarded when the entity changes.
     pub erasure: Option<Box<ErasurePlan>>,
 }
 
 /// A shard's quarantined entities.
 #[derive(Debug, Clone, Default)]
 pub struct Quarantined {
+    /// The total number.
     pub count: u64,
-    /// At most [`LISTED_MAX`], with namespace ids in place of names.
+    /// The first [`LISTED_MAX`], with namespace ids in place of names.
     pub first: Vec<QuarantinedWorkflow>,
 }
 
@@ -62,18 +62,22 @@ pub enum Recount {
 }
 
 impl Faults {
+    /// Returns the state of an entity that failed to load.
     pub fn corrupt(reason: String) -> Self {
         Self { corrupt: Some(reason), ..Self::default() }
     }
 
-    /// Adds what a further read found.
+    /// Adds the faults found by a later read.
     pub fn merge(&mut self, found: Self) {
         self.corrupt = self.corrupt.take().or(found.corrupt);
         self.corrupt_runs.extend(found.corrupt_runs);
         self.is_indexed |= found.is_indexed;
     }
 
-    /// Notes whether the index has an entity that was just loaded. Reads nothing for a healthy one.
+    /// Checks whether a newly loaded entity is in the quarantine index. Reads nothing for a healthy entity.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
     pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, entity: &Entity) -> Result<(), Error> {
         if self.corrupt.is_some() || stored_reason(entity).is_some() {
             self.is_indexed = rows.get(&index_key(slot, &entity.id.namespace_id, &entity.id.workflow_id))?.is_some();
@@ -83,19 +87,19 @@ impl Faults {
 }
 
 impl CachedEntity {
-    /// Why the entity is quarantined, if it is.
+    /// Returns why the entity is quarantined, or `None` if it is not.
     pub fn quarantine_reason(&self) -> Option<&str> {
         self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.entity))
     }
 }
 
 impl Actor {
-    /// Deals with a message that the core must not see because its entity is quarantined or its run corrupt.
-    /// Returns all others.
+    /// Handles a message that must not reach the state machine because its entity is quarantined or its run is corrupt.
+    /// Returns any other message.
     pub fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
         let Some(cached) = self.entities.loaded(key) else { return Some(message) };
         if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
-            // Found corrupt just now, or quarantined before there was an index.
+            // The corruption was only just found, or the quarantine predates the index.
             if !cached.faults.is_indexed {
                 self.quarantine(key, &reason);
             }
@@ -118,7 +122,7 @@ impl Actor {
         };
         match &message.body {
             body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
-            // To the shard and to other entities, a closed run that cannot be read is the same as one that is gone.
+            // Internal messages treat a corrupt closed run as if it were deleted.
             Body::Input { input, respond }
                 if input.origin.as_ref().is_some_and(|origin| origin.batch_job == 0)
                     || !matches!(respond, ReplyTo::Caller(_)) =>
@@ -134,7 +138,7 @@ impl Actor {
         let cached = self.entities.loaded(key)?;
         let is_corrupt = cached.faults.corrupt.is_some();
         if let Some(target) = Target::of_deletion(&message.body) {
-            // The core is tried first, because it notifies parents and children.
+            // Prefer the state machine, because it notifies parents and children.
             let core_finds_it =
                 cached.entity.current().is_some() || cached.entity.schedule.is_some() || target.names_a_run();
             let names_corrupt_run =
@@ -207,7 +211,7 @@ impl Actor {
         error
     }
 
-    /// The batch releases or deletes a quarantined entity: its timers and messages go on.
+    /// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
     pub fn quarantine_ended(&mut self, key: &EntityKey) {
         let now = self.now();
         let Some(cached) = self.entities.loaded(key) else { return };
@@ -221,12 +225,12 @@ impl Actor {
         }
     }
 
-    /// Removes task rows, which would otherwise fill their queue's offer window for good.
+    /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
     fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
         let limits = self.batch_limits();
         let Some(cached) = self.entities.loaded(key) else { return };
         let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
-        // If they are too many for this batch, each is removed when it is claimed.
+        // If they do not fit into this batch, each is deleted when it is claimed.
         if limits.append(key.slot(), &cached.entity, &rows, &mut self.pending.rows).is_ok() {
             for task in &tasks {
                 self.backlog.on_row(key.namespace_id(), task, None);
@@ -255,13 +259,13 @@ impl Actor {
 }
 
 impl CachedEntity {
-    /// Fails waiting callers and forgets what is only in memory, as a change of leader would. Otherwise a quarantined
-    /// entity could never be evicted.
+    /// Fails waiting callers and drops unpersisted state, as a failover would. Otherwise a quarantined entity could
+    /// never be evicted.
     fn drop_unwritten_state(&mut self, error: &CallError) {
         let queries = self.queries.drain(..).map(|query| query.respond);
         let updates = self.updates.drain(..).map(super::updates::WaitingUpdate::into_respond);
         for respond in queries.chain(updates).chain(self.waiters.drain(..).map(|waiter| waiter.respond)) {
-            // The caller may be gone.
+            // The caller may have stopped waiting.
             drop(respond.send(Err(error.clone())));
         }
         for run in self.entity.runs.values_mut().map(Arc::make_mut) {

@@ -1,8 +1,8 @@
-//! Queries that wait for a worker: handed to it by themselves, or riding with a workflow task.
+//! Workflow queries that wait for a worker, either as direct query tasks or attached to a workflow task.
 //!
 //! # Contract
-//! In memory only, as in the original: the end of an epoch fails them with UNAVAILABLE. A query is
-//! answered at most once, and at the latest when its caller's time is up.
+//! As in Temporal, queries exist only in memory; they fail with `UNAVAILABLE` when the epoch ends. A query gets at most
+//! one response, no later than its caller's deadline.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,34 +22,42 @@ use tokio::time::Instant;
 use super::actor::Actor;
 use super::mailbox::{Responder, ShardMessage};
 
-/// Queries of one shard that wait at one time.
+/// Maximum number of direct queries waiting in one shard.
 pub const QUERIES_MAX: usize = 10_000;
-/// How long before its caller's time is up a query fails that no worker took.
+/// How long before its deadline a query fails if its queue has no pollers.
 pub const NO_POLLER_MARGIN: Duration = Duration::from_secs(1);
-/// How long a query waits for a worker to start polling, however much time its caller has; as in Temporal.
+/// The longest that a query waits for a worker to start polling, regardless of its deadline. Matches Temporal.
 const NO_POLLER_WAIT: Duration = Duration::from_secs(29);
 
-/// A query that waits for its run's next workflow task, or is with the current one.
+/// A query that waits for its run's next workflow task, or was sent with the current one.
 #[derive(Debug)]
 pub struct WaitingQuery {
+    /// Matches the worker's result to this query.
     pub id: u64,
+    /// The queried run; empty until the query is routed.
     pub run_id: String,
+    /// The caller's request.
     pub request: Box<QueryWorkflowRequest>,
+    /// The reply channel.
     pub respond: Responder,
+    /// When the caller times out.
     pub deadline: Instant,
-    /// A worker has it, with the workflow task.
+    /// Whether it was sent to a worker with the current workflow task.
     pub with_task: bool,
 }
 
-/// A reader that waits for a run's history to grow.
+/// A long poll that waits for a run's history to grow.
 #[derive(Debug)]
 pub struct HistoryWaiter {
+    /// The caller's request.
     pub head: AwaitHistory,
+    /// The reply channel.
     pub respond: Responder,
+    /// When the long poll ends.
     pub deadline: Instant,
 }
 
-/// A query that is offered to workers by itself.
+/// A query that is offered to workers as a separate task.
 #[derive(Debug)]
 pub struct DirectQueryTask {
     pub entity: EntityId,
@@ -59,23 +67,23 @@ pub struct DirectQueryTask {
     pub deadline: Instant,
     pub route: DirectQuery,
     pub on_sticky: bool,
-    /// When the offer on the sticky queue is given up.
+    /// When the query moves from the sticky queue to the normal one.
     sticky_until: Instant,
     pub taken: bool,
-    /// When to ask the queue's broker whether any worker polls it; `None` after the last time.
+    /// When to ask the broker whether any worker polls the queue; `None` after the last check.
     check_pollers_at: Option<Instant>,
 }
 
-/// What is to be done about queries that wait.
+/// Follow-up work returned by [`Queries::expire`].
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// To be offered on the normal queue.
+    /// Queries that left the sticky queue and must be offered on the normal one.
     pub off_sticky: Vec<u64>,
-    /// Nobody took them; are their queues polled?
+    /// Queries that no worker has taken, whose queues must be checked for pollers.
     pub untaken: Vec<(u64, EntityId, QueueKey)>,
 }
 
-/// The queries of a shard that workers get by themselves.
+/// The direct queries of one shard.
 #[derive(Debug)]
 pub struct Queries {
     direct: HashMap<u64, DirectQueryTask>,
@@ -83,25 +91,28 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// `first_id` is random, so that an answer to a query of an earlier epoch finds nothing.
+    /// Creates an empty set. `first_id` should be random, so that a response from an earlier epoch matches no query.
     pub fn new(first_id: u64) -> Self {
         Self { direct: HashMap::new(), last_id: first_id }
     }
 
+    /// Allocates a nonzero query id.
     pub fn new_id(&mut self) -> u64 {
         self.last_id = self.last_id.wrapping_add(1).max(1);
         self.last_id
     }
 
+    /// Returns whether [`QUERIES_MAX`] is reached.
     pub fn is_full(&self) -> bool {
         self.direct.len() >= QUERIES_MAX
     }
 
+    /// Returns whether no direct query is waiting.
     pub fn is_empty(&self) -> bool {
         self.direct.is_empty()
     }
 
-    /// Keeps a query that is to be offered; returns its id.
+    /// Adds a direct query, which the caller must then offer. Returns its id.
     pub fn add(&mut self, query: WaitingQuery, entity: EntityId, route: DirectQuery, now: Instant) -> u64 {
         let WaitingQuery { id, run_id, request, respond, deadline, .. } = query;
         let sticky_for = bristlecone_machine::context::duration_nanos(route.sticky_timeout.as_ref());
@@ -131,13 +142,13 @@ impl Queries {
         self.direct.remove(&id)
     }
 
-    /// The offer of a query to the queue that it is to be tried on.
+    /// Builds the offer of a query for its current queue, sticky or normal.
     pub fn offer(&self, id: u64, group_id: u64) -> Option<Offer> {
         let query = self.direct.get(&id)?;
         let task = OfferedTask {
             entity: Some(query.entity.clone()),
             run_id: query.run_id.clone(),
-            // Queries go before tasks: somebody waits for them.
+            // Queries outrank tasks, because a caller is blocked on them.
             priority: 0,
             query_id: id,
             sticky: query.on_sticky,
@@ -146,13 +157,13 @@ impl Queries {
         Some(Offer { queue: Some(query.queue()), group_id, tasks: vec![task], ..Offer::default() })
     }
 
-    /// Queries to be offered again, because the brokers of the `wanted` queues may have lost them.
+    /// Returns the untaken queries on the `wanted` queues, so that they can be re-offered.
     pub fn untaken(&self, wanted: impl Fn(&QueueKey) -> bool) -> Vec<u64> {
         let untaken = self.direct.iter().filter(|(_, query)| !query.taken && wanted(&query.queue()));
         untaken.map(|(id, _)| *id).collect()
     }
 
-    /// Moves a query from the sticky to the normal queue; whether there was one to move.
+    /// Moves a query from the sticky queue to the normal one. Returns whether it moved.
     pub fn leave_sticky(&mut self, id: u64) -> bool {
         match self.direct.get_mut(&id) {
             Some(query) if query.on_sticky => {
@@ -164,7 +175,7 @@ impl Queries {
         }
     }
 
-    /// The worker that took the query is gone; whether it is to be offered again.
+    /// Marks a query as untaken after its delivery failed. Returns whether it must be offered again.
     pub fn give_back(&mut self, id: u64) -> bool {
         let query = self.direct.get_mut(&id).filter(|query| query.taken);
         query.is_some_and(|query| {
@@ -173,7 +184,7 @@ impl Queries {
         })
     }
 
-    /// Fails what nobody answered in time, and names what is to be done about others.
+    /// Fails the queries that have timed out, and returns the follow-up work for the others.
     pub fn expire(&mut self, now: Instant) -> Expired {
         let mut finished = Vec::new();
         let mut expired = Expired::default();
@@ -195,7 +206,7 @@ impl Queries {
         expired
     }
 
-    /// A query that no worker can take fails early, so that its caller hears why.
+    /// Fails an untaken query whose queue has no pollers, so that its caller gets a clearer error than a timeout.
     pub fn not_polled(&mut self, id: u64) {
         if self.direct.get(&id).is_some_and(|query| !query.taken) {
             self.fail(id, no_poller());
@@ -214,7 +225,7 @@ impl Queries {
 }
 
 impl DirectQueryTask {
-    /// The queue on which it is offered now.
+    /// Returns the queue on which the query is currently offered.
     fn queue(&self) -> QueueKey {
         let normal = self.normal_queue();
         if self.on_sticky { QueueKey { name: self.route.sticky_queue.clone(), ..normal } } else { normal }
@@ -241,7 +252,7 @@ impl Actor {
     }
 }
 
-/// A worker's answer as the caller gets it.
+/// Converts a worker's query result into the caller's reply.
 pub fn answer(
     result_type: QueryResultType,
     answer: Option<Payloads>,
@@ -260,6 +271,7 @@ pub fn answer(
     }
 }
 
+/// Returns the rejection for a query that reached its deadline.
 pub fn timed_out() -> Rejection {
     reply::plain(reply::code::DEADLINE_EXCEEDED, "query timed out before a worker could process it")
 }

@@ -2,13 +2,13 @@
 //!
 //! # Contract
 //! A batch takes messages until it has done [`BATCH_WORK`] units of work (`machine::budget`); a step is never split.
-//! A message costs at least the microseconds that it took, which covers work that is not counted, such as copying a
-//! large entity. The simulation's clock does not advance within a batch, so its batches stay deterministic.
+//! A message costs at least one unit per elapsed microsecond, which covers uncounted work such as copying a large
+//! entity. The simulation's clock does not advance within a batch, so its batches stay deterministic.
 //!
 //! When a batch fills up, the namespace that did the most work in it is *deferred*: its remaining messages move to a
-//! queue of their own, and it gets nothing more from the mailbox until that queue is empty. Batches of deferred
-//! namespaces, which take turns, alternate with batches of all others. So a namespace with cheap requests waits for
-//! one expensive batch, however many are queued. The messages of a namespace keep their order.
+//! separate queue, and the actor takes no more of its messages from the mailbox until that queue is empty. Deferred
+//! namespaces are served round-robin, in batches that alternate with batches for all other namespaces. A cheap request
+//! therefore waits for at most one expensive batch. The messages of a namespace keep their order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -24,6 +24,7 @@ const MESSAGE_WORK: usize = 10;
 /// Bytes of rows per work unit.
 const BYTES_PER_WORK: usize = 64;
 
+/// The messages that are ready to be decided.
 #[derive(Debug, Default)]
 pub struct ReadyQueue {
     /// Messages of all namespaces that are not deferred, in order of arrival.
@@ -51,37 +52,40 @@ struct Batch {
 }
 
 impl ReadyQueue {
+    /// Appends a message to its namespace's deferred queue if there is one, otherwise to the shared queue.
     pub fn push_back(&mut self, message: ShardMessage) {
         self.deferred.get_mut(&message.entity.namespace_id).unwrap_or(&mut self.shared).push_back(message);
     }
 
-    /// Number of messages that a newly arrived one has to wait for. Those of deferred namespaces do not count.
+    /// Returns the number of messages ahead of a new one, excluding those of deferred namespaces.
     pub fn len(&self) -> usize {
         self.shared.len()
     }
 
-    /// Whether there is no message at all, deferred or not.
+    /// Returns whether there are no messages, deferred or not.
     pub fn is_empty(&self) -> bool {
         self.shared.is_empty() && self.deferred.is_empty()
     }
 
-    /// Ids of the deferred namespaces.
+    /// Returns the ids of the deferred namespaces.
     pub fn deferred(&self) -> Vec<&str> {
         self.deferred.keys().map(String::as_str).collect()
     }
 
-    /// Number of messages of the deferred namespaces.
+    /// Returns the number of deferred messages.
     pub fn deferred_len(&self) -> usize {
         self.deferred.values().map(VecDeque::len).sum()
     }
 
+    /// Resets the work budget, and chooses whether the next batch serves the deferred or the other namespaces.
     pub fn begin_batch(&mut self) {
         let of_deferred = !self.deferred.is_empty() && (self.deferred_next || self.shared.is_empty());
         self.deferred_next = !of_deferred;
         self.batch = Batch { of_deferred, ..Batch::default() };
     }
 
-    /// The next message for the batch, whose rows now take `bytes` and which is closed at `full` bytes; `None` ends it.
+    /// Returns the next message to decide, or `None` to end the batch. `bytes` is the batch's current size, and `full`
+    /// is the size at which it closes.
     pub fn next(&mut self, bytes: usize, full: usize, now: Instant) -> Option<ShardMessage> {
         let written = bytes.saturating_sub(std::mem::replace(&mut self.batch.bytes, bytes));
         self.charge(written / BYTES_PER_WORK);

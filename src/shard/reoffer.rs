@@ -6,9 +6,10 @@ use bristlecone_proto::node::QueueKey;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Single queues that can be requested at a time; beyond that all are offered again.
+/// Maximum number of individually requested queues. Beyond that, all queues are re-offered.
 const QUEUES_MAX: usize = 4_096;
 
+/// Outstanding re-offer requests, shared between a shard's handle and its actor.
 #[derive(Debug, Default)]
 pub struct ReofferRequests {
     requested: Mutex<Requested>,
@@ -18,16 +19,20 @@ pub struct ReofferRequests {
 /// What was requested since the last [`ReofferRequests::take`].
 #[derive(Debug, Default)]
 pub struct Requested {
+    /// Re-offer every queue.
     pub all: bool,
+    /// Re-offer these queues.
     pub queues: HashSet<QueueKey>,
 }
 
 impl ReofferRequests {
+    /// Requests that every queue be re-offered.
     pub fn request_all(&self) {
         self.requested.lock().all = true;
         self.notify.notify_one();
     }
 
+    /// Requests that one queue be re-offered.
     pub fn request(&self, queue: &QueueKey) {
         let mut requested = self.requested.lock();
         if requested.queues.len() < QUEUES_MAX {
@@ -38,11 +43,12 @@ impl ReofferRequests {
         self.notify.notify_one();
     }
 
-    /// Completes when there may be something to take.
+    /// Waits until there may be new requests.
     pub async fn notified(&self) {
         self.notify.notified().await;
     }
 
+    /// Takes the outstanding requests.
     pub fn take(&self) -> Requested {
         std::mem::take(&mut *self.requested.lock())
     }

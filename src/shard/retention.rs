@@ -1,9 +1,9 @@
-//! Closed runs whose retention is over: found by a sweep over the closing times, purged by their chains.
+//! Finds closed runs whose retention period has ended, so that the actor can purge them.
 //!
 //! # Contract
-//! A sweep reads the end of each namespace's listing, where the runs that closed first stand; it never reads
-//! what is to stay. The namespace's retention of now counts, not the one of when the run closed. A sweep that
-//! is full continues behind the last run it found, so runs that cannot be purged do not block the others.
+//! A sweep reads each namespace's visibility index backwards, earliest close time first, and stops at the first run
+//! that must be kept. It uses the namespace's current retention, not the one in effect when the run closed. A sweep that
+//! reaches its limit continues after the last run it found, so runs that cannot be purged do not block the others.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,25 +17,27 @@ use bytes::Bytes;
 
 use crate::loader;
 
-/// How often a shard sweeps.
+/// Minimum pause between complete sweeps.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Where there are many namespaces a sweep takes long: it rests for so many times as long as it took.
+/// A sweep over many namespaces is slow, so the pause is at least this multiple of its duration.
 pub const PAUSE_FACTOR: u32 = 100;
-/// But no longer than this: a disk that hung once says nothing of the next sweep.
+/// Maximum pause. A single disk stall must not postpone the next sweep indefinitely.
 pub const PAUSE_MAX: Duration = Duration::from_secs(3_600);
-/// How soon it sweeps again when there was more than it takes at once.
+/// Pause before continuing a sweep that reached [`RUNS_MAX`].
 pub const CONTINUE_DELAY: Duration = Duration::from_secs(1);
-/// Runs that one sweep finds.
+/// Maximum number of runs that one sweep returns.
 pub const RUNS_MAX: usize = 1_000;
 
-/// A run whose retention is over.
+/// A run whose retention period has ended.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Expired {
+    /// The run's entity.
     pub entity: EntityId,
+    /// The run to purge.
     pub run_id: String,
 }
 
-/// Where a full sweep stopped: the last index row that it took.
+/// The last index row read by a sweep that reached its limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     slot: Slot,
@@ -43,15 +45,20 @@ pub struct Position {
     key: Bytes,
 }
 
+/// The result of a sweep.
 #[derive(Debug, Default)]
 pub struct Swept {
+    /// The runs to purge.
     pub expired: Vec<Expired>,
-    /// `None`: all slots are done.
+    /// Where to continue; `None` if the sweep covered all slots.
     pub next: Option<Position>,
 }
 
-/// Finds runs that closed longer ago than their namespace keeps them, at most [`RUNS_MAX`], behind `after`.
-/// `retentions` is in nanoseconds, by namespace id; 0 keeps for ever.
+/// Finds up to [`RUNS_MAX`] expired runs, starting after `after`. `retentions` maps namespace ids to nanoseconds, where
+/// 0 means unlimited retention.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn sweep(
     rows: &(impl Read + ?Sized),
     slots: &[Slot],

@@ -1,8 +1,8 @@
-//! From the pure core's rows to the operations of a batch: which key, which encoding.
+//! Encodes the state machine's rows as writes to the store.
 //!
 //! # Contract
-//! One [`Row`] becomes the operations on its own key, save `Visibility`, which also moves the rows of
-//! the indexes (`visibility.rs`), and `PurgeRun`, which removes all that a run left.
+//! Most variants of [`Row`] write a single key. `Visibility` also updates the indexes and counters, and `PurgeRun`
+//! deletes all state and history rows of a run.
 
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
@@ -17,12 +17,12 @@ use prost::encoding::message;
 use crate::loader::WrittenHistory;
 use crate::visibility::index;
 
-/// A run with fewer events than this has its history removed event by event.
+/// A history up to about this many events is deleted key by key instead of by range.
 const FEW_EVENTS: i64 = 64;
-/// The same of its other rows: it has one for each signal that it took.
+/// The same for a run's other rows, which include one per signal received.
 const FEW_ROWS: usize = 64;
 
-/// Appends what a row comes to; a batch of events is handed back for the chain's recent history.
+/// Appends the writes for one row. For a history row, returns the encoded events so that they can be cached.
 pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
     match row {
         Row::Entity(record) => {
@@ -123,8 +123,8 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
     None
 }
 
-/// Removes all rows of a run that is in memory, one by one where they are few: every read has to look at the tombstones
-/// of ranges, and the store is flushed whenever there are a few hundred of them.
+/// Deletes all rows of a run that is in memory. Small runs are deleted key by key, because range tombstones slow down
+/// every read and the store flushes whenever a few hundred have accumulated.
 pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     let mut rows = vec![RunRow::Head, RunRow::Fields];
     rows.extend(run.activities.iter().map(|(event, _)| RunRow::Activity { event: *event }));
@@ -145,12 +145,13 @@ pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     if run.head.next_event_id > FEW_EVENTS {
         return batch.delete_range(&keys::history_rows(slot, &run.id));
     }
-    // Which of these events begin a batch is not known here.
+    // The batch boundaries are unknown here, so delete the key of every event.
     for event in 1..run.head.next_event_id {
         batch.delete_row(slot, &Key::history(&run.id, event));
     }
 }
 
+/// Returns the storage key of a task.
 pub fn task_key<'a>(namespace_id: &'a str, key: &'a TaskKey) -> Key<'a> {
     Key::Task {
         namespace: Id::new(namespace_id),
@@ -164,6 +165,7 @@ pub fn task_key<'a>(namespace_id: &'a str, key: &'a TaskKey) -> Key<'a> {
     }
 }
 
+/// Converts a task kind to its wire and storage form.
 pub fn task_kind(kind: TaskKind) -> node::TaskKind {
     match kind {
         TaskKind::Workflow => node::TaskKind::Workflow,

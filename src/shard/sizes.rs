@@ -1,8 +1,8 @@
-//! Warnings of workflows that grow towards a limit.
+//! Logs warnings for workflows that approach a size limit.
 //!
 //! # Contract
-//! What grows is told of in the step that takes it over its threshold. A shard tells of each threshold once in ten
-//! seconds at most: where one workflow is large, thousands may be.
+//! A warning is logged by the step that crosses the threshold. Each shard logs at most one warning per threshold every
+//! ten seconds, because thousands of similar workflows may cross it together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +16,12 @@ use crate::config::Thresholds;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When a shard warned last, by the key of the threshold.
+/// When the shard last warned, by the threshold's config key.
 #[derive(Debug, Default)]
 pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
 
 impl SizeWarnings {
+    /// Warns about each threshold that `step` crosses. `entity` is the state before the step.
     pub fn check(&mut self, entity: &Entity, step: &Step, thresholds: &Thresholds) {
         let Some(run) = step.next.as_ref().and_then(Entity::current) else { return };
         let before = entity.runs.get(&run.id);
@@ -39,7 +40,7 @@ impl SizeWarnings {
         let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
         for row in &step.rows {
             let (key, threshold, size) = match row {
-                // An event stands for its payloads. Few steps write so much that it is worth measuring them.
+                // An event's size approximates that of its payloads. Measure only if the step wrote enough to matter.
                 Row::History { events, .. } if added > thresholds.blob_bytes => {
                     ("limit.blobSize.warn", thresholds.blob_bytes, largest(events))
                 }
@@ -59,12 +60,12 @@ impl SizeWarnings {
         if self.0.get(threshold).is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             self.0.insert(threshold, Instant::now());
             let (namespace, workflow) = (&entity.id.namespace, &entity.id.workflow_id);
-            tracing::warn!(namespace, workflow, threshold, size, "a workflow grows large");
+            tracing::warn!(namespace, workflow, threshold, size, "workflow exceeds a size warning threshold");
         }
     }
 }
 
-/// Encoded bytes.
+/// Returns the encoded size of the largest message, in bytes.
 fn largest<'a, M: Message + 'a>(messages: impl IntoIterator<Item = &'a M>) -> i64 {
     messages.into_iter().map(|message| message.encoded_len() as i64).max().unwrap_or(0)
 }

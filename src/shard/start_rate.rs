@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The limit holds for the whole cluster without any coordination. Time is divided into *ticks*, one per allowed start,
-//! and each tick belongs to one hash slot. A shard sends a start only on an unused tick of its own slots, at most a
-//! second old. Starts that wait are outbox rows, so a new leader finds them; they leave in order of arrival.
+//! and each tick belongs to one hash slot. A shard sends a start only on an unused tick of its own slots that is at most
+//! a second old. Delayed starts are outbox rows, so they survive a failover. They are sent in order of arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,6 +23,7 @@ const STRIDE: i64 = 633;
 /// An outbox row: its sender, sequence and message.
 pub type Row = (EntityKey, u64, Send);
 
+/// Holds back scheduled starts that exceed their namespace's rate limit.
 #[derive(Debug, Default)]
 pub struct StartRateLimiter {
     /// By namespace name.
@@ -39,7 +40,7 @@ struct Waiting {
 
 impl StartRateLimiter {
     /// Holds back the scheduled starts among `rows` whose namespace has a limit, and returns the rows to send now:
-    /// all others, and held ones whose turn has come.
+    /// all other rows, plus the held starts that the limit now allows.
     ///
     /// `rate_of` gives starts per second by namespace name (0: no limit). Held rows for which `exists` is false are
     /// dropped: their receipt may be gone, so sending them could start a workflow twice.
@@ -75,7 +76,7 @@ impl StartRateLimiter {
         rows
     }
 
-    /// When [`StartRateLimiter::admit`] has to be called again; `None` while nothing is held.
+    /// Returns when [`StartRateLimiter::admit`] must be called again, or `None` if nothing is held.
     pub fn next(&self) -> Option<UnixNanos> {
         self.next
     }
@@ -88,7 +89,7 @@ fn namespace_of_start(send: &Send) -> Option<&str> {
     }
 }
 
-/// Time of the first tick after `after` that belongs to one of `slots`.
+/// Returns the time of the first tick after `after` that belongs to one of `slots`.
 fn next_tick(slots: &Range<Slot>, rate: f64, after: UnixNanos) -> UnixNanos {
     let period = ((SECOND as f64 / rate) as i64).max(1);
     let slots = i64::from(slots.start)..i64::from(slots.end);

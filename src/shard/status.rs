@@ -1,8 +1,8 @@
-//! Whether a shard can commit, for readiness and `cluster health`.
+//! Reports whether a shard can commit, for readiness and `cluster health`.
 //!
 //! # Contract
-//! Raft can keep leading while the actor is missing, stuck or failing. So the judgement is made by the observer, from
-//! marks that the actor leaves, and never depends on the actor reporting its own failure.
+//! A node can remain Raft leader while its actor is missing, stuck or failing. The observer therefore derives health
+//! from timestamps that the actor records, and never relies on the actor to report its own failure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,15 +16,15 @@ use super::actor::EpochEndReason;
 use super::quarantine::Quarantined;
 use crate::metadata::MetaView;
 
-/// How long a leader may be without an actor: as long as calls wait for a leader.
+/// How long a leader may be without an actor. Matches how long calls wait for a leader.
 const NO_ACTOR_MAX: Duration = Duration::from_secs(2);
-/// How long one turn of the actor may take. A commit times out well before.
+/// How long one iteration of the actor's loop may take. A commit times out well before this.
 const ITERATION_MAX: Duration = Duration::from_secs(5);
-/// So many failed epochs within [`FAILURE_WINDOW`] mean that commits keep failing.
+/// This many failed epochs within [`FAILURE_WINDOW`] make the shard unhealthy.
 const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The marks that a shard's actor leaves.
+/// Records the progress of a shard's actor.
 #[derive(Debug, Default)]
 pub struct Monitor(Mutex<Progress>);
 
@@ -41,12 +41,12 @@ struct Progress {
 }
 
 impl Shard {
-    /// Why the shard cannot commit although this node leads it. To be polled regularly.
+    /// Returns why the shard cannot commit although this node leads it, or `None` if it can. Poll this regularly.
     pub fn problem(&self) -> Option<String> {
         self.monitor.problem(self.group.leadership().borrow().is_local)
     }
 
-    /// The shard's status; `None` unless this node leads it.
+    /// Returns the shard's status, or `None` if this node does not lead it.
     pub fn status(&self, meta: &MetaView) -> Option<ShardStatus> {
         if !self.group.leadership().borrow().is_local {
             return None;
@@ -63,11 +63,13 @@ impl Shard {
 }
 
 impl Monitor {
+    /// Records that an actor has started.
     pub fn epoch_began(&self) {
         let mut progress = self.0.lock();
         (progress.has_actor, progress.no_actor_since) = (true, None);
     }
 
+    /// Records that the actor has stopped, and counts the epoch if it failed.
     pub fn epoch_ended(&self, group_id: u64, reason: EpochEndReason) {
         let mut progress = self.0.lock();
         (progress.has_actor, progress.iteration_began) = (false, None);
@@ -83,14 +85,17 @@ impl Monitor {
         }
     }
 
+    /// Records the start of an iteration of the actor's loop.
     pub fn iteration_began(&self) {
         self.0.lock().iteration_began = Some(Instant::now());
     }
 
+    /// Records that the actor is waiting for work.
     pub fn idle(&self) {
         self.0.lock().iteration_began = None;
     }
 
+    /// Publishes the latest scan of quarantined entities.
     pub fn set_quarantined(&self, quarantined: Quarantined) {
         self.0.lock().quarantined = quarantined;
     }

@@ -1,8 +1,8 @@
-//! Callers of updates, who wait until a worker has accepted, rejected or answered them.
+//! Callers that wait for a workflow update to be accepted, rejected or completed.
 //!
 //! # Contract
-//! In memory only, as the updates that no worker has accepted: the end of an epoch sends the callers on
-//! to the next leader. A caller waits for so long at most, and then hears how far its update has come.
+//! Waiting callers exist only in memory, like updates that no worker has accepted yet. When the epoch ends, they are
+//! redirected to the next leader. A caller that reaches the long poll timeout gets its update's current stage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,30 +21,31 @@ use super::actor::Actor;
 use super::commit::PostCommit;
 use super::mailbox::{Body, ReplyTo, Responder, ShardMessage};
 
-/// Callers that wait for updates of one chain.
+/// Maximum number of waiting callers per entity.
 const WAITING_MAX: usize = 10_000;
 
-/// A caller who waits.
+/// A caller that waits for its update to reach a stage.
 #[derive(Debug)]
 pub struct WaitingUpdate {
     wanted: Stage,
     status: UpdateStatus,
-    /// What the start that went with the update came to.
+    /// The result of the start, for an update-with-start.
     start: Option<StartWorkflowExecutionResponse>,
-    /// To be asked again, when another run follows.
+    /// The original input, kept to retry an update-with-start if its run closes.
     input: Input,
     respond: Responder,
     until: Instant,
     deadline: Option<Instant>,
 }
 
-/// When callers have waited for long enough.
+/// The long poll timeouts of all waiting callers. The callers themselves are stored with their entities.
 #[derive(Debug, Default)]
 pub struct UpdateWaits {
     ends: BTreeSet<(Instant, EntityKey)>,
 }
 
 impl UpdateWaits {
+    /// Returns whether no timeout is scheduled.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
@@ -62,11 +63,12 @@ impl UpdateWaits {
 }
 
 impl WaitingUpdate {
+    /// Returns the caller's reply channel.
     pub fn into_respond(self) -> Responder {
         self.respond
     }
 
-    /// Whether the caller has stopped waiting.
+    /// Returns whether the caller has stopped waiting.
     pub fn is_abandoned(&self) -> bool {
         self.respond.is_closed()
     }
@@ -96,8 +98,8 @@ impl WaitingUpdate {
 }
 
 impl Actor {
-    /// Lets the caller wait, if its update has not come as far as it wants; otherwise gives the way of
-    /// the answer back.
+    /// Parks the caller if its update has not reached the requested stage. Otherwise returns the responder, so that the
+    /// reply can be sent with this batch.
     pub fn wait_for_update(
         &mut self,
         key: &EntityKey,
@@ -120,7 +122,7 @@ impl Actor {
         let Some(cached) = self.entities.loaded(key).filter(|cached| cached.updates.len() < WAITING_MAX) else {
             return Some(respond);
         };
-        // After so long the caller hears how far its update has come.
+        // The long poll timeout, after which the caller gets the current stage.
         let wait_ms = self.ctx.dynamic.of(&cached.entity.id.namespace).frontend.history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
@@ -130,7 +132,7 @@ impl Actor {
         None
     }
 
-    /// Tells those who wait what became of their updates. The last word of each counts.
+    /// Notifies waiting callers of a step's changes to their updates. Only the last change to each update counts.
     pub fn settle_updates(&mut self, key: &EntityKey, entity: &EntityId, news: Vec<UpdateNews>) {
         if self.entities.loaded(key).is_none_or(|cached| cached.updates.is_empty()) {
             return;
@@ -167,12 +169,12 @@ impl Actor {
                 let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
                 self.pending.defer(waiting.answered(status));
             }
-            // The workflow closed under an update that was to start it otherwise: now it may.
+            // The run closed before it accepted an update-with-start. Retry, which can now start a new run.
             News::Aborted(rejection) if asks_again && rejection.code == reply::code::NOT_FOUND => {
                 self.ask_again(entity, waiting);
             }
             News::Aborted(rejection) => self.pending.defer(waiting.failed(rejection.clone())),
-            // Clients ask again by themselves, and find the run that follows.
+            // Clients retry this error and then reach the next run.
             News::Continuing => {
                 let closing = "workflow operation can not be applied because workflow is closing";
                 self.pending.defer(waiting.failed(reply::busy_workflow(closing)));
@@ -186,7 +188,7 @@ impl Actor {
         self.ready.push_back(ShardMessage { entity: entity.clone(), body, deadline });
     }
 
-    /// Answers those who have waited for long enough.
+    /// Replies to the callers whose long poll has timed out.
     pub fn expire_updates(&mut self, now: Instant) {
         for key in self.update_waits.take_due(now) {
             let Some(cached) = self.entities.loaded(&key) else { continue };
@@ -206,7 +208,7 @@ impl Actor {
     }
 }
 
-/// The stage that the caller waits for.
+/// Returns the stage that the caller waits for.
 fn wanted(input: &Input) -> Stage {
     let or_completed = |stage| if stage == Stage::Unspecified { Stage::Completed } else { stage };
     match &input.kind {

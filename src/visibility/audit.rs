@@ -1,13 +1,12 @@
-//! Whether the rows behind listings are those that the runs demand: for `bristlecone visibility`.
+//! Verifies a slot's visibility rows against the runs they describe. Backs `bristlecone visibility`.
 //!
 //! # Contract
-//! Looks at one slot, at one moment, and changes nothing. What a run's rows must be follows from the run alone
-//! ([`bristlecone_machine::listing_of_run`]), so everything else is a fault. A run that does not name its namespace
-//! belongs to the one whose chain of the workflow id that it began with has this slot. A chain whose latest run was
-//! deleted has no record any more; then its older runs are known by being listed.
+//! An audit reads one slot at a single point in time and changes nothing. A run's visibility rows are derived from the
+//! run alone, so any difference is a fault.
 //!
-//! # Used by
-//! `src/routing/check.rs` (to find), `repair.rs` (what the rows should be).
+//! Older runs do not record their namespace. Such a run belongs to the namespace that has an entity with the run's
+//! workflow id in this slot. Deleting the latest run also deletes the entity record; the earlier runs are then
+//! attributed by their visibility records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -26,29 +25,35 @@ use prost::Message;
 use super::index;
 use crate::loader::{self, LoadError};
 
-/// Listings that one audit names for mending.
+/// Maximum number of suspects per audit, and of stray index rows per suspect.
 const SUSPECTS_MAX: usize = 1_000;
 
-/// What an audit found, and where.
+/// The result of auditing one slot.
 #[derive(Debug, Default, PartialEq)]
 pub struct Audit {
+    /// Number of runs checked, and of faults by kind.
     pub faults: VisibilityFaults,
-    /// What to mend first; it may be a part.
+    /// The runs to repair. Limited to 1,000, so audit again after repairing them.
     pub suspects: Vec<Suspect>,
 }
 
-/// The rows of one run, or schedule, behind listings.
+/// A run or schedule whose visibility rows need repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Suspect {
+    /// The namespace that holds the faulty rows.
     pub namespace_id: String,
-    /// Empty when nothing tells it.
+    /// Empty if unknown.
     pub workflow_id: String,
+    /// The run that the faulty rows refer to.
     pub run_id: String,
-    /// Keys of index rows that should not be, perhaps.
+    /// Keys of index rows that may be stale. The repair checks each one again.
     pub strays: Vec<Bytes>,
 }
 
-/// Looks at a slot. `namespaces` are the ids of all that there are, `only` is one of them or empty.
+/// Audits one slot. `namespaces` holds the ids of all namespaces; a non-empty `only` restricts the audit to one.
+///
+/// # Errors
+/// Fails if the store cannot be read. Corrupt runs are counted as `unreadable` instead.
 pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> Result<Audit, Error> {
     let mut auditor =
         Auditor { rows, slot, namespaces, only, faults: VisibilityFaults::default(), suspects: BTreeMap::new() };
@@ -74,7 +79,10 @@ pub fn audit(rows: &dyn Read, slot: Slot, namespaces: &[String], only: &str) -> 
     Ok(Audit { faults, suspects: suspects.collect() })
 }
 
-/// What a listing has to show of a run or schedule; `None` when there is none of this chain.
+/// Computes the visibility record that a run or schedule should have, or `None` if `entity` has no such run.
+///
+/// # Errors
+/// Fails if the store cannot be read or the run's rows are corrupt.
 pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<Option<Visibility>, LoadError> {
     if let Some((run, _)) = loader::run_in_any_namespace(rows, slot, entity, run_id)? {
         let is_owned = match run.head.namespace_id.as_str() {
@@ -88,27 +96,34 @@ pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) ->
     Ok(schedule.map(|schedule| listing_of_schedule(entity, &schedule)))
 }
 
-/// Whether a run that began with this chain's workflow id is one of the chain's, and not of another namespace.
+/// Returns whether a run with this entity's workflow id belongs to the entity rather than to another namespace.
 fn owns(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<bool, Error> {
     let row = Key::entity(&entity.namespace_id, &entity.workflow_id, EntityRow::Record).encode(slot);
     Ok(rows.get(&row)?.is_some() || record(rows, slot, &entity.namespace_id, run_id)?.is_some())
 }
 
-/// What listings show of a run.
+/// Reads a run's stored visibility record.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn record(rows: &dyn Read, slot: Slot, namespace_id: &str, run_id: &str) -> Result<Option<Visibility>, Error> {
     let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
-    // One that cannot be read is as good as none, and written anew.
+    // Treat an undecodable record as missing, so that a repair rewrites it.
     Ok(rows.get(&key.encode(slot))?.and_then(|record| Visibility::decode(record).ok()))
 }
 
-/// How many runs of each kind there are, by the keys of their counters.
+/// Run counts by encoded counter key.
 pub type Counts = BTreeMap<Vec<u8>, i64>;
 
+/// Adds a run to `counts`.
 pub fn count(counts: &mut Counts, slot: Slot, namespace_id: &str, listed: &Visibility) {
     *counts.entry(index::counter(namespace_id, listed).encode(slot)).or_default() += 1;
 }
 
-/// The counters of a namespace that are not as they should be, each with the number that it should have.
+/// Returns the namespace's counters that differ from `counts`, each with its correct value.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str, counts: &Counts) -> Result<Counts, Error> {
     let range = keys::run_counts(slot, namespace_id);
     let mut wrong: Counts =
@@ -131,7 +146,7 @@ struct Auditor<'a> {
     namespaces: &'a [String],
     only: &'a str,
     faults: VisibilityFaults,
-    /// By namespace and run: the workflow id, and index rows that may be wrong.
+    /// The workflow id and possibly stale index keys, by namespace id and run id.
     suspects: BTreeMap<(String, String), (String, Vec<Bytes>)>,
 }
 
@@ -215,7 +230,7 @@ impl<'a> Auditor<'a> {
         }
     }
 
-    /// The chain that a run is one of.
+    /// Finds the entity that a run belongs to.
     fn owner(&self, run_id: &str) -> Result<Option<EntityId>, Error> {
         let Some(first) = self.rows.get(&Key::history(run_id, 1).encode(self.slot))? else { return Ok(None) };
         let first = History::decode(first).ok().and_then(|history| history.events.into_iter().next());
@@ -235,7 +250,7 @@ impl<'a> Auditor<'a> {
                 owners.push(namespace_id);
             }
         }
-        // The rare case of one id and one slot in two namespaces: what is listed tells.
+        // Rarely, the same workflow id hashes to this slot in two namespaces. The visibility record breaks the tie.
         if owners.len() > 1 {
             let mut has_record = Vec::new();
             for owner in &owners {
@@ -247,7 +262,7 @@ impl<'a> Auditor<'a> {
         Ok(owners.first().map(|namespace_id| entity_id(namespace_id, &workflow_id)))
     }
 
-    /// Holds the rows of a run or schedule against what they should be.
+    /// Compares the stored record and index rows of a run or schedule with the expected ones.
     fn check_rows(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
         let EntityId { namespace_id, workflow_id, .. } = entity;
         self.faults.checked += 1;
@@ -272,7 +287,7 @@ impl<'a> Auditor<'a> {
         Ok(())
     }
 
-    /// Looks for records of what does not exist.
+    /// Finds visibility records whose run does not exist.
     fn check_records(&mut self, namespace_id: &str) -> Result<(), Error> {
         let mut records = Vec::new();
         self.rows.scan(&keys::visibility(self.slot, namespace_id), Direction::Forward, &mut |key, value| {
@@ -295,7 +310,7 @@ impl<'a> Auditor<'a> {
         Ok(())
     }
 
-    /// Looks for index rows of values that a run does not have.
+    /// Finds index rows that do not match their run's record.
     fn check_index(&mut self, namespace_id: &str) -> Result<(), Error> {
         let mut strays = Vec::new();
         let mut failed = None;
@@ -322,7 +337,7 @@ impl<'a> Auditor<'a> {
         Ok(())
     }
 
-    /// Workflow and run of an index row that the run's record does not demand.
+    /// Returns the workflow id and run id of an index row that should not exist according to the run's record.
     fn stray(&self, namespace_id: &str, key: &[u8]) -> Result<Option<(String, String)>, Error> {
         let Ok((_, row)) = Key::parse(key) else { return Ok(None) };
         let Key::Index { run, .. } = &row else { return Ok(None) };

@@ -1,14 +1,15 @@
-//! The rows behind listings: one record a run, index rows that sort as a listing does, and counters.
+//! The layout of visibility rows: one record per run, index rows, and counters.
 //!
 //! # Contract
-//! Every run stands in the indexes «all», type and workflow id; a closed one under its status, in the order of listings
-//! and in that of start times (in which open runs stand anyway); a child under its parent and its root, and a run with
-//! search attributes under each of their values (of a text: its words). What a listing shows is the record; index
-//! rows have no value but a mark of schedules and standalone activities. A counter tells how many runs a slot has of a
-//! division, status and type.
+//! Queries return the record. Index rows only locate records; their value is empty except for a [`mark`].
 //!
-//! # Used by
-//! `rows.rs` (writes), `search.rs` (reads), `audit.rs` and `repair.rs` (checks and corrects).
+//! - Every run is in the "all", workflow type and workflow id indexes.
+//! - A closed run is also indexed by status, once in the default order and once by start time. (Open runs already sort
+//!   by start time.)
+//! - A child is indexed by its parent's and its root's workflow id.
+//! - Each search attribute value has an index row; a text value has one per word.
+//!
+//! A counter holds the number of runs in a slot with a given namespace division, status and workflow type.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slo
 
 use crate::query::{NAMESPACE_DIVISION, Value, decode_payload, index_value, words};
 
-/// Moves a run's rows from what a listing showed before to what it shows now.
+/// Appends the writes that change a run's visibility rows from `before` to `now`. `None` means no record.
 pub fn write(
     slot: Slot,
     namespace_id: &str,
@@ -40,8 +41,8 @@ pub fn write(
     }
     let old = before.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
     let new = now.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
-    // An index row is put once and removed once. By plain deletes each run would leave tombstones among the open ones,
-    // and listings would have to read past them.
+    // Each index row is put once and deleted once, which allows single deletes. Plain deletes would leave a tombstone
+    // among the open runs for every run that closes, and queries would have to skip them all.
     for row in old.difference(&new) {
         batch.single_delete(&row.encode(slot));
     }
@@ -55,20 +56,21 @@ pub fn write(
     }
 }
 
-/// The value of a run's index rows. Schedules and standalone activities stand in divisions of their own: listings of
-/// workflows pass over them without reading their records. Rows of earlier versions have no mark.
+/// Returns the value of a run's index rows. Schedules and standalone activities are marked, so that workflow queries
+/// can skip them without reading their records. Rows written by earlier versions are unmarked.
 pub fn mark(run: &Visibility) -> &'static [u8] {
     let is_separate =
         [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
     if is_separate { b"\x01" } else { b"" }
 }
 
-/// The order in which a listing shows a run: open ones first, then the latest closed, then the latest started.
+/// Returns a run's position in the default order: open runs first, then by latest close time, then latest start time.
 pub fn order_of(run: &Visibility) -> (Reverse<i64>, Reverse<i64>) {
     let close = run.close_time.as_ref().map_or(OPEN, |time| Reverse(nanos(time)));
     (close, Reverse(run.start_time.as_ref().map_or(0, nanos)))
 }
 
+/// Returns the keys of all index rows of a run.
 pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibility) -> BTreeSet<Key<'a>> {
     let (close, start) = order_of(run);
     let row = |attribute, value| Key::Index {
@@ -108,7 +110,7 @@ pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibilit
     rows
 }
 
-/// Under what a search attribute is found. A payload that does not tell its type is found as all that it may be.
+/// Returns the index values of a search attribute. An untyped payload is indexed under every type that it decodes as.
 fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
     let named = payload.metadata.get("type").and_then(|name| kind(name));
     let kinds = named.as_ref().map_or(&KINDS[..], std::slice::from_ref);
@@ -126,7 +128,7 @@ fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
     kinds.iter().flat_map(of).collect()
 }
 
-/// A list is found as the keywords in it.
+/// The types tried for an untyped payload. A keyword list is indexed as its individual keywords.
 const KINDS: [Kind; 6] = [Kind::Text, Kind::Keyword, Kind::Int, Kind::Double, Kind::Bool, Kind::Datetime];
 
 fn kind(name: &[u8]) -> Option<Kind> {
@@ -134,6 +136,7 @@ fn kind(name: &[u8]) -> Option<Kind> {
     known.copied()
 }
 
+/// Returns the key of the counter that includes this run.
 pub fn counter<'a>(namespace_id: &'a str, run: &'a Visibility) -> Key<'a> {
     let fields = run.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
     let division = fields.and_then(|fields| fields.get(NAMESPACE_DIVISION)).and_then(|payload| {

@@ -1,11 +1,8 @@
-//! Makes the rows behind listings what the runs demand: for `bristlecone visibility rebuild`.
+//! Rewrites visibility rows from the runs they describe. Backs `bristlecone visibility rebuild`.
 //!
 //! # Contract
-//! Done by the actor while no batch is in flight or in the making, in a batch of its own: what is applied then is all
-//! that there is, so no change gets lost. Doing it twice changes nothing more.
-//!
-//! # Used by
-//! `actor.rs`; asked for by `src/routing/check.rs`.
+//! A repair reads the store directly, so the caller must have no unapplied writes; otherwise the repair could undo
+//! them. Repairs are idempotent.
 
 use std::ops::ControlFlow;
 
@@ -19,19 +16,25 @@ use super::audit::{self, Counts, Suspect};
 use super::index;
 use crate::loader::LoadError;
 
-/// Listings that are mended in one turn of the actor.
+/// Maximum number of runs in one repair request.
 pub const RECORDS_MAX: usize = 64;
 
-/// What is to be mended in one slot.
+/// A request to repair visibility rows in one slot.
 #[derive(Debug)]
 pub enum Repair {
-    /// At most [`RECORDS_MAX`].
+    /// Rewrites the records and index rows of these runs. Callers send at most 64 per request.
     Records(Vec<Suspect>),
-    /// The counters of a namespace, once its records are right.
-    Counts { namespace_id: String },
+    /// Recomputes a namespace's counters from its records, which must be repaired first.
+    Counts {
+        /// The namespace whose counters to recompute.
+        namespace_id: String,
+    },
 }
 
-/// Writes the rows of one run or schedule, its counter apart.
+/// Rewrites the record and index rows of one run or schedule. Does not touch the counters.
+///
+/// # Errors
+/// Fails if the store cannot be read or the run's rows are corrupt.
 pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchBuilder) -> Result<(), LoadError> {
     let Suspect { namespace_id, run_id, .. } = suspect;
     let stored = audit::record(rows, slot, namespace_id, run_id)?;
@@ -57,13 +60,13 @@ pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchB
     let wanted = index(&wanted);
     for stray in index(&stored).iter().map(Vec::as_slice).chain(suspect.strays.iter().map(|key| &key[..])) {
         if !wanted.iter().any(|row| row == stray) {
-            // The run may have this row again one day, and `index::write` removes it then: no plain delete may have
-            // met it.
+            // The run may get this row again later, and the normal write path would then remove it with a single
+            // delete. Single deletes must not be mixed with plain deletes of the same key, so use a range delete.
             batch.delete_range(&KeyRange::one(stray.to_vec()));
         }
     }
     for row in &wanted {
-        // One that is put over could not be removed as `index::write` does it.
+        // A single delete only works on a key that was put once, so never overwrite an index row.
         if rows.get(row)?.is_none() {
             batch.put(row, mark);
         }
@@ -71,7 +74,10 @@ pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchB
     Ok(())
 }
 
-/// Writes the counters of a namespace as its records demand.
+/// Rewrites the counters of a namespace that disagree with its visibility records.
+///
+/// # Errors
+/// Fails if the store cannot be read.
 pub fn counts(rows: &dyn Read, slot: Slot, namespace_id: &str, batch: &mut BatchBuilder) -> Result<(), Error> {
     let mut counts = Counts::new();
     rows.scan(&keys::visibility(slot, namespace_id), Direction::Forward, &mut |_, record| {

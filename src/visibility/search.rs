@@ -1,13 +1,12 @@
-//! A shard's part of a listing or a count.
+//! Executes a list or count query on one shard.
 //!
 //! # Contract
-//! Of the ways to find what a filter matches ([`Filter::plans`]) the one is taken that costs least for a page in
-//! proportion in a few of the slots: slots are by hash, so they are alike. Candidates are read from their records and
-//! tested with the whole filter. At most one page of records is in memory. All that an answer shows is of one moment.
-//! Counts by status, type and division alone come from the counters.
+//! A query usually has several possible plans ([`Filter::plans`]). Each is tried on a few slots with a proportionally
+//! smaller page, and the cheapest is used. Slots are assigned by hash, so the sample is representative. Every candidate
+//! is then read from its record and tested against the full filter.
 //!
-//! # Used by
-//! `src/routing/list.rs`.
+//! A response reflects a single point in time, and at most one page of records is held in memory. A count that filters
+//! only on status, type and division is served from the counters.
 
 mod lookup;
 mod scan;
@@ -32,31 +31,38 @@ use super::index::order_of;
 use crate::memory::weigh_encoded;
 use crate::query::{self, Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 
-/// Ranges and rows between two looks at the clock.
+/// Number of ranges and rows visited between two deadline checks.
 const ROWS_PER_DEADLINE_CHECK: u32 = 256;
-/// Bytes of a page's rows, by [`page_bytes`]; one larger row still goes, alone. Clients take 4 MiB by default, and a
-/// response repeats some fields of its rows.
+/// Maximum size of a page, as measured by [`page_bytes`]. A single larger row gets a page to itself. Clients accept
+/// 4 MiB by default, and a response duplicates some fields of each row.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// A page may take so many times more memory than it may have bytes.
+/// How many times larger a decoded page may be than [`PAGE_BYTES_MAX`].
 const PAGE_MEMORY_FACTOR: usize = 4;
-/// Slots in which the ways are tried.
+/// Number of slots on which plans are tried.
 const SAMPLED_SLOTS: usize = 4;
-/// What a way may cost there: first this, then four times as much as often as no way gets by with it.
+/// Cost budget for trying a plan. It is quadrupled, for up to [`BUDGETS`] rounds, until some plan fits.
 const FIRST_BUDGET: u64 = 256;
 const BUDGETS: u32 = 5;
-/// Costs relative to that of an index row: finding where a range begins, and reading a record.
+/// Costs of a seek and of a record read, where visiting an index row costs 1.
 const SEEK_COST: u64 = 8;
 const RECORD_COST: u64 = 8;
 
+/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SearchError {
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] Error),
-    /// It took longer than it may.
-    #[error("the filter takes too long to answer: test an indexed attribute")]
+    /// The query exceeded its time limit.
+    #[error("the query timed out; filter on an indexed attribute")]
     TooLong,
 }
 
+/// Returns one page of the runs in `slots` that match `filter`, or their count if `list.count_only` is set.
+///
+/// # Errors
+/// - [`SearchError::TooLong`] if the query takes longer than `time_max`.
+/// - [`SearchError::Store`] if the store cannot be read.
 pub fn search(
     store: &dyn StateStore,
     slots: Range<Slot>,
@@ -82,7 +88,7 @@ pub fn search(
     Ok(search.page)
 }
 
-/// How many of the rows fit into a page by their sizes; at least one.
+/// Returns how many of the leading rows fit into a page, given the size of each. Always at least one.
 pub fn rows_in_page<T>(rows: &[T], bytes: impl Fn(&T) -> usize) -> usize {
     let mut total = 0;
     let fitting = rows.iter().take_while(|row| {
@@ -92,21 +98,21 @@ pub fn rows_in_page<T>(rows: &[T], bytes: impl Fn(&T) -> usize) -> usize {
     fitting.count().max(1)
 }
 
-/// What a row counts towards the size of a page: its length, or more if it has so many elements that it decodes to much
-/// more than that.
+/// Returns the bytes that a row counts towards the page limit. This is its encoded length, or more if the record has
+/// so many elements that it is much larger when decoded.
 pub fn page_bytes(sort_key: &[u8], record: &[u8]) -> usize {
     sort_key.len() + record.len().max(weigh_encoded::<Visibility>(record) / PAGE_MEMORY_FACTOR)
 }
 
-/// What can be said of a run's place in the listing by its index row alone.
+/// The requested sort order, classified by what an index row reveals about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// As index rows sort.
+    /// The default order, which is also the order of index rows.
     Default,
     StartTime {
         descending: bool,
     },
-    /// Only the record tells.
+    /// The position can only be determined from the record.
     Other,
 }
 
@@ -124,26 +130,26 @@ struct Search<'a> {
     list: &'a ListShards,
     order: Order,
     rows_max: usize,
-    /// Where the page before ended: no index row in the order of listings that comes before it is on this page.
+    /// Where the previous page ended. In the default order, index rows before this position can be skipped.
     from: Option<Position>,
-    /// The first rows of the page by sort key, with their sizes, and the sum of those.
+    /// The best rows found so far, by sort key, each with its size in bytes.
     best: BTreeMap<Vec<u8>, (Visibility, usize)>,
     best_bytes: usize,
-    /// The first row that was left out because the page would be too large: the page ends before it.
+    /// The first row dropped because of the byte limit. The page ends before it.
     cut: Option<(Vec<u8>, Visibility)>,
     page: ListPage,
     deadline: Instant,
     visited: u32,
     cost: u64,
-    /// At this cost it ends with what it has.
+    /// The search stops early once `cost` reaches this value.
     cost_max: u64,
-    /// Of a count, to learn what it costs: no record is read.
+    /// Set when estimating the cost of a count: records are charged but not read.
     rows_only: bool,
-    /// Nothing matches whose index rows are marked.
+    /// Set when the filter cannot match a run whose index rows are marked.
     skips_marked: bool,
 }
 
-/// The times (Unix nanoseconds) by which a listing places a run.
+/// The close and start times, in Unix nanoseconds, that position a run in the default order.
 #[derive(Debug, Clone, Copy)]
 struct Position {
     close: i64,
@@ -173,7 +179,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Looks at some slots of the shard, which has `all`.
+    /// Searches `slots`, a subset of the shard's slots `all`.
     fn slots(
         &mut self,
         slots: impl Iterator<Item = Slot>,
@@ -195,14 +201,14 @@ impl<'a> Search<'a> {
 
     fn slot(&mut self, slot: Slot, plan: &[Access], cursor: &mut dyn Cursor) -> Result<(), SearchError> {
         let ranges: Vec<Rows> = plan.iter().flat_map(|access| self.rows(slot, access)).collect();
-        // A run may stand in several ranges, and in one of many values more than once.
+        // A run can appear in several ranges, or several times in a range that spans multiple values.
         let mut seen = (plan.len() > 1 || ranges.iter().any(|rows| rows.sorted == Sorted::No)).then(BTreeSet::new);
         for rows in &ranges {
             if self.cost >= self.cost_max {
                 break;
             }
             self.cost += SEEK_COST;
-            // Many values may be asked for of which none is here.
+            // Check per range too: a query may list many values that have no rows.
             self.check_deadline()?;
             let mut failed = None;
             cursor.scan(&rows.range, rows.direction, &mut |key, value| match self.row(
@@ -282,8 +288,8 @@ impl<'a> Search<'a> {
         Ok(next)
     }
 
-    /// Where a row in the order of start times stands to the page in the making: it need not know when its run closed,
-    /// by which runs with one start time are told apart.
+    /// Places a row of a start time index relative to the current page. Such a row may lack the close time, which
+    /// breaks ties, so rows with the same start time as a page boundary remain candidates.
     fn place_by_start(&self, start: i64) -> Placement {
         let key = self.sort_values_of_start(start);
         let before = |other: &[u8]| key.as_slice() < other.get(..key.len()).unwrap_or(other);
@@ -297,7 +303,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The same for a row of the workflow id index, when its order is the one asked for.
+    /// Places a row of the workflow id index, for a query ordered by workflow id.
     fn place_by_id(&self, workflow_id: &str, close: i64, start: i64, run: &Id<'_>) -> Placement {
         let mut key = self.filter.sort_values(&Visibility { workflow_id: workflow_id.into(), ..Visibility::default() });
         default_sort_key(close, start, run, &mut key);
@@ -310,7 +316,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The row behind which nothing can be on the page, once that is known.
+    /// Returns the row that bounds the page once the page is full. No later row can be on it.
     fn bound(&self) -> Option<(&Vec<u8>, &Visibility)> {
         let last = self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max);
         last.map(|(key, (run, _))| (key, run)).or(self.cut.as_ref().map(|(key, run)| (key, run)))
@@ -321,7 +327,7 @@ impl<'a> Search<'a> {
         self.filter.sort_values(&Visibility { start_time, ..Visibility::default() })
     }
 
-    /// Where an index row stands to the page in the making.
+    /// Places an index row relative to the current page.
     fn place(&self, close: i64, start: i64, run: &Id<'_>, sorted: Sorted) -> Placement {
         let mut key = match self.order {
             Order::Default => Vec::with_capacity(64),
@@ -341,7 +347,7 @@ impl<'a> Search<'a> {
         let all_after = match (sorted, self.order) {
             (Sorted::DefaultOrder | Sorted::Open, Order::Default) => true,
             (Sorted::Open, Order::StartTime { descending }) => descending,
-            // What closed before the last of the page started has started before it, too.
+            // A run that closed before the page's last run started must also have started before it.
             (Sorted::DefaultOrder, Order::StartTime { descending }) => descending && close < order_of(run).1.0,
             (Sorted::No | Sorted::Starts, _) | (_, Order::Other) => false,
         };
@@ -380,7 +386,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Adds a row to the page, and drops the last ones while there are too many or they are too large.
+    /// Adds a row to the page, then drops rows from the end until the page is within its row and byte limits.
     fn keep(&mut self, key: Vec<u8>, run: Visibility, bytes: usize) {
         self.best_bytes += bytes;
         self.best_bytes -= self.best.insert(key, (run, bytes)).map_or(0, |(_, bytes)| bytes);
@@ -398,12 +404,12 @@ impl<'a> Search<'a> {
     }
 }
 
+/// Where an index row falls relative to the current page.
 enum Placement {
-    /// On a page before.
     EarlierPage,
-    /// Perhaps on this page.
+    /// May be on this page; its record must be read.
     Candidate,
-    /// On a page to come; `all_after`: and so is all that follows in the order of index rows.
+    /// `all_after` means that all remaining rows of the index range are on later pages too.
     LaterPage { all_after: bool },
 }
 
@@ -412,14 +418,14 @@ fn count(page: &mut ListPage, status: Status, runs: i64) {
     *page.groups.entry(query::status_name(status)).or_default() += runs;
 }
 
-/// Sorts as a listing does: the latest close first (open ones before all), then the latest start.
+/// Appends the sort key of the default order: open runs first, then by latest close time, then latest start time.
 fn default_sort_key(close: i64, start: i64, run: &Id<'_>, key: &mut Vec<u8>) {
     key.extend_from_slice(&(!(close.cast_unsigned() ^ (1 << 63))).to_be_bytes());
     key.extend_from_slice(&(!(start.cast_unsigned() ^ (1 << 63))).to_be_bytes());
     run.write(key);
 }
 
-/// Where the page before ended, as far as the order of index rows knows it.
+/// Decodes the page token `after` into an index position, if the sort order has one.
 fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     let sort_values = match order {
         Order::Default => 0,
@@ -435,7 +441,7 @@ fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     Some(Position { close: time(close), start: time(start) })
 }
 
-/// The way that costs least.
+/// Returns the cheapest plan, estimated by running each on a sample of the slots.
 fn choose(
     store: &dyn Read,
     slots: &Range<Slot>,
@@ -458,7 +464,7 @@ fn choose(
         search.slots(sampled(), slots, plan).map(|()| search.cost)
     };
     for budget in (0..BUDGETS).map(|times| FIRST_BUDGET << (2 * times)) {
-        // As cheap as the cheapest is enough.
+        // Abandon a plan as soon as it costs as much as the best one so far.
         let (mut least, mut best) = (budget, None);
         for (at, plan) in plans.iter().enumerate() {
             let cost = cost(plan, least)?;
@@ -473,14 +479,14 @@ fn choose(
     Ok(plans.swap_remove(0))
 }
 
-/// What follows from the place of a row for those behind it.
+/// How the rows of an index range are sorted, which determines when a scan can stop early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sorted {
-    /// Of one value, each run once, as a listing is sorted: open runs first, then the latest closed, then the latest started.
+    /// Rows of a single value in the default order. Each run appears once.
     DefaultOrder,
-    /// Likewise, open runs alone: the latest started first.
+    /// The same, but only open runs, so the latest start time comes first.
     Open,
-    /// By start time, in the direction that is asked for.
+    /// By start time, in the requested direction.
     Starts,
     No,
 }
@@ -498,7 +504,7 @@ impl Rows {
 }
 
 impl Search<'_> {
-    /// The index rows of a slot in which the access finds runs that may be on the page.
+    /// Returns the index ranges that `access` must scan in a slot for the current page.
     fn rows(&self, slot: Slot, access: &Access) -> Vec<Rows> {
         let namespace_id = self.list.namespace_id.as_str();
         let all = (Attribute::All, IndexValue::Absent);
@@ -532,7 +538,7 @@ impl Search<'_> {
         }
     }
 
-    /// Of a range in the order of listings, what the pages before have not shown.
+    /// Trims a range in the default order to the part that earlier pages have not returned.
     fn rest(&self, slot: Slot, (attribute, value): &(Attribute<'_>, IndexValue<'_>), range: KeyRange) -> KeyRange {
         let namespace_id = self.list.namespace_id.as_str();
         match (self.from, self.order) {
@@ -565,7 +571,8 @@ impl Search<'_> {
         vec![Rows::forward(range, Sorted::No)]
     }
 
-    /// Open and closed runs apart: by start time, each may end early.
+    /// Returns the ranges for one value. When sorting by start time, open and closed runs get separate ranges, so that
+    /// each scan can stop early.
     fn of_value(&self, slot: Slot, attribute: &Attribute<'_>, value: IndexValue<'_>) -> Vec<Rows> {
         let namespace_id = self.list.namespace_id.as_str();
         if let Order::Default | Order::Other = self.order {
@@ -629,7 +636,7 @@ fn count_by_counters(
     Ok(page)
 }
 
-/// What is known of the runs that a counter counts.
+/// Builds a partial record from a counter's key, so that the filter can be evaluated on it.
 fn counted(division: Option<Text<'_>>, status: u8, workflow_type: Text<'_>) -> Visibility {
     let attribute = |division: Text<'_>| {
         let data = serde_json::Value::from(&*division).to_string();

@@ -1,12 +1,13 @@
 //! Keeps a backlog within its share of the memory budget.
 //!
 //! # Contract
-//! Over its share a backlog first narrows the windows of long queues, then evicts the least recently used queues; both
-//! in the namespace that holds the most. It does so only after offering, so a new task always reaches a waiting poll.
+//! A backlog that exceeds its share first narrows the windows of long queues, then evicts the least recently used
+//! queues. Both apply to the namespace that uses the most memory. Eviction happens only after offering, so a new task
+//! always reaches a waiting poll.
 //!
-//! An evicted queue leaves two bits in a Bloom filter. It is read back from its rows when one of its tasks is claimed,
-//! or when a broker subscribes to it. Brokers subscribe to the polled queues of the namespaces that each round of offers
-//! announces ([`Backlog::take_announcement`]), so a lost request delays a queue by one round at most.
+//! An evicted queue leaves two bits in a Bloom filter. It is reloaded when one of its tasks is claimed, or when a broker
+//! subscribes to it. Each round of offers announces the namespaces with evicted queues ([`Backlog::take_announcement`]),
+//! and brokers then subscribe to their polled queues. A lost request therefore delays a queue by at most one round.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,19 +18,19 @@ use super::level::{Level, NARROWING};
 use super::{Backlog, Queue};
 use crate::memory::victims;
 
-/// A queue's entry in the table, and its tree of levels.
+/// Overhead of a queue's table entry and its tree of levels.
 const QUEUE_BYTES: usize = 512;
-/// Queues of one namespace that are read back at a time, and that can wait for it.
+/// Per namespace: the maximum number of concurrent reloads, and of queues waiting to be reloaded.
 const RELOADING_MAX: usize = 2;
 const RELOADS_WAITING_MAX: usize = 4_096;
-/// Bounds of the filter's size in bytes, which is a 32nd of the shard's share.
+/// Bounds on the size of the Bloom filter, which is otherwise 1/32 of the shard's share.
 const FILTER_BYTES_MIN: usize = 64;
 const FILTER_BYTES_MAX: usize = 4 << 20;
 
-/// What was evicted in this epoch.
+/// The queues evicted during this epoch.
 #[derive(Debug, Default)]
 pub(super) struct Evicted {
-    /// A Bloom filter of queues with a priority; empty until the first eviction.
+    /// A Bloom filter of (queue, priority) pairs. Empty until the first eviction.
     filter: Vec<u8>,
     /// By namespace id.
     namespaces: BTreeMap<String, Namespace>,
@@ -44,17 +45,19 @@ struct Namespace {
 }
 
 impl Evicted {
+    /// Returns whether any queue of the namespace has been evicted.
     pub fn has_namespace(&self, namespace_id: &str) -> bool {
         self.namespaces.contains_key(namespace_id)
     }
 
-    /// The priorities in which a queue may have rows that were evicted.
+    /// Returns the priorities at which a queue may have evicted rows.
     pub fn priorities<'a>(&'a self, key: &'a QueueKey) -> impl Iterator<Item = u8> + 'a {
         let is_set = |(byte, bit): (usize, u8)| self.filter.get(byte).is_some_and(|byte| byte & bit != 0);
         let of_namespace = self.namespaces.get(&key.namespace_id).into_iter().flat_map(|it| &it.priorities);
         of_namespace.copied().filter(move |priority| self.bits(key, *priority).into_iter().all(is_set))
     }
 
+    /// Returns whether the queue may have been evicted.
     pub fn may_contain(&self, key: &QueueKey) -> bool {
         self.priorities(key).next().is_some()
     }
@@ -71,7 +74,7 @@ impl Evicted {
         }
     }
 
-    /// Positions in the filter, as the index of a byte and a mask.
+    /// Returns the filter positions of a queue and priority, each as a byte index and a mask.
     fn bits(&self, key: &QueueKey, priority: u8) -> [(usize, u8); 2] {
         let seed = (u64::from(key.kind.cast_unsigned()) << 8) | u64::from(priority);
         let hash = xxh3_64_with_seed(key.name.as_bytes(), xxh3_64_with_seed(key.namespace_id.as_bytes(), seed));
@@ -85,7 +88,7 @@ impl Evicted {
 }
 
 impl Backlog {
-    /// A worker polls the queue: has its evicted tasks read back.
+    /// Records that a worker polls the queue, and schedules a reload if the queue was evicted.
     pub fn on_poll(&mut self, key: &QueueKey) {
         if !self.evicted.may_contain(key) {
             return;
@@ -103,12 +106,12 @@ impl Backlog {
         }
     }
 
-    /// Once in each round of offers: the ids of the namespaces with evicted queues, for all brokers.
+    /// Returns the ids of the namespaces with evicted queues, once per round. They must be sent to all brokers.
     pub fn take_announcement(&mut self) -> Vec<String> {
         if std::mem::take(&mut self.announces) { self.evicted.namespaces.keys().cloned().collect() } else { Vec::new() }
     }
 
-    /// Begins to read back the queues whose turn it is.
+    /// Starts waiting reloads, up to the limit per namespace.
     pub(super) fn begin_reloads(&mut self) {
         let mut begun = Vec::new();
         for namespace in self.evicted.namespaces.values_mut() {
@@ -153,7 +156,8 @@ impl Backlog {
         self.share.settle(bytes, evictions);
     }
 
-    /// Gives a narrowed queue its full windows back if they fit. Only one at a time: its rows are charged once read.
+    /// Restores a narrowed queue's full windows if they fit. Widen one queue at a time, because its rows are charged
+    /// only after they are read.
     pub(super) fn widen(&mut self, key: &QueueKey) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         if queue.levels.values().any(|level| level.is_narrow())
@@ -167,7 +171,7 @@ impl Backlog {
         self.evicted.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
     }
 
-    /// Narrows or evicts a queue. Returns whether it could.
+    /// Narrows or evicts a queue. Returns `false` if it cannot be shrunk now.
     fn shrink(&mut self, key: &QueueKey) -> bool {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
@@ -204,7 +208,7 @@ impl Queue {
     }
 }
 
-/// Bytes of a queue without its levels. A round of offers holds a second copy of its key.
+/// Returns the size of a queue without its levels. The key counts twice, because a round holds a copy.
 pub(super) fn queue_bytes(key: &QueueKey) -> usize {
     QUEUE_BYTES + 2 * key_bytes(key)
 }

@@ -1,9 +1,9 @@
-//! The tasks of one priority of one queue, as *flows*: those of one fairness key, the oldest first.
+//! The tasks of one queue at one priority, split into *flows*: one per fairness key, oldest task first.
 //!
 //! # Contract
-//! Each flow has its share of what is held and of what is offered, so that the broker has tasks of every key to choose
-//! from, however many of another key came first. Every row is held, or stands at or behind the *frontier* of a flow that
-//! will read it.
+//! Each flow gets a share of the in-memory window and of the offer window. The broker can therefore choose among all
+//! keys, even behind a flood of tasks with one key. Every row is either held in memory, or lies at or after the
+//! *frontier* of a flow that will read it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,47 +14,47 @@ use bristlecone_proto::record::Task;
 
 use super::TaskPosition;
 
-/// Tasks that wait in memory, shared among the flows; and the least share.
+/// The window of waiting tasks held in memory, which the flows share, and the minimum share per flow.
 pub(super) const WAITING_MAX: usize = 4_096;
 const WAITING_SHARE_MIN: usize = 32;
-/// The same of tasks that are offered.
+/// The same for offered tasks.
 pub(super) const OFFERED_MAX: usize = 512;
 const OFFERED_SHARE_MIN: usize = 4;
-/// Fairness keys with a flow of their own.
+/// Maximum number of fairness keys that get a separate flow.
 pub(super) const FLOWS_MAX: usize = 512;
 /// The windows of a narrow level are smaller by this factor.
 pub(super) const NARROWING: usize = 16;
-/// A level with its first tree node; a flow with its key and the first nodes of its two sets; a task's run id and its
-/// place in a set.
+/// Estimated overheads: a level with its first tree node; a flow with its key and the first nodes of its two sets;
+/// a task's run id and set entry.
 const LEVEL_BYTES: usize = 512;
 const FLOW_BYTES: usize = 1_024;
 const TASK_BYTES: usize = 160;
 
-/// The fairness key; `None` stands for all keys that came when there were too many.
+/// A fairness key. `None` is the overflow flow, shared by all keys beyond [`FLOWS_MAX`].
 pub(super) type FlowId = Option<Arc<str>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Level {
     held: HashMap<TaskPosition, Held>,
-    /// None of them is empty.
+    /// Contains no empty flows.
     flows: BTreeMap<FlowId, Box<Flow>>,
-    /// Rows that are not held. One that is written over meanwhile counts twice, until all are read.
+    /// Number of rows not held. A row that is overwritten while unread counts twice, until all rows have been read.
     unread: u64,
-    /// Tasks that came since the last report.
+    /// Number of tasks added since the last report.
     added: u32,
-    /// While rows are read: those that changed meanwhile, of which what is read may be out of date; with the task where
-    /// it has to stand behind what is read.
+    /// While a read is in flight: the rows changed since it began, for which its results may be stale. The value is the
+    /// task if it must be admitted after those results.
     changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
-    /// Memory is short: it holds and offers fewer tasks.
+    /// Set under memory pressure, to hold and offer fewer tasks.
     is_narrow: bool,
 }
 
-/// A task that its flow names, or else a worker has.
+/// A task in memory. It is in one of its flow's sets unless a worker has taken it.
 #[derive(Debug)]
 struct Held {
     task: Task,
     flow: FlowId,
-    /// A speculative task has none, and so cannot be read again.
+    /// False for a speculative task, which therefore cannot be reloaded.
     has_row: bool,
 }
 
@@ -62,35 +62,39 @@ struct Held {
 struct Flow {
     offered: BTreeSet<TaskPosition>,
     waiting: BTreeSet<TaskPosition>,
-    /// From where rows are being read, and from where they are still to be.
+    /// The start of the read in flight, and the start of the rows still to be read.
     reading: Option<TaskPosition>,
     unread: Option<TaskPosition>,
 }
 
-/// What is read for a flow.
+/// One flow's part of a refill.
 #[derive(Debug)]
 pub(super) struct FlowRead {
-    /// Its frontier, which the reader moves behind what it found; `None`: there are no more rows.
+    /// The flow's frontier. The reader advances it past the rows it found, or clears it if there are no more.
     pub from: Option<TaskPosition>,
-    /// How many rows; with 0 the flow is only named, so that no other takes its rows.
+    /// Number of rows to read. A flow with 0 is listed only so that the overflow flow does not take its rows.
     pub rows: usize,
+    /// The rows that were read.
     pub found: BTreeMap<TaskPosition, Task>,
 }
 
 impl Level {
+    /// Returns whether the level has no tasks, held or unread.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty() && self.flows.is_empty()
     }
 
+    /// Returns whether no task is waiting to be offered.
     pub fn is_all_offered(&self) -> bool {
         self.flows.values().all(|flow| flow.waiting.is_empty() && flow.frontier().is_none())
     }
 
+    /// Returns whether tasks were added since the last report.
     pub fn has_grown(&self) -> bool {
         self.added > 0
     }
 
-    /// A row was written, or written over.
+    /// Records that a row was written or overwritten.
     pub fn put(&mut self, position: TaskPosition, task: Task) {
         self.invalidate_read(&position);
         if self.release(&position).is_some() {
@@ -101,12 +105,14 @@ impl Level {
         }
     }
 
+    /// Adds a speculative task.
     pub fn put_without_row(&mut self, position: TaskPosition, task: Task) {
         self.release(&position);
         self.added = self.added.saturating_add(1);
         self.insert(position, Held { flow: self.flow_of(&task), task, has_row: false });
     }
 
+    /// Records that a row was deleted.
     pub fn remove(&mut self, position: &TaskPosition) {
         self.invalidate_read(position);
         if self.release(position).is_none() {
@@ -114,24 +120,26 @@ impl Level {
         }
     }
 
-    /// A worker has the task. It is held from `row` if it was not, so that no read offers it again. Whether it is held.
+    /// Marks a task as taken by a worker, and returns whether it is held. A task that was not in memory is inserted
+    /// from `row`, so that a later read does not offer it again.
     pub fn take(&mut self, position: &TaskPosition, row: Option<Task>) -> bool {
         let held = self.release(position).or_else(|| row.map(|task| Held { task, flow: None, has_row: true }));
         held.map(|held| self.held.insert(position.clone(), held)).is_some()
     }
 
-    /// Drops a task that a worker has.
+    /// Drops a taken task.
     pub fn forget(&mut self, position: &TaskPosition) {
         self.release(position);
     }
 
+    /// Returns a taken task to its flow.
     pub fn give_back(&mut self, position: TaskPosition) {
         if let Some(held) = self.release(&position) {
             self.insert(position, Held { flow: self.flow_of(&held.task), ..held });
         }
     }
 
-    /// Has the row of a task read again, if this very task is on offer.
+    /// Drops a task and schedules its row to be read again, if this attempt and stamp are on offer.
     pub fn recheck(&mut self, position: TaskPosition, attempt: i32, stamp: i32) {
         if let Some(held) = self.held.get(&position)
             && (held.task.attempt, held.task.stamp) == (attempt, stamp)
@@ -144,7 +152,7 @@ impl Level {
         }
     }
 
-    /// Shows the tasks for which there is room on offer.
+    /// Moves waiting tasks into the offer window while it has space, and calls `visit` for each.
     pub fn offer(&mut self, mut visit: impl FnMut(&TaskPosition, &Task)) {
         let shares = self.shares();
         for (id, flow) in &mut self.flows {
@@ -159,14 +167,14 @@ impl Level {
         }
     }
 
-    /// What is offered waits again.
+    /// Moves all offered tasks back to waiting.
     pub fn withdraw(&mut self) {
         for flow in self.flows.values_mut() {
             flow.waiting.append(&mut flow.offered);
         }
     }
 
-    /// What workers have does not wait, though its rows are still there.
+    /// Returns the backlog statistics and resets the count of added tasks. Taken tasks are not counted.
     pub fn report(&mut self) -> LevelBacklog {
         let held: usize = self.flows.values().map(|flow| flow.offered.len() + flow.waiting.len()).sum();
         let firsts = self.flows.values().flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
@@ -179,8 +187,8 @@ impl Level {
         LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
     }
 
-    /// What is to be read, once a flow has used up half of its share. Others that have room go along: the reader passes
-    /// their rows anyway.
+    /// Starts a read once some flow with unread rows has drained to half of its share. Other flows are topped up too,
+    /// because the reader scans past their rows anyway.
     pub fn begin_reading(&mut self) -> Option<BTreeMap<FlowId, FlowRead>> {
         let shares = self.shares();
         let limit = |id: &FlowId| shares.waiting(id);
@@ -198,6 +206,7 @@ impl Level {
         Some(wanted.collect())
     }
 
+    /// Merges the results of a read with the changes made while it was in flight.
     pub fn end_reading(&mut self, read: BTreeMap<FlowId, FlowRead>) {
         let changed_while_reading = self.changed_while_reading.take().unwrap_or_default();
         for (id, FlowRead { from, found, .. }) in read {
@@ -225,7 +234,7 @@ impl Level {
         }
     }
 
-    /// A row that is not held: it is, unless older ones of its flow are not, or there is no room.
+    /// Holds a new row in memory, unless its flow is full or has older unread rows.
     pub fn admit(&mut self, position: TaskPosition, task: Task) {
         let id = self.flow_of(&task);
         let limit = self.shares().waiting(&id);
@@ -235,7 +244,7 @@ impl Level {
         };
         self.unread += 1;
         match &mut self.changed_while_reading {
-            // Or a flow to which tasks keep coming would never be done with reading.
+            // Admit it when the read ends. Otherwise a flow with a steady stream of new tasks would never catch up.
             Some(changed_while_reading) if flow.reading.is_some() => {
                 drop(changed_while_reading.insert(position, Some(task)))
             }
@@ -243,7 +252,7 @@ impl Level {
         }
     }
 
-    /// After rows were admitted in no order: lets go of those that stand behind one that is not held.
+    /// Drops the held tasks that lie after an unread row. Call this after admitting rows out of order.
     pub fn keep_oldest(&mut self) {
         for flow in self.flows.values_mut() {
             let Some(frontier) = &flow.unread else { continue };
@@ -254,7 +263,7 @@ impl Level {
         }
     }
 
-    /// Shrinks the windows, and leaves the waiting tasks beyond them to their rows.
+    /// Shrinks the windows, and drops the waiting tasks that no longer fit. They are read again later.
     pub fn narrow(&mut self) {
         self.is_narrow = true;
         let shares = self.shares();
@@ -272,23 +281,28 @@ impl Level {
         self.held.shrink_to_fit();
     }
 
+    /// Restores the full windows.
     pub fn widen(&mut self) {
         self.is_narrow = false;
     }
 
+    /// Returns whether the windows are narrowed.
     pub fn is_narrow(&self) -> bool {
         self.is_narrow
     }
 
+    /// Returns whether narrowing would free a significant amount of memory.
     pub fn is_worth_narrowing(&self) -> bool {
         !self.is_narrow && self.held.capacity() > 2 * WAITING_MAX / NARROWING
     }
 
+    /// Returns whether a read is in flight.
     pub fn is_reading(&self) -> bool {
         self.changed_while_reading.is_some()
     }
 
-    /// Forgets all rows except those of tasks that workers have; [`Level::reload`] finds them again. Not while reading.
+    /// Drops all tasks except taken and speculative ones; [`Level::reload`] finds them again. Must not be called while
+    /// a read is in flight.
     pub fn evict(&mut self) {
         self.unread = 0;
         for flow in self.flows.values_mut() {
@@ -307,13 +321,13 @@ impl Level {
         self.held.shrink_to_fit();
     }
 
-    /// Has all rows read that are not held, the oldest first whatever their fairness keys.
+    /// Schedules all rows that are not held to be read, oldest first regardless of fairness key.
     pub fn reload(&mut self) {
         self.is_narrow = true;
         self.flows.entry(None).or_default().leave_unread(TaskPosition::first());
     }
 
-    /// Bytes in memory.
+    /// Returns the estimated memory use in bytes.
     pub fn bytes(&self) -> usize {
         let tasks: usize = self.held.values().map(|held| task_bytes(&held.task)).sum();
         let table = self.held.capacity().next_power_of_two() * size_of::<(TaskPosition, Held)>();
@@ -358,7 +372,7 @@ impl Level {
         }
     }
 
-    /// Number of tasks in memory.
+    /// Returns the number of tasks in memory.
     pub fn held(&self) -> usize {
         self.held.len()
     }
@@ -394,14 +408,15 @@ impl Shares {
         self.of(id, OFFERED_MAX, OFFERED_SHARE_MIN)
     }
 
-    /// What one flow gets of `all`. That of the other keys may stand for most tasks: it gets as much as all.
+    /// Returns one flow's share of a window of `all` tasks. The overflow flow may contain most of the tasks, so it gets
+    /// a whole window.
     fn of(self, id: &FlowId, all: usize, least: usize) -> usize {
         let share = if id.is_some() { (all / self.flows.max(1)).max(least) } else { all };
         share.div_ceil(self.divisor)
     }
 }
 
-/// The most bytes that one more task adds, amortized: it may need a level, a flow and a table of its own.
+/// Returns an amortized upper bound on the bytes that one more task adds. It may need a new level, flow and table.
 pub(super) fn added_bytes(task: &Task) -> usize {
     LEVEL_BYTES + FLOW_BYTES + 4 * size_of::<(TaskPosition, Held)>() + task_bytes(task)
 }

@@ -1,7 +1,6 @@
-//! From task rows to a backlog: all of them when an epoch begins, and later the next ones of flows that have room.
+//! Reads task rows into a backlog: all of them when an epoch begins, then more as flows drain.
 //!
-//! # Used by
-//! Reader tasks: everything here may wait for the disk.
+//! Everything here may block on disk, so it runs on reader tasks.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -18,7 +17,7 @@ use super::{Backlog, TaskPosition};
 use crate::loader::report_undecodable;
 use crate::memory::CacheShare;
 
-/// Rows of one priority of a queue that are wanted, and then those that were found.
+/// A request to read more rows for one queue and priority. It also carries the results back.
 #[derive(Debug)]
 pub struct Refill {
     pub(super) queue: QueueKey,
@@ -27,7 +26,10 @@ pub struct Refill {
 }
 
 impl Backlog {
-    /// The backlog that the rows of these slots hold, as far as it fits into `share`.
+    /// Builds the backlog from the task rows of `slots`, keeping as much as fits into `share`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
     pub fn read(rows: &(impl Read + ?Sized), slots: &[Slot], share: CacheShare) -> Result<Self, Error> {
         let mut backlog = Self { share, ..Self::default() };
         for slot in slots {
@@ -44,7 +46,7 @@ impl Backlog {
             })?;
         }
         backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(|level| level.keep_oldest());
-        // The first offers are paced like repeated ones.
+        // Rate limit the initial offers by sending them as a round.
         for queue in backlog.queues.values_mut() {
             queue.is_changed = false;
         }
@@ -60,24 +62,27 @@ impl Backlog {
         }
         self.share.grow(added_bytes(&task));
         self.level(key, priority).admit(position, task);
-        // It would otherwise name every queue, evicted or not.
+        // Otherwise this list would grow to include every queue, even the evicted ones.
         self.changed.clear();
         self.trim();
     }
 }
 
 impl Refill {
-    /// Finds the oldest rows of each flow, over all slots. After an error the frontiers stand where they stood.
+    /// Reads the oldest unread rows of each flow, across all slots.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read. The frontiers are then unchanged.
     pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
         let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
-        // Not from the beginning: rows that went leave something behind until files are compacted.
+        // Seek to the frontier, because deleted rows before it leave tombstones until compaction.
         let from = (self.priority, first.scheduled);
         let kind = u8::try_from(self.queue.kind).unwrap_or_default();
         for slot in slots {
             let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, &self.queue.name, from);
             let (mut until, mut seen) = (UnixNanos::MAX, 0usize);
             rows.scan(&range, Direction::Forward, &mut |key, value| {
-                // It takes a look at every flow.
+                // `until` visits every flow, so amortize it over as many rows.
                 if seen.is_multiple_of(self.flows.len()) {
                     until = self.until();
                 }
@@ -106,7 +111,7 @@ impl Refill {
         self.flows.values().filter(|wanted| wanted.rows > 0)
     }
 
-    /// Of what was scheduled later no flow wants anything: each has found enough that is older.
+    /// Returns the schedule time after which the scan can stop, because every flow has found enough older rows.
     fn until(&self) -> UnixNanos {
         let of_flow = |wanted: &FlowRead| match wanted.found.last_key_value() {
             Some((last, _)) if wanted.found.len() > wanted.rows => last.scheduled,
@@ -115,7 +120,7 @@ impl Refill {
         self.active_reads().map(of_flow).max().unwrap_or(UnixNanos::MIN)
     }
 
-    /// A flow keeps one row more than it wants: its next frontier.
+    /// Assigns a row to its flow. A flow keeps one extra row, which becomes its next frontier.
     fn consider(&mut self, position: TaskPosition, task: Task) {
         for id in [Some(task.fairness_key.as_str().into()), None] {
             let is_unread = |wanted: &&mut FlowRead| wanted.from.as_ref().is_some_and(|from| *from <= position);

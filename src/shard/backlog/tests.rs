@@ -1,4 +1,4 @@
-//! A backlog over rows: what is offered when, and that nothing is lost on the way from rows to offers.
+//! Tests a backlog against a real store: the order of offers, and that no task is lost.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ use super::*;
 use crate::shard::rows;
 
 const SLOTS: Slot = 7;
-/// More tasks than are held.
+/// More tasks than fit into the in-memory window.
 const MANY: i64 = 3 * WAITING_MAX as i64;
 
-/// Tasks are known by a number, which is their event, and of every three their age.
+/// A backlog with its store. A task is identified by a number `n`: its event id is `n` and its schedule time `n / 3`.
 struct Shard {
     store: RocksStore,
     backlog: Backlog,
-    /// Read, and not yet handed in.
+    /// Refills that have been read but not yet passed back.
     in_flight_refills: Vec<Refill>,
     reported: BTreeMap<u32, LevelBacklog>,
     bytes_max: usize,
@@ -67,7 +67,7 @@ impl Shard {
             Backlog::read(&self.store, &Vec::from_iter(0..SLOTS), CacheShare::alone(self.bytes_max)).unwrap();
     }
 
-    /// What is offered after one batch. Rows that are read now come with the next.
+    /// Returns the tasks offered after one batch. The rows read now are passed back in the next step.
     fn step(&mut self) -> Vec<OfferedTask> {
         for refill in self.in_flight_refills.drain(..) {
             self.backlog.refilled(refill);
@@ -83,7 +83,7 @@ impl Shard {
         offers.into_iter().flat_map(|offer| offer.tasks).collect()
     }
 
-    /// What is offered until nothing more is read.
+    /// Steps until no refill is in flight, and returns all offered tasks.
     fn offers(&mut self) -> Vec<OfferedTask> {
         let mut tasks = self.step();
         while !self.in_flight_refills.is_empty() {
@@ -96,7 +96,7 @@ impl Shard {
         self.offers().iter().map(|task| task.scheduled_event_id).collect()
     }
 
-    /// Removes whatever is offered, until nothing is.
+    /// Deletes offered tasks until none are left, and returns their numbers in order.
     fn drain(&mut self) -> Vec<i64> {
         let mut all = Vec::new();
         loop {
@@ -154,7 +154,7 @@ fn a_key_does_not_wait_behind_the_flood_of_another() {
         if fails_over {
             shard.fail_over();
         }
-        // None of the flood goes, as when its key's rate is used up.
+        // No task of the flood is consumed, as if its key were rate limited.
         let mut gone = Vec::new();
         while gone.len() < MANY as usize {
             let late: Vec<i64> = shard.numbers().into_iter().filter(|number| *number >= MANY).collect();
@@ -203,7 +203,7 @@ fn what_workers_hold_does_not_keep_others_waiting() {
     assert_eq!(shard.numbers(), [7]);
 }
 
-/// Rows come, are written over and go while others are read, under few keys and under more than there are flows.
+/// Writes, overwrites and deletes rows during refills, both with few fairness keys and with more keys than flows.
 #[test]
 fn every_row_is_offered_and_nothing_else() {
     for (seed, keys) in (0..).zip([1, 3, 100, 4 * FLOWS_MAX]) {

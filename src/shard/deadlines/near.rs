@@ -1,7 +1,7 @@
 //! The earliest deadline rows, up to a size in bytes.
 //!
 //! # Contract
-//! A row that was inserted and not removed is either held, or is at or after its slot's entry in the *rest*.
+//! A row that was inserted and not removed is either in memory, or at or after the first evicted row of its slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,22 @@ use bristlecone_storage::state::keys::Slot;
 
 use crate::shard::EntityKey;
 
-/// A row without its ids: its place in the set, and the allocations of its key.
+/// Overhead of a row beyond its ids: the set entry and the allocations of its key.
 const ROW_BYTES: usize = 128;
 
-/// When an entity is due. Rows sort as their keys do.
+/// A due time and its entity. Rows sort in the same order as their keys.
 pub(super) type Row = (UnixNanos, EntityKey);
 
 #[derive(Debug)]
 pub(super) struct Near {
     rows: BTreeSet<Row>,
+    /// Estimated memory use of `rows`.
     pub bytes: usize,
     bytes_max: usize,
-    /// The first row of each slot that was evicted, and the earliest time among those.
+    /// The first evicted row of each slot, and the earliest due time among them.
     evicted: BTreeMap<Slot, Row>,
     evicted_due: Option<UnixNanos>,
+    /// Number of evictions not yet reported to metrics.
     pub evictions: u64,
 }
 
@@ -50,7 +52,8 @@ impl Near {
         }
     }
 
-    /// Sets the limit, and evicts the latest rows beyond it. More than half stays, or they would be read again at once.
+    /// Sets the limit and evicts the latest rows beyond it. Keeps more than half of the limit, because dropping below
+    /// that would trigger an immediate reload.
     pub fn resize(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
         while self.bytes > bytes_max
@@ -76,7 +79,7 @@ impl Near {
         self.evicted.contains_key(&slot)
     }
 
-    /// Whether evicted rows have to be read: there is room for them, or they are due before all that are held.
+    /// Returns whether evicted rows should be reloaded: there is space for them, or they are due before all held rows.
     pub fn needs_reload(&self) -> bool {
         let is_next = |due| self.rows.first().is_none_or(|(first, _)| due < *first);
         self.evicted_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))

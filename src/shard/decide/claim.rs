@@ -1,4 +1,4 @@
-//! A broker matched a task with a poll: the task is started, and goes to the poll's node.
+//! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
 
 use bristlecone_machine::context::nanos;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
@@ -13,6 +13,7 @@ use crate::shard::commit::{Delivery, PostCommit};
 use crate::shard::mailbox::Claim;
 
 impl Actor {
+    /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
     pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, input: &Input) {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
@@ -72,14 +73,14 @@ impl Actor {
 }
 
 impl Claim {
-    /// The content of the claimed task's row.
+    /// Reconstructs the claimed task's row.
     fn task_row(&self, entity: &EntityId) -> record::Task {
         let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
         let (workflow_id, fairness_key) = (entity.workflow_id.clone(), self.task.fairness_key.clone());
         record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
     }
 
-    /// The key of the claimed task's row.
+    /// Returns the key of the claimed task's row.
     pub fn task_key(&self) -> TaskKey {
         let kind = if self.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };
         TaskKey {

@@ -1,4 +1,4 @@
-//! Contains a step that panics, breaks an invariant or does not fit into the store: only its own entity is affected.
+//! Isolates a step that panics, breaks an invariant or exceeds a storage limit, so that it affects only its entity.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,16 +15,16 @@ use crate::shard::{CallError, EntityKey};
 
 /// Failed steps, with no successful write in between, after which an entity is quarantined.
 const FAILURES_MAX: u32 = 2;
-/// One in so many steps has its invariants checked, which takes time in proportion to the entity's state.
+/// Invariants are checked on one in this many steps, because the check is linear in the size of the entity.
 const CHECK_ONE_IN: u128 = 64;
-/// With debug assertions, every step of an entity with at most so many rows is checked.
+/// With debug assertions, every step of an entity with at most this many rows is checked.
 const ALWAYS_CHECKED_ROWS: usize = 256;
 
 impl Actor {
-    /// Runs the core on an entity that is in memory.
+    /// Runs the state machine on a cached entity.
     ///
     /// # Errors
-    /// The step panicked or its result breaks an invariant: `Busy` at first, then `Quarantined`.
+    /// If the step panics or breaks an invariant, returns `Busy` the first time and `Quarantined` after that.
     pub(super) fn guarded_step(
         &mut self,
         key: &EntityKey,
@@ -56,10 +56,11 @@ impl Actor {
         Err(self.quarantine(key, &reason))
     }
 
-    /// Appends the step's rows to the batch. If the store would not take them, the step is replaced by a rejection.
+    /// Appends the step's rows to the batch. If they exceed a storage limit, replaces the step with a rejection.
     ///
     /// # Errors
-    /// `Quarantined`: the rows do not fit and the input cannot be rejected. `StateTooLarge`: the step is dropped.
+    /// - `Quarantined`: the rows do not fit, and the input cannot be rejected.
+    /// - `StateTooLarge`: the step was dropped because of the memory budget.
     pub(super) fn append_step(
         &mut self,
         key: &EntityKey,
@@ -75,7 +76,7 @@ impl Actor {
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(written) => {
-                // Clients and outboxes retry. The shard's own inputs bring no payloads.
+                // Clients and outboxes retry. The shard's own inputs carry no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
                 if let Err(error) = check_growth(&self.ctx.memory, cached, &step, batch.bytes_len() - start)
                     && is_retried
@@ -116,8 +117,8 @@ fn is_sampled(entity: &Entity, seed: u128) -> bool {
     seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
 }
 
-/// Whether a rejection would be lost, or the input would come back for ever. Clients can handle a rejection, and so
-/// can the senders of starts, signals and cancellations, which record it as a failure.
+/// Returns whether a rejection would be lost or the input retried forever. Clients can handle a rejection, and so can
+/// entities that send starts, signals and cancellations, which record it as a failure.
 fn cannot_be_rejected(kind: &Kind) -> bool {
     machine::ends_quarantine(kind)
         || matches!(

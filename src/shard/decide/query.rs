@@ -1,4 +1,4 @@
-//! Queries: handed to a worker by themselves, or with the run's workflow task, and answered with its completion.
+//! Routes workflow queries to workers, directly or with a workflow task, and returns the results.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ use crate::shard::queries::{self, WaitingQuery};
 use crate::shard::{CallError, EntityKey};
 
 impl Actor {
-    /// Decides how a query is answered, and sets it on its way.
+    /// Rejects a query, offers it as a direct task, or buffers it for the next workflow task.
     pub(super) fn route_query(&mut self, key: &EntityKey, entity: &EntityId, mut query: WaitingQuery) {
-        // No worker is to answer whoever has given up.
+        // Do not involve a worker if the caller has stopped waiting.
         if query.respond.is_closed() {
             return;
         }
@@ -49,7 +49,7 @@ impl Actor {
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
                 let limit = self.ctx.dynamic.all().core.buffered_queries_max;
                 let Some(cached) = self.entities.loaded(key) else { return };
-                // Whoever has given up takes no room.
+                // Cancelled queries do not count towards the limit.
                 cached.queries.retain(|query| !query.respond.is_closed());
                 if cached.queries.len() >= limit.max(1) {
                     let reply = reply::rejected(reply::busy_workflow(
@@ -58,7 +58,7 @@ impl Actor {
                     ));
                     return self.pending.reply(query.respond, reply);
                 }
-                // It is for this run from now on, also when that closes meanwhile and another one follows.
+                // Pin the query to this run, even if the run closes and another one starts.
                 if let Some(execution) = &mut query.request.execution {
                     execution.run_id.clone_from(&query.run_id);
                 }
@@ -68,7 +68,7 @@ impl Actor {
         }
     }
 
-    /// The queries of a run that go with its workflow task.
+    /// Returns the buffered queries to send with a run's workflow task, and marks them as sent.
     pub(super) fn attach_queries(&mut self, key: &EntityKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
         let Some(cached) = self.entities.loaded(key) else { return Default::default() };
         cached.queries.retain(|query| !query.respond.is_closed());
@@ -80,8 +80,7 @@ impl Actor {
         attached
     }
 
-    /// After a step: answers the queries that came with a completed task, and routes those anew that
-    /// lost what they were waiting for.
+    /// Replies to the queries that a completed workflow task answered. If the task closed, routes the rest again.
     pub(super) fn settle_queries(
         &mut self,
         key: &EntityKey,
@@ -94,7 +93,7 @@ impl Actor {
         if cached.queries.is_empty() {
             return;
         }
-        // What a worker says with a task that fails comes from a state that is not kept: the next task answers.
+        // Ignore results from a failed task, because they reflect discarded state. The next task answers instead.
         if let Some(input::Kind::CompleteWorkflowTask(complete)) = &mut input.kind
             && let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &reply.kind
             && completed.failed.is_none()
@@ -120,6 +119,7 @@ impl Actor {
         }
     }
 
+    /// Passes a worker's result for a direct query to its caller, and acknowledges it to the worker.
     pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Responder) {
         let reply = match self.queries.remove(id) {
             Some(query) => {

@@ -1,4 +1,4 @@
-//! Whatever is done to the rows behind listings, an audit names it, and mending brings back what the runs demand.
+//! Corrupts visibility rows in various ways, and checks that an audit finds the fault and a repair restores the rows.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ fn write(store: &ModelStore, build: impl FnOnce(&mut BatchBuilder)) {
     store.write(&[batch.finish().expect("a batch")]).expect("it is written");
 }
 
-/// A run with a search attribute, with its rows as the engine writes them.
+/// Returns the rows of a run with one search attribute, as the state machine writes them.
 fn run(run_id: &str, closed: bool) -> Vec<Row> {
     let attributes = WorkflowExecutionStartedEventAttributes {
         workflow_id: WORKFLOW.into(),
@@ -102,7 +102,7 @@ fn hash(store: &ModelStore) -> u64 {
     state_hash(store, &keys::one_slot(slot())).expect("it is read")
 }
 
-/// Damages the rows, expects the faults, mends, and expects the rows as they were.
+/// Applies `corrupt`, asserts that an audit reports `faults`, and asserts that a repair restores the original rows.
 fn assert_found_and_repaired(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilder), faults: VisibilityFaults) {
     let store = stored();
     let intact = hash(&store);

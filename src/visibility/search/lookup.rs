@@ -1,9 +1,9 @@
 //! Narrows a plan with many index ranges to those that have rows in a slot.
 //!
 //! # Contract
-//! A list of 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges sorted, one seek skips all that
-//! end before the next stored row, so a slot costs at most as many seeks as it has distinct values. Long lists of
-//! workflow ids need no seek for that: an id determines its slot.
+//! A list of 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges sorted, one seek skips every
+//! range that ends before the next stored row, so a slot costs at most one seek per distinct value. Long lists of
+//! workflow ids need no seeks to narrow, because an id determines its slot.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ use bristlecone_storage::state::{Cursor, Direction, KeyRange};
 use super::{SEEK_COST, Search, SearchError};
 use crate::query::{Access, Probe, Value};
 
-/// Plans up to this length are used as they are: narrowing costs one more seek for each range that has rows.
+/// Plans up to this length are not narrowed, because narrowing costs an extra seek for each non-empty range.
 const SHORT_PLAN: usize = 8;
-/// More workflow ids than these are grouped by slot.
+/// Longer lists of workflow ids are grouped by slot.
 const SHORT_ID_LIST: usize = 64;
 
 /// A plan, prepared for use in many slots.
@@ -25,7 +25,7 @@ pub(super) struct Lookup<'a> {
     plan: &'a [Access],
     /// Sorted by start.
     ranges: Vec<Span>,
-    /// Positions in the plan of the workflow ids that each slot owns.
+    /// For each slot, the plan positions of the workflow ids that hash to it.
     ids: BTreeMap<Slot, Vec<usize>>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Lookup<'a> {
 struct Span {
     start: Vec<u8>,
     end: Vec<u8>,
-    /// Position in `ranges` of the one that ends last among this and the earlier ones.
+    /// Index of the range with the greatest end, among this range and the earlier ones.
     farthest: usize,
     /// Position in the plan.
     access: usize,
@@ -67,7 +67,7 @@ impl<'a> Lookup<'a> {
         lookup
     }
 
-    /// The accesses of the plan that may find rows in this slot.
+    /// Returns the accesses of the plan that may have rows in this slot.
     pub(super) fn in_slot(
         &self,
         search: &mut Search<'_>,
@@ -93,7 +93,8 @@ impl<'a> Lookup<'a> {
                 ControlFlow::Break(())
             })?;
             let Some(found) = found else { break };
-            // No row lies between the first start and `found`, so a range that starts by then either holds it or is empty.
+            // There is no row between the first start and `found`, so a range that starts at or before `found` either
+            // contains it or is empty.
             let (started, later) = rest.split_at(rest.partition_point(|span| span.start <= found).max(1));
             let empty = started.partition_point(|span| self.reach(span) <= found.as_slice());
             present.extend(started.iter().skip(empty).filter(|span| span.end > found).map(|span| span.access));
@@ -104,7 +105,7 @@ impl<'a> Lookup<'a> {
         Ok(present.into_iter().filter_map(|at| self.plan.get(at).cloned()).collect())
     }
 
-    /// The greatest end among this range and those before it.
+    /// Returns the greatest end among this range and the earlier ones.
     fn reach(&self, span: &Span) -> &[u8] {
         self.ranges.get(span.farthest).map_or(&[], |farthest| farthest.end.as_slice())
     }

@@ -1,9 +1,9 @@
-//! A shard's part of a batch job's scan: matching runs by slot and workflow id.
+//! Scans one shard for the targets of a batch job, ordered by slot and workflow id.
 //!
 //! # Contract
-//! A listing is ordered by close time, so a run moves when it closes, and a job that pages through one meets runs twice.
-//! Slot and workflow id never change and are shared by all runs of a workflow: a scan passes each workflow once,
-//! whatever happens to it meanwhile. Within a workflow the open run comes first, then the latest closed.
+//! The default order is by close time, so a run moves when it closes and a job paging through it would see the run
+//! twice. Slot and workflow id never change and are shared by all runs of a workflow, so a scan visits each workflow
+//! once regardless of concurrent changes. Within a workflow, the open run comes first, then the latest closed.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ pub(super) fn scan(
     Ok(page)
 }
 
-/// The filter in the order of a scan, without the workflows before the position.
+/// Returns the filter in scan order, excluding the workflows before `from`.
 fn rest_of_slot(filter: &Filter, from: &ScanPosition) -> Filter {
     let attribute = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
     let order_by = vec![Sort { attribute, descending: false }];
@@ -96,7 +96,7 @@ struct SlotScan<'a> {
 }
 
 impl SlotScan<'_> {
-    /// Adds the matches that the scan asks for to the page, and returns the position after the last match.
+    /// Adds the matches that qualify for the scan to the page, and returns the position after the last match.
     fn select(
         &self,
         matches: impl IntoIterator<Item = (Vec<u8>, Visibility)>,
@@ -119,7 +119,7 @@ impl SlotScan<'_> {
         Ok(at)
     }
 
-    /// Whether the run, or the first run of the workflow that it continues, started by the scan's limit.
+    /// Returns whether the run, or the first run in its chain, started no later than `started_until`.
     fn had_started(&self, run: &Visibility) -> Result<bool, Error> {
         let in_time = |run: &Visibility| run.start_time.as_ref().map_or(0, nanos) <= self.scan.started_until;
         if in_time(run) {
@@ -132,7 +132,7 @@ impl SlotScan<'_> {
         };
         let first =
             self.get(&Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(&first_run_id) })?;
-        // A first run that is gone has passed its retention, or was deleted by this job.
+        // If the first run is missing, it has passed its retention or this job deleted it.
         Ok(first.as_ref().is_none_or(in_time))
     }
 

@@ -1,4 +1,4 @@
-//! Whatever way a search takes, it finds what looking at every run would find, page by page and in order.
+//! Checks that every plan returns the same runs, in the same order, as filtering all runs in memory.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ fn payload(kind: Kind, json: String) -> Payload {
     }
 }
 
-/// Small ranges, so that filters match.
+/// Generates search attributes from small value ranges, so that filters often match.
 fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
     let text = |all: &'static [&'static str]| proptest::option::of(proptest::sample::select(all));
     let some = |kind: Kind, name: &str, json: Option<String>| json.map(|json| (name.to_owned(), payload(kind, json)));
@@ -184,11 +184,11 @@ fn fill(runs: &[Visibility]) -> RocksStore {
     let mut batch = BatchBuilder::new();
     for (at, run) in runs.iter().enumerate() {
         let slot = SLOTS.start + Slot::try_from(at).expect("few") % 4;
-        // As it comes about: first open, then what it is.
+        // Write the run as open first and then in its final state, as the shard does.
         let open = Visibility { status: Status::Running.into(), close_time: None, ..run.clone() };
         index::write(slot, NAMESPACE, &run.run_id, None, Some(&open), &mut batch);
         index::write(slot, NAMESPACE, &run.run_id, Some(&open), Some(run), &mut batch);
-        // Another that is gone again.
+        // Add and delete another run, which must leave no trace.
         let gone = uuid::Uuid::from_u128(u128::MAX - at as u128).to_string();
         index::write(slot, NAMESPACE, &gone, None, Some(run), &mut batch);
         index::write(slot, NAMESPACE, &gone, Some(run), None, &mut batch);
@@ -253,7 +253,7 @@ proptest! {
         let store = fill(&runs);
         for (query, every_run, page_size) in queries {
             let filter = Filter::parse(&query, &custom()).expect("a valid query");
-            // `fill` deals the runs out to the slots in turn. No run here continues another.
+            // `fill` assigns runs to slots round-robin. No run here continues another.
             let matches = runs.iter().enumerate().filter(|(_, run)| filter.matches(run) && order_of(run).1.0 <= 15);
             let mut expected: Vec<(usize, &Visibility)> = matches.map(|(at, run)| (at % 4, run)).collect();
             expected.sort_by_key(|(slot, run)| (*slot, run.workflow_id.clone(), sort_key(&filter, run)));
