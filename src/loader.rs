@@ -23,10 +23,13 @@ use prost::{DecodeError, Message};
 /// A batch of events as it is stored.
 #[derive(Debug)]
 pub struct WrittenHistory {
+    /// The run that the events belong to.
     pub run_id: String,
+    /// The id of the first event.
     pub first_event_id: i64,
     /// One past the last event.
     pub end_event_id: i64,
+    /// The encoded `History` message.
     pub bytes: Bytes,
 }
 

@@ -56,7 +56,10 @@ impl Starts {
     /// `None` admits none beyond that number.
     pub fn begin(&self, namespace: &str, wait_max: Option<Duration>) -> Option<Start> {
         let mut namespaces = self.namespaces.lock();
-        let load = namespaces.entry(namespace.to_owned()).or_default();
+        let load = match namespaces.get_mut(namespace) {
+            Some(load) => load,
+            None => namespaces.entry(namespace.to_owned()).or_default(),
+        };
         if load.in_flight >= STARTS_ASSURED && wait_max.is_none_or(|wait_max| load.predicted_wait() > wait_max) {
             return None;
         }

@@ -9,20 +9,25 @@
 //! first. History readers keep waiting after their entity is evicted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::EntityId;
 use bytes::Bytes;
 
+use super::fetch::Loaded;
 use super::history::page_from_cache;
-use super::mailbox::ShardMessage;
+use super::mailbox::{ShardMessage, has_no_retry, reject};
 use super::memory::Weight;
 use super::quarantine::Faults;
 use super::queries::{HistoryWaiter, WaitingQuery};
+use super::ready::ReadyQueue;
 use super::updates::WaitingUpdate;
 use super::{CallError, EntityKey};
 use crate::loader::WrittenHistory;
 
+/// Maximum number of messages that wait for one blocked entity.
+const WAITING_MAX: usize = 1_024;
 /// Maximum bytes of recent events cached per entity.
 const RECENT_MAX: usize = 64 << 10;
 /// Maximum number of runs cached per entity.
@@ -166,10 +171,10 @@ impl RecentEvents {
 
 /// A cache entry.
 #[derive(Debug, Default)]
-pub struct Entry {
-    pub cached: Option<Box<CachedEntity>>,
+struct Entry {
+    cached: Option<Box<CachedEntity>>,
     /// Set while the entity is blocked on a read or a barrier: the messages that wait for it, in order.
-    pub waiting: Option<VecDeque<ShardMessage>>,
+    waiting: Option<VecDeque<ShardMessage>>,
 }
 
 impl Entry {
@@ -198,7 +203,7 @@ impl EntityCache {
     }
 
     /// Returns the entity's entry and marks it as recently used.
-    pub fn get(&mut self, key: &EntityKey) -> Option<&mut Entry> {
+    fn get(&mut self, key: &EntityKey) -> Option<&mut Entry> {
         if !self.young.contains_key(key) {
             let entry = self.old.remove(key)?;
             self.young.insert(key.clone(), entry);
@@ -209,6 +214,93 @@ impl EntityCache {
     /// Returns the entity if it is in memory, and marks it as recently used.
     pub fn loaded(&mut self, key: &EntityKey) -> Option<&mut CachedEntity> {
         self.get(key)?.cached.as_deref_mut()
+    }
+
+    /// Makes a message ready if its entity is cached, or queues it if the entity is blocked. Returns the message if the
+    /// entity has yet to be loaded.
+    pub fn admit(&mut self, key: &EntityKey, message: ShardMessage, ready: &mut ReadyQueue) -> Option<ShardMessage> {
+        match self.get(key) {
+            Some(Entry { waiting: Some(waiting), .. })
+                if waiting.len() < WAITING_MAX || has_no_retry(&message.body) =>
+            {
+                waiting.push_back(message);
+            }
+            Some(Entry { waiting: Some(_), .. }) => reject(message, CallError::Busy),
+            Some(Entry { cached: Some(cached), waiting: None }) => {
+                cached.has_ready_message = true;
+                ready.push_back(message);
+            }
+            Some(Entry { cached: None, waiting: None }) | None => return Some(message),
+        }
+        None
+    }
+
+    /// Adds an entity that has no stored rows.
+    pub fn insert_new(&mut self, key: EntityKey, id: EntityId) {
+        let cached = Some(Box::new(CachedEntity::new(Entity::new(id))));
+        self.insert(key, Entry { cached, waiting: None });
+    }
+
+    /// Adds an entry that is blocked until [`EntityCache::finish_load`], with its first waiting message.
+    pub fn insert_loading(&mut self, key: EntityKey, message: ShardMessage) {
+        self.insert(key, Entry { cached: None, waiting: Some(VecDeque::from([message])) });
+    }
+
+    /// Returns the entity if it is in memory and not blocked.
+    pub fn unblocked(&mut self, key: &EntityKey) -> Option<&mut CachedEntity> {
+        self.get(key).filter(|entry| entry.waiting.is_none())?.cached.as_deref_mut()
+    }
+
+    /// Blocks an entity, so that its messages wait. Returns their queue, or `None` if the entity has no entry.
+    pub fn block(&mut self, key: &EntityKey) -> Option<&mut VecDeque<ShardMessage>> {
+        Some(self.get(key)?.waiting.insert(VecDeque::new()))
+    }
+
+    /// Unblocks an entity and returns its waiting messages, or `None` if it has no entry.
+    pub fn unblock(&mut self, key: &EntityKey) -> Option<VecDeque<ShardMessage>> {
+        Some(self.get(key)?.waiting.take().unwrap_or_default())
+    }
+
+    /// Stores the result of a fetch, and returns the updated entity. `has_messages` keeps it cached until its next
+    /// message is decided.
+    pub fn finish_load(&mut self, key: &EntityKey, loaded: Loaded, has_messages: bool) -> Option<&CachedEntity> {
+        let entry = self.get(key)?;
+        if let Some(entity) = loaded.entity {
+            entry.cached = Some(Box::new(CachedEntity::new(entity)));
+        }
+        let cached = entry.cached.as_deref_mut()?;
+        cached.has_ready_message = has_messages;
+        cached.faults.merge(loaded.faults);
+        for (run_id, run) in loaded.runs {
+            if let Some((run, first)) = run {
+                cached.entity.runs.insert(run_id, Arc::new(run));
+                cached.recent.push(first);
+            } else {
+                cached.unknown_runs.insert(run_id);
+            }
+        }
+        Some(cached)
+    }
+
+    /// Empties the cache at the end of an epoch, and fails every waiting message and caller.
+    pub fn fail_all(&mut self) {
+        // These readers see their channels close and retry.
+        self.parked.clear();
+        for entry in std::mem::take(&mut self.young).into_values().chain(std::mem::take(&mut self.old).into_values()) {
+            for message in entry.waiting.into_iter().flatten() {
+                reject(message, CallError::NotLeader { hint: None });
+            }
+            let Some(cached) = entry.cached else { continue };
+            for query in cached.queries {
+                drop(query.respond.send(Err(CallError::Unknown)));
+            }
+            for update in cached.updates {
+                drop(update.into_respond().send(Err(CallError::NotLeader { hint: None })));
+            }
+            for waiter in cached.waiters {
+                drop(waiter.respond.send(Err(CallError::NotLeader { hint: None })));
+            }
+        }
     }
 
     /// Caches a batch of events that was just read or written.
@@ -280,7 +372,7 @@ impl EntityCache {
         self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.cached.as_deref_mut())
     }
 
-    pub fn insert(&mut self, key: EntityKey, entry: Entry) {
+    fn insert(&mut self, key: EntityKey, entry: Entry) {
         self.old.remove(&key);
         self.young.insert(key, entry);
         if self.young.len() >= self.full_at {
@@ -302,13 +394,6 @@ impl EntityCache {
         runs.filter(|(_, run)| run.soft_start.is_some() && run.speculative.is_none())
             .map(|(cached, run)| (run.id.clone(), cached.entity.id.clone()))
             .collect()
-    }
-
-    /// Removes and returns all entries.
-    pub fn drain(&mut self) -> impl Iterator<Item = (EntityKey, Entry)> {
-        // These readers see their channels close and retry.
-        self.parked.clear();
-        std::mem::take(&mut self.young).into_iter().chain(std::mem::take(&mut self.old))
     }
 }
 
@@ -338,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_needed_takes_no_room_from_what_is_new() {
+    fn pinned_entries_do_not_count_towards_capacity() {
         let mut entities = EntityCache::new(8);
         let key = |id: u32| EntityKey::new("n", &id.to_string());
         for id in 0..100 {
@@ -351,12 +436,12 @@ mod tests {
         for id in 103..1_000 {
             entities.insert(key(id), Entry::default());
         }
-        assert!((0..100).all(|id| entities.get(&key(id)).is_some()), "somebody waits for them");
-        assert!(entities.get(&key(100)).is_none(), "it was not used for long");
+        assert!((0..100).all(|id| entities.get(&key(id)).is_some()), "blocked entries stay cached");
+        assert!(entities.get(&key(100)).is_none(), "an unused entry is evicted");
     }
 
     #[tokio::test]
-    async fn a_reader_outlives_the_eviction_of_its_entity_until_its_caller_goes() {
+    async fn a_long_poll_survives_eviction_until_cancelled() {
         let (mut entities, key) = (EntityCache::new(8), EntityKey::new("n", "w"));
         let mut cached =
             Box::new(CachedEntity { has_ready_message: false, ..CachedEntity::new(Entity::new(EntityId::default())) });
@@ -379,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_runs_are_not_remembered_without_limit() {
+    fn unknown_runs_are_bounded() {
         let mut cached = CachedEntity::new(Entity::new(EntityId::default()));
         for id in (0..1_000).map(|id| id.to_string()) {
             cached.forget_runs_except(&["0".to_owned()]);
@@ -390,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_loaded_for_a_message_stays_until_that_is_decided() {
+    fn keeps_an_entity_until_its_ready_message_is_decided() {
         let mut entities = EntityCache::new(2);
         let key = |id: u32| EntityKey::new("n", &id.to_string());
         let cached = Some(Box::new(CachedEntity::new(Entity::new(EntityId::default()))));
@@ -398,7 +483,7 @@ mod tests {
         for id in 1..100 {
             entities.insert(key(id), Entry::default());
         }
-        entities.loaded(&key(0)).expect("it is awaited").has_ready_message = false;
+        entities.loaded(&key(0)).expect("it has a ready message").has_ready_message = false;
         for id in 100..200 {
             entities.insert(key(id), Entry::default());
         }

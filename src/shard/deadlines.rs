@@ -156,7 +156,10 @@ impl Deadlines {
     ///
     /// May advance the horizon. Rows reported afterwards count as near if they are due before the new one.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
-        self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
+        // Settling takes the account's lock, so skip it when nothing has changed.
+        if self.near.evictions > 0 || self.share.bytes() != self.near.bytes.max(1) {
+            self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
+        }
         self.near.resize(self.share.equal_part());
         if self.is_scanning {
             return None;
@@ -236,7 +239,7 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
 
     #[test]
-    fn near_rows_wake_in_order_and_far_ones_are_read_when_their_time_comes() {
+    fn fires_near_rows_in_order_and_loads_far_rows_at_the_horizon() {
         let mut deadlines = Deadlines::new(CacheShare::default());
         assert!(deadlines.next_scan(0).is_none());
         deadlines.on_row(1, &EntityKey::new("ns", "b"), 20 * SECOND, true);

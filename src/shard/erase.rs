@@ -5,26 +5,23 @@
 //! a batch. No row needs to be decodable. Outbox rows and receipts that do decode are kept, so acknowledged messages
 //! are still delivered exactly once. Parents, children and schedules are not notified that the run has ended.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
-use bristlecone_machine::{Entity, Row, reply};
+use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};
 use bristlecone_proto::{node, record};
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Attribute, EntityRow, Id, IndexValue, Key, Slot};
-use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read};
+use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, Slot};
+use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;
 use prost::Message;
 
-use super::actor::{Actor, EpochEndReason, Event, reject};
-use super::commit::PostCommit;
-use super::limits::Unwritable;
-use super::mailbox::{Body, ReplyTo, ShardMessage};
-use super::{CallError, EntityKey, rows};
+use super::mailbox::Body;
+use super::rows;
 use crate::loader;
 use crate::visibility::{audit, index};
 
@@ -43,17 +40,17 @@ pub enum Target {
 #[derive(Debug)]
 pub struct ErasurePlan {
     /// What was requested.
-    target: Target,
+    pub target: Target,
     /// The writes that perform the deletion.
-    rows: BatchBuilder,
+    pub rows: BatchBuilder,
     /// The runs that are deleted.
-    run_ids: BTreeSet<String>,
+    pub run_ids: BTreeSet<String>,
     /// The task rows that are deleted.
-    tasks: Vec<TaskKey>,
+    pub tasks: Vec<TaskKey>,
     /// Sequences of the outbox rows that are deleted.
-    sends: Vec<u64>,
+    pub sends: Vec<u64>,
     /// What remains of the entity; `None` if only a closed run is deleted.
-    left: Option<Entity>,
+    pub left: Option<Entity>,
 }
 
 impl Target {
@@ -88,117 +85,11 @@ impl Target {
     }
 }
 
-impl Actor {
-    /// Erases a message's target. The message passes through here twice: to start the planning, then to apply the plan.
-    pub fn erase(&mut self, key: &EntityKey, message: ShardMessage) {
-        let now = self.now();
-        let target = Target::of_deletion(&message.body).or_else(|| Target::of_purge(&message.body));
-        let (Some(target), Some(entry)) = (target, self.entities.get(key)) else {
-            return reject(message, CallError::Busy);
-        };
-        let Some(cached) = entry.cached.as_deref_mut() else { return reject(message, CallError::Busy) };
-        if cached.in_flight {
-            return self.pending.defer(PostCommit::Requeue(Box::new(message)));
-        }
-        if let Some(erasure) = cached.faults.erasure.take().filter(|erasure| erasure.target == target) {
-            return self.apply_erasure(key, *erasure, message);
-        }
-        // Unless the entity is quarantined, only a closed run is deleted this way.
-        let is_quarantined = cached.quarantine_reason().is_some();
-        let (key, id) = (key.clone(), message.entity.clone());
-        entry.waiting = Some(VecDeque::from([message]));
-        self.read_rows(move |store| {
-            let erasure = plan(&*store.view(), key.slot(), &id, target, is_quarantined, now);
-            Event::ErasurePlan(key, erasure.map(Box::new))
-        });
-    }
-
-    pub fn erasure_planned(
-        &mut self,
-        key: &EntityKey,
-        erasure: Result<Box<ErasurePlan>, Error>,
-    ) -> Result<(), EpochEndReason> {
-        let Some(entry) = self.entities.get(key) else { return Ok(()) };
-        let waiting = entry.waiting.take().unwrap_or_default();
-        let erasure = erasure.map_err(|error| self.storage(&error))?;
-        if let Some(cached) = self.entities.loaded(key) {
-            cached.faults.erasure = Some(erasure);
-            cached.has_ready_message = true;
-        }
-        self.ready.extend(waiting);
-        Ok(())
-    }
-
-    fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
-        let ErasurePlan { target, rows, run_ids, tasks, sends, left } = erasure;
-        let answer = match target {
-            Target::Run(run_id) if run_ids.is_empty() => {
-                reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
-            }
-            _ => {
-                if let Err(error) = self.append_erasure(rows) {
-                    return reject(
-                        message,
-                        CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
-                    );
-                }
-                let (namespace_id, workflow) = (key.namespace_id(), key.workflow_id());
-                tracing::warn!(
-                    namespace_id,
-                    workflow,
-                    ?run_ids,
-                    lost_messages = sends.len(),
-                    "erased workflow data without decoding it"
-                );
-                for task in &tasks {
-                    self.backlog.on_row(namespace_id, task, None);
-                }
-                for sequence in sends {
-                    self.outbox.removed(key, sequence);
-                    self.memory.note_send(&self.ctx.memory, key, sequence, None);
-                }
-                self.forget_erased(key, run_ids, left);
-                reply::done()
-            }
-        };
-        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
-            self.pending.reply(respond, answer);
-        }
-    }
-
-    fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
-        let rows = rows.finish().map_err(Unwritable::Key)?;
-        let (limits, batch) = (self.batch_limits(), &mut self.pending.rows);
-        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
-        batch.append(&rows);
-        limits.check(batch, start).inspect_err(|_| batch.roll_back(savepoint))
-    }
-
-    /// Updates the cached entity to match the erasure.
-    fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
-        let Some(cached) = self.entities.loaded(key) else { return };
-        cached.in_flight = true;
-        cached.failures = 0;
-        self.pending.touched.push(key.clone());
-        for run_id in run_ids {
-            cached.entity.runs.remove(&run_id);
-            cached.faults.corrupt_runs.remove(&run_id);
-            // The store still has its rows until the batch is applied.
-            cached.unknown_runs.insert(run_id);
-        }
-        if let Some(left) = left {
-            cached.entity = left;
-            cached.faults.corrupt = None;
-            self.quarantine_ended(key);
-        }
-    }
-}
-
 /// Plans the deletion of `target` from the stored rows.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-fn plan(
+pub fn plan(
     store: &dyn Read,
     slot: Slot,
     id: &EntityId,
@@ -209,7 +100,7 @@ fn plan(
     let (rows, run_ids) = (BatchBuilder::new(), BTreeSet::new());
     let mut erasure = ErasurePlan { target, rows, run_ids, tasks: Vec::new(), sends: Vec::new(), left: None };
     let current = current_runs(store, slot, id)?;
-    let is_whole = match &erasure.target {
+    let is_entire_entity = match &erasure.target {
         Target::Current | Target::Everything => true,
         Target::Run(run_id) if !loader::owns(store, slot, id, run_id)? => return Ok(erasure),
         Target::Run(run_id) => {
@@ -217,7 +108,7 @@ fn plan(
             current.contains(run_id)
         }
     };
-    if is_whole && is_quarantined {
+    if is_entire_entity && is_quarantined {
         erasure.run_ids.extend(current);
         erasure.plan_entity(store, slot, id, now)?;
     }

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_at_hand_are_used_only_when_nothing_is_missing() {
+    fn uses_cached_batches_only_if_complete() {
         let batch = |text: &'static str| Bytes::from_static(text.as_bytes());
         let batches = BTreeMap::from([(1, (3, batch("a"))), (3, (4, batch("b"))), (4, (8, batch("c")))]);
         assert_eq!(page_from_cache(&batches, 1, 8, 256), Some((vec![batch("a"), batch("b"), batch("c")], 0)));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_lacks_events_says_so() {
+    fn a_lagging_replica_returns_an_error() {
         use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore};
         use bristlecone_storage::vfs::ModelVfs;
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
@@ -220,7 +220,7 @@ mod tests {
             page(&store, 7, &EventRange { run_id: "run".to_string(), first, end, max_events, reverse })
         };
         for reverse in [false, true] {
-            assert_eq!(read(1, 7, 256, reverse).expect("all are there").batches.len(), 3);
+            assert_eq!(read(1, 7, 256, reverse).expect("all events are applied").batches.len(), 3);
             assert!(matches!(read(1, 8, 256, reverse), Err(ReadError::Behind)));
         }
         let short = read(1, 8, 2, false).expect("the end is not in this page");

@@ -8,12 +8,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine::{Entity, Row};
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
+use bristlecone_storage::planted::Bug;
 use bristlecone_storage::runtime::panic_message;
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, Malformed};
 
-use super::actor::Actor;
 use super::rows;
 use crate::loader::WrittenHistory;
 
@@ -90,16 +90,6 @@ impl BatchLimits {
     }
 }
 
-impl Actor {
-    pub fn batch_limits(&self) -> BatchLimits {
-        BatchLimits::new(self.group.mutation_bytes_max())
-    }
-
-    pub fn is_batch_full(&self) -> bool {
-        self.pending.bytes() >= self.batch_limits().full
-    }
-}
-
 fn write(slot: Slot, entity: &Entity, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
     // A run that this step closed has rows that `entity` does not have yet, so it must be deleted by range.
     if let Row::PurgeRun { run_id } = row
@@ -122,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_breaks_a_limit_leaves_the_batch_as_it_was() {
+    fn an_oversized_step_leaves_the_batch_unchanged() {
         let (limits, entity) = (BatchLimits::new(64_000), Entity::new(EntityId::default()));
         let mut batch = BatchBuilder::new();
         limits.append(1, &entity, &[signal(10)], &mut batch).expect("small");

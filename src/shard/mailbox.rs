@@ -13,8 +13,10 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine as machine;
 use bristlecone_proto::entity::{EntityId, Input, Poll, Reply, StartActivity, StartWorkflowTask, input, reply};
-use bristlecone_proto::node::{self, OfferedTask, QueueKey};
+use bristlecone_proto::node;
+use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
@@ -467,6 +469,42 @@ fn lane_of(body: &Body) -> Lane {
     }
 }
 
+/// Returns whether the message is a wake or an outbox reply. No caller retries those, so they are exempt from the limit.
+pub fn has_no_retry(body: &Body) -> bool {
+    use input::Kind::{Answer, Wake};
+    matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | Answer(_))))
+}
+
+/// Returns whether the message is a timer wake.
+pub fn is_wake(body: &Body) -> bool {
+    matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Wake(_))))
+}
+
+/// Returns the run that the message names, if any, so that it can be loaded together with the entity.
+pub fn explicit_run(body: &Body) -> Option<String> {
+    match body {
+        Body::Input { input, .. } => machine::entity::load::runs_needed(input, None).into_iter().next(),
+        Body::Query { request, .. } => request.execution.as_ref().map(|execution| execution.run_id.clone()),
+        Body::AwaitHistory { head, .. } => {
+            head.head.as_ref().and_then(|head| head.execution.as_ref()).map(|execution| execution.run_id.clone())
+        }
+        Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Repair { .. } => None,
+    }
+}
+
+/// Fails a message that was not executed.
+pub fn reject(message: ShardMessage, error: CallError) {
+    match message.body {
+        Body::Input { respond: ReplyTo::Caller(respond), .. }
+        | Body::Query { respond, .. }
+        | Body::AnswerQuery { respond, .. }
+        | Body::AwaitHistory { respond, .. }
+        | Body::Repair { respond, .. } => drop(respond.send(Err(error))),
+        // Dropping a claim's channel makes the broker retry it.
+        Body::Input { respond: ReplyTo::Claim(_) | ReplyTo::Discard, .. } | Body::QueryEvent { .. } => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -484,7 +522,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn new_work_that_would_wait_too_long_is_refused_once_that_goes_on_for_a_while() {
+    async fn sheds_starts_only_under_sustained_overload() {
         let mailbox = Mailbox::default();
         let take = |count| {
             let mut taken = VecDeque::new();
@@ -493,25 +531,25 @@ mod tests {
         };
         // A burst.
         for _ in 0..10 {
-            mailbox.push(start("busy")).expect("room");
+            mailbox.push(start("busy")).expect("the lane has space");
         }
         tokio::time::advance(WAIT_MAX * 2).await;
         assert_eq!(take(1), 1);
-        mailbox.push(start("busy")).expect("it is not too much yet");
+        mailbox.push(start("busy")).expect("a burst is not overload");
         // The overload continues.
         tokio::time::advance(SLOW_FOR).await;
         assert_eq!(take(1), 1);
-        mailbox.push(start("busy")).expect_err("those before wait too long");
-        mailbox.push(start("quiet")).expect("it has not been waited for");
-        mailbox.push(wake("busy", 1)).expect("it is no new work");
+        mailbox.push(start("busy")).expect_err("the overload is sustained");
+        mailbox.push(start("quiet")).expect("other namespaces are unaffected");
+        mailbox.push(wake("busy", 1)).expect("only starts are shed");
         // The overload ends.
         assert_eq!(take(100), 10);
-        mailbox.push(start("busy")).expect("nobody waits");
+        mailbox.push(start("busy")).expect("the lane is empty");
         assert_eq!(take(1), 1);
         tokio::time::advance(SLOW_FOR * 2).await;
-        mailbox.push(start("busy")).expect("room");
+        mailbox.push(start("busy")).expect("the lane has space");
         tokio::time::advance(WAIT_MAX * 2).await;
-        mailbox.push(start("busy")).expect("it has been well for a while");
+        mailbox.push(start("busy")).expect("a new burst is not overload");
     }
 
     #[test]
@@ -526,7 +564,7 @@ mod tests {
         assert!(!call("busy", 0), "the entity is at its cap");
         mailbox.push(wake("busy", 0)).expect("the server's own messages have no cap");
         mailbox.take(Lane::Completions, 1, &mut VecDeque::new());
-        assert!(call("busy", 0), "taking a message makes room");
+        assert!(call("busy", 0), "taking a message frees a place");
         let admitted = (1..LANE_MAX).take_while(|workflow| call("busy", *workflow)).count();
         assert_eq!(admitted, LANE_MAX - ENTITY_MAX - 1);
         assert_eq!((0..LANE_MAX).take_while(|_| call("quiet", 0)).count(), NAMESPACE_RESERVE);
@@ -537,13 +575,13 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_take_turns_and_a_full_lane_refuses() {
+    fn serves_namespaces_round_robin_and_rejects_when_full() {
         let mailbox = Mailbox::default();
         for n in 0..LANE_MAX - 2 {
-            mailbox.push(wake("busy", n)).expect("room");
+            mailbox.push(wake("busy", n)).expect("the lane has space");
         }
         for n in 0..2 {
-            mailbox.push(wake("quiet", n)).expect("room");
+            mailbox.push(wake("quiet", n)).expect("the lane has space");
         }
         mailbox.push(wake("busy", 0)).expect_err("the lane is full");
         let mut taken = VecDeque::new();

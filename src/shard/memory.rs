@@ -4,29 +4,20 @@
 //! Half of the `entities` account is cache, divided equally among the shards that this node leads. The other half is
 //! for entities that are being loaded or wait for their step.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::{Entity, Row, Run, Step};
-use bristlecone_proto::entity::{Harden, Input, Send, input};
+use bristlecone_proto::entity::{Input, input};
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
 use prost::{Message, Name};
 use tokio::time::Instant;
 
-use super::actor::Actor;
-use super::cache::CachedEntity;
-use super::mailbox::ShardMessage;
+use super::cache::{CachedEntity, EntityCache};
 use super::{CallError, EntityKey};
 use crate::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
 
-/// Reserved for a reader task, which cannot know the size of an entity before it has read it.
-const LOAD_BYTES: usize = 4 << 20;
-/// A reader task returns once it has loaded so many bytes.
-pub const LOADED_BYTES_MAX: usize = LOAD_BYTES / 2;
-/// While there is no room and inputs are waiting to be decided, a shard loads this often anyway.
-const FORCED_LOAD_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the cache is swept for cancelled callers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Assumed bytes of memory per byte of rows written, until the entity is weighed again.
@@ -43,19 +34,6 @@ const ENTITY_BYTES: usize = 1 << 10;
 const RUN_BYTES: usize = 2 << 10;
 /// Overhead of a row in its table and in the indexes derived from it.
 const ROW_BYTES: usize = 192;
-
-/// What the actor keeps for the budget.
-#[derive(Debug, Default)]
-pub struct ShardMemory {
-    /// Reader tasks that are loading entities.
-    loads: usize,
-    forced_at: Option<Instant>,
-    swept_at: Option<Instant>,
-    /// After an eviction that freed too little: the size from which another attempt is worth its time.
-    evict_from: usize,
-    /// Outbox messages, by sender and sequence.
-    sends: HashMap<(EntityKey, u64), Charge>,
-}
 
 /// The charge for one cached entity.
 #[derive(Debug, Default)]
@@ -84,75 +62,57 @@ impl Weight {
     }
 }
 
-impl ShardMemory {
-    /// A reader task has returned.
-    pub fn end_load(&mut self) {
-        self.loads = self.loads.saturating_sub(1);
-    }
-
-    /// Charges an outbox message that was written, or releases one that was removed.
-    pub fn note_send(&mut self, budget: &Budget, sender: &EntityKey, sequence: u64, send: Option<&Send>) {
-        let key = (sender.clone(), sequence);
-        match send {
-            Some(send) => self.sends.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send))),
-            None => self.sends.remove(&key),
-        };
-    }
+/// Charges a shard's cached entities to the memory budget, and keeps the cache within its share.
+#[derive(Debug)]
+pub struct CacheBudget {
+    budget: Arc<Budget>,
+    shard: Tenant,
+    swept_at: Option<Instant>,
+    /// After an eviction that freed too little: the cache size at which another attempt is worthwhile.
+    evict_from: usize,
 }
 
-impl Actor {
-    /// Reserves memory for one more reader task; `None` if loading has to wait. It waits only while the actor has a
-    /// load or a ready input that makes it ask again.
-    pub fn begin_load(&mut self) -> Option<Charge> {
-        let account = &self.ctx.memory.entities;
-        if account.used() + LOAD_BYTES > account.capacity() {
-            let is_due = self.memory.forced_at.is_none_or(|at| at.elapsed() >= FORCED_LOAD_INTERVAL);
-            if self.memory.loads > 0 || !(is_due || self.ready.is_empty()) {
-                return None;
-            }
-            self.memory.forced_at = Some(Instant::now());
-        }
-        self.memory.loads += 1;
-        Some(account.charge(Tenant::NONE, LOAD_BYTES))
+impl CacheBudget {
+    /// Creates the accounting for the shard with Raft group `group_id`.
+    pub fn new(budget: Arc<Budget>, group_id: u64) -> Self {
+        Self { budget, shard: Tenant::numbered(group_id), swept_at: None, evict_from: 0 }
     }
 
     /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
-    pub fn reweigh(&mut self, key: &EntityKey, loaded: usize, written: usize) {
-        let Some(cached) = self.entities.loaded(key) else { return };
+    pub fn reweigh(&self, entities: &mut EntityCache, key: &EntityKey, loaded: usize, written: usize) {
+        let Some(cached) = entities.loaded(key) else { return };
         cached.weight.weighed += loaded;
         cached.weight.payloads_bound += loaded;
         cached.weight.written += written;
-        reweigh(&self.ctx.memory, Tenant::numbered(self.group.id()), cached);
+        reweigh(&self.budget, self.shard, cached);
     }
 
-    /// Keeps the cache within its share, and releases what callers that have gone left behind.
-    pub fn trim_cache(&mut self) {
-        let budget = &self.ctx.memory;
-        if self.memory.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
-            self.memory.swept_at = Some(Instant::now());
-            self.memory.evict_from = 0;
+    /// Drops the requests of cancelled callers, and evicts entities if the cache exceeds its share. Returns whether it
+    /// still does, because too many entities are pinned.
+    pub fn trim(&mut self, entities: &mut EntityCache) -> bool {
+        let budget = &self.budget;
+        if self.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
+            self.swept_at = Some(Instant::now());
+            self.evict_from = 0;
             if budget.pinned.used() > budget.pinned.capacity() {
                 // Entities have grown since their updates were admitted.
-                self.entities.reject_callers_of_large(LARGE_BYTES);
+                entities.reject_callers_of_large(LARGE_BYTES);
             }
-            self.entities.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
+            entities.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
         }
-        let (held, shards) = budget.entities.held(Tenant::numbered(self.group.id()));
+        let (held, shards) = budget.entities.held(self.shard);
         let divisor = if budget.is_under_pressure() { 8 } else { 2 };
         let share = budget.entities.capacity() / divisor / shards.max(1);
-        if held <= share.max(self.memory.evict_from) {
-            return;
+        if held <= share.max(self.evict_from) {
+            return false;
         }
-        // Well below the share, so that the cache is not searched for every new entity.
-        let left = held.saturating_sub(self.entities.evict(held - share / 4 * 3));
-        self.memory.evict_from = left + share / 8;
+        // Evict to well below the share, so that the cache is not searched for every new entity.
+        let left = held.saturating_sub(entities.evict(held - share / 4 * 3));
+        self.evict_from = left + share / 8;
         if left > share {
-            self.entities.reject_callers_of_large(LARGE_BYTES);
-            // A task start that is only in memory keeps its entity there.
-            for (run_id, id) in self.entities.soft_starts() {
-                self.admit(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
-            }
+            entities.reject_callers_of_large(LARGE_BYTES);
         }
+        left > share
     }
 }
 

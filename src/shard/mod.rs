@@ -13,12 +13,19 @@
 //! a new epoch begins if this node still leads.
 
 mod actor;
+mod background;
 mod backlog;
 mod cache;
 mod client;
-mod commit;
+mod clock;
+mod delivery;
+mod fetch;
+mod pending;
+mod proposer;
+mod wakes;
+
 mod deadlines;
-mod decide;
+
 mod erase;
 pub(crate) mod freshness;
 pub mod history;
@@ -91,6 +98,11 @@ impl EntityKey {
     /// Returns the entity's id as it appears in storage keys.
     pub fn workflow_id(&self) -> &str {
         &self.0.1
+    }
+
+    /// Returns the entity's id, with an empty namespace name.
+    pub fn to_id(&self) -> EntityId {
+        EntityId { namespace_id: self.0.0.clone(), workflow_id: self.0.1.clone(), namespace: String::new() }
     }
 
     /// Returns the hash slot that holds the entity.

@@ -15,16 +15,21 @@
 //! expires a fixed time after its sender last confirmed its leadership, and the receipt outlives the row by longer.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_storage::state::keys::Slot;
 use tokio::time::Instant;
 
 use super::mailbox::{Mailbox, ShardMessage};
-use super::{EntityKey, ShardContext};
+use super::start_rate::StartRateLimiter;
+use super::{EntityKey, ShardContext, start_rate};
+use crate::config::Dynamic;
+use crate::memory::{Budget, Charge, Tenant, weigh};
 
 /// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,6 +51,9 @@ pub struct Outbox {
     targets: HashMap<(EntityKey, u64), EntityKey>,
     /// Pairs whose head must be sent once the pending batch is applied.
     ready: Vec<(EntityKey, EntityKey)>,
+    /// The memory charge of each row, by sender and sequence.
+    charges: HashMap<(EntityKey, u64), Charge>,
+    start_rate: StartRateLimiter,
 }
 
 impl Outbox {
@@ -90,13 +98,32 @@ impl Outbox {
         self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
-    /// Returns whether the row still waits for its reply.
-    pub fn contains(&self, sender: &EntityKey, sequence: u64) -> bool {
-        self.targets.contains_key(&(sender.clone(), sequence))
+    /// Charges a row that was written to the memory budget, or releases the charge if `send` is `None`.
+    pub fn charge(&mut self, budget: &Budget, sender: &EntityKey, sequence: u64, send: Option<&Send>) {
+        let key = (sender.clone(), sequence);
+        match send {
+            Some(send) => {
+                self.charges.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send)))
+            }
+            None => self.charges.remove(&key),
+        };
+    }
+
+    /// Takes the messages to send now, holding back scheduled starts that exceed their namespace's rate limit.
+    pub fn take_sendable(&mut self, config: &Dynamic, slots: &Range<Slot>, now: UnixNanos) -> Vec<start_rate::Row> {
+        let rows = self.take_ready();
+        let rate_of = |namespace: &str| config.of(namespace).core.schedule_starts_per_second;
+        let exists = |(sender, sequence, _): &start_rate::Row| self.targets.contains_key(&(sender.clone(), *sequence));
+        self.start_rate.admit(rows, (slots, now), rate_of, exists)
+    }
+
+    /// Returns when [`Outbox::take_sendable`] must be called again for starts that were held back.
+    pub fn next_send(&self) -> Option<UnixNanos> {
+        self.start_rate.next()
     }
 
     /// Takes the queue heads that are ready to be sent.
-    pub fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
+    fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
         let ready = std::mem::take(&mut self.ready);
         let heads = ready.into_iter().filter_map(|pair| {
             let (sequence, send) = self.pairs.get(&pair)?.front()?;
@@ -195,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_that_outlives_its_answer_is_sent_again() {
+    fn resends_a_row_that_outlives_its_reply() {
         let target = EntityId { namespace_id: "n".into(), workflow_id: "child".into(), namespace: String::new() };
         let sender = EntityKey::new("n", "parent");
         let mut outbox = Outbox::default();
@@ -205,7 +232,7 @@ mod tests {
         for sequence in [1, 2] {
             outbox.added(&sender, sequence, Send { target: Some(target.clone()), ..Send::default() });
         }
-        assert_eq!(sequences(&mut outbox), [1], "one after the other");
+        assert_eq!(sequences(&mut outbox), [1], "one message in flight per pair");
         outbox.resend(&sender, 1);
         assert_eq!(sequences(&mut outbox), [1]);
         assert_eq!(outbox.removed(&sender, 1), Some(target));

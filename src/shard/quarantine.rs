@@ -9,19 +9,15 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use bristlecone_machine::entity::row::TaskKey;
-use bristlecone_machine::{self as machine, Entity, Row, reply};
-use bristlecone_proto::entity::input::Kind;
+use bristlecone_machine::Entity;
 use bristlecone_proto::node::QuarantinedWorkflow;
-use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_storage::state::keys::{self, Id, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::keys::{Id, Key, Slot};
+use bristlecone_storage::state::{BatchBuilder, Direction, Error, Read, keys};
 
-use super::actor::{Actor, EpochEndReason, Event, explicit_run, is_wake, reject};
+use super::background::{Background, Event};
 use super::cache::CachedEntity;
-use super::commit::PostCommit;
-use super::erase::{ErasurePlan, Target};
-use super::mailbox::{Body, ReplyTo, ShardMessage};
+use super::erase::ErasurePlan;
+use super::limits::BatchLimits;
 use super::{CallError, EntityKey};
 
 /// Reasons are truncated to this length.
@@ -51,9 +47,31 @@ pub struct Quarantined {
     pub first: Vec<QuarantinedWorkflow>,
 }
 
-/// Keeps at most one scan of the index in flight.
+/// Counts the shard's quarantined entities for its status, with at most one index scan in flight.
+#[derive(Debug, Default)]
+pub struct QuarantineCounter(ScanState);
+
+impl QuarantineCounter {
+    /// Starts a scan, or schedules another one if a scan is in flight.
+    pub fn request(&mut self, background: &Background, slots: Range<Slot>) {
+        if self.0 != ScanState::Idle {
+            self.0 = ScanState::Outdated;
+            return;
+        }
+        self.0 = ScanState::Running;
+        background.read_rows(move |store| Event::Quarantined(scan_index(store, slots)));
+    }
+
+    /// Records that a scan has finished, and starts another if the index changed during it.
+    pub fn finished(&mut self, background: &Background, slots: Range<Slot>) {
+        if std::mem::take(&mut self.0) == ScanState::Outdated {
+            self.request(background, slots);
+        }
+    }
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
-pub enum Recount {
+enum ScanState {
     #[default]
     Idle,
     Running,
@@ -65,6 +83,11 @@ impl Faults {
     /// Returns the state of an entity that failed to load.
     pub fn corrupt(reason: String) -> Self {
         Self { corrupt: Some(reason), ..Self::default() }
+    }
+
+    /// Returns whether the quarantine index has a row for the entity.
+    pub fn is_indexed(&self) -> bool {
+        self.is_indexed
     }
 
     /// Adds the faults found by a later read.
@@ -93,92 +116,9 @@ impl CachedEntity {
     }
 }
 
-impl Actor {
-    /// Handles a message that must not reach the state machine because its entity is quarantined or its run is corrupt.
-    /// Returns any other message.
-    pub fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
-        let Some(cached) = self.entities.loaded(key) else { return Some(message) };
-        if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
-            // The corruption was only just found, or the quarantine predates the index.
-            if !cached.faults.is_indexed {
-                self.quarantine(key, &reason);
-            }
-            return self.screen_quarantined(key, message, reason);
-        }
-        if let Body::Input { input, .. } = &message.body
-            && let Some(Kind::Quarantine(request)) = &input.kind
-        {
-            let error = cached.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
-            reject(message, error.unwrap_or(CallError::Busy));
-            return None;
-        }
-        if cached.faults.corrupt_runs.is_empty() {
-            return Some(message);
-        }
-        let Some(reason) =
-            explicit_run(&message.body).and_then(|run_id| cached.faults.corrupt_runs.get(&run_id).cloned())
-        else {
-            return Some(message);
-        };
-        match &message.body {
-            body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
-            // Internal messages treat a corrupt closed run as if it were deleted.
-            Body::Input { input, respond }
-                if input.origin.as_ref().is_some_and(|origin| origin.batch_job == 0)
-                    || !matches!(respond, ReplyTo::Caller(_)) =>
-            {
-                return Some(message);
-            }
-            _ => reject(message, CallError::Quarantined(reason)),
-        }
-        None
-    }
-
-    fn screen_quarantined(&mut self, key: &EntityKey, message: ShardMessage, reason: String) -> Option<ShardMessage> {
-        let cached = self.entities.loaded(key)?;
-        let is_corrupt = cached.faults.corrupt.is_some();
-        if let Some(target) = Target::of_deletion(&message.body) {
-            // Prefer the state machine, because it notifies parents and children.
-            let core_finds_it =
-                cached.entity.current().is_some() || cached.entity.schedule.is_some() || target.names_a_run();
-            let names_corrupt_run =
-                explicit_run(&message.body).is_some_and(|run| cached.faults.corrupt_runs.contains_key(&run));
-            if core_finds_it && !is_corrupt && !names_corrupt_run && cached.faults.erasure.is_none() {
-                return Some(message);
-            }
-            self.erase(key, message);
-            return None;
-        }
-        match message.body {
-            Body::Input { respond: ReplyTo::Claim(claim), .. } if claim.task.query_id == 0 => {
-                self.remove_tasks(key, vec![claim.task_key()]);
-                self.pending.defer(PostCommit::Claim { claim, outcome: Outcome::Stale, delivery: None });
-            }
-            Body::Input { input, respond: ReplyTo::Caller(respond) }
-                if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) =>
-            {
-                let message = format!("the workflow cannot be released, only deleted: {reason}");
-                self.pending.reply(respond, reply::rejected(reply::failed_precondition(message)));
-            }
-            Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(message),
-            Body::Input { respond: ReplyTo::Claim(_), .. }
-            | Body::AnswerQuery { .. }
-            | Body::QueryEvent { .. }
-            | Body::Repair { .. } => return Some(message),
-            _ => {
-                self.waking = self.waking.saturating_sub(usize::from(is_wake(&message.body)));
-                reject(message, CallError::Quarantined(reason));
-            }
-        }
-        None
-    }
-
-    /// Quarantines an entity that is in memory. Returns the error for its callers.
-    pub fn quarantine(&mut self, key: &EntityKey, reason: &str) -> CallError {
-        let reason = reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
-        let error = CallError::Quarantined(reason.to_string());
-        let limits = self.batch_limits();
-        let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed) else { return error };
+impl CachedEntity {
+    /// Adds the quarantine to `batch`, and fails the entity's waiting callers.
+    pub fn enter_quarantine(&mut self, key: &EntityKey, reason: &str, limits: BatchLimits, batch: &mut BatchBuilder) {
         tracing::error!(
             namespace_id = key.namespace_id(),
             workflow = key.workflow_id(),
@@ -186,79 +126,30 @@ impl Actor {
             "workflow quarantined"
         );
         metrics::counter!("workflow_quarantines").increment(1);
-        let (batch, slot) = (&mut self.pending.rows, key.slot());
+        let slot = key.slot();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         batch.put(&index_key(slot, key.namespace_id(), key.workflow_id()), reason.as_bytes());
-        // An own row that cannot be decoded is left as it is: it quarantines the entity at every load.
-        if cached.entity.record.is_some() || cached.faults.corrupt.is_none() {
-            let record = cached.entity.record.get_or_insert_default();
+        // Leave an undecodable entity record in place. It quarantines the entity on every load.
+        if self.entity.record.is_some() || self.faults.corrupt.is_none() {
+            let record = self.entity.record.get_or_insert_default();
             reason.clone_into(&mut record.quarantined);
             batch.put_row(slot, &Key::entity(key.namespace_id(), key.workflow_id(), keys::EntityRow::Record), record);
         }
         if let Err(error) = limits.check(batch, start) {
-            tracing::error!(%error, "the quarantine cannot be stored; it lasts while the workflow is in memory");
+            tracing::error!(%error, "failed to persist the quarantine; it lasts only while the workflow is cached");
             batch.roll_back(savepoint);
         }
-        cached.faults.is_indexed = true;
-        cached.in_flight = true;
-        cached.drop_unwritten_state(&error);
-        let tasks = machine::waiting_tasks(&cached.entity).into_iter().map(|(task, _)| task).collect();
-        self.remove_tasks(key, tasks);
-        self.reweigh(key, 0, 0);
-        self.deadlines.set_soft(key, None);
-        self.pending.touched.push(key.clone());
-        self.pending.defer(PostCommit::CountQuarantined);
-        error
+        self.faults.is_indexed = true;
+        self.in_flight = true;
+        self.drop_unwritten_state(&CallError::Quarantined(reason.to_string()));
     }
 
-    /// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
-    pub fn quarantine_ended(&mut self, key: &EntityKey) {
-        let now = self.now();
-        let Some(cached) = self.entities.loaded(key) else { return };
-        cached.faults.is_indexed = false;
-        self.pending.rows.delete(&index_key(key.slot(), key.namespace_id(), key.workflow_id()));
-        self.pending.defer(PostCommit::CountQuarantined);
-        self.deadlines.retry_at(key, now);
-        self.outbox.resend_all(key);
-        for (sequence, send) in cached.entity.sends.iter() {
-            self.outbox.added(key, *sequence, send.clone());
-        }
+    /// Adds the deletion of the entity's quarantine index row to `batch`.
+    pub fn leave_quarantine(&mut self, key: &EntityKey, batch: &mut BatchBuilder) {
+        self.faults.is_indexed = false;
+        batch.delete(&index_key(key.slot(), key.namespace_id(), key.workflow_id()));
     }
 
-    /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
-    fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
-        let limits = self.batch_limits();
-        let Some(cached) = self.entities.loaded(key) else { return };
-        let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
-        // If they do not fit into this batch, each is deleted when it is claimed.
-        if limits.append(key.slot(), &cached.entity, &rows, &mut self.pending.rows).is_ok() {
-            for task in &tasks {
-                self.backlog.on_row(key.namespace_id(), task, None);
-            }
-        }
-    }
-
-    /// Has a reader task scan the index of quarantined entities, for the shard's status.
-    pub fn count_quarantined(&mut self) {
-        if self.recount != Recount::Idle {
-            self.recount = Recount::Outdated;
-            return;
-        }
-        self.recount = Recount::Running;
-        let slots = self.slots.clone();
-        self.read_rows(move |store| Event::Quarantined(scan_index(store, slots)));
-    }
-
-    pub fn quarantined_counted(&mut self, found: Result<Quarantined, Error>) -> Result<(), EpochEndReason> {
-        if std::mem::take(&mut self.recount) == Recount::Outdated {
-            self.count_quarantined();
-        }
-        self.monitor.set_quarantined(found.map_err(|error| self.storage(&error))?);
-        Ok(())
-    }
-}
-
-impl CachedEntity {
     /// Fails waiting callers and drops unpersisted state, as a failover would. Otherwise a quarantined entity could
     /// never be evicted.
     fn drop_unwritten_state(&mut self, error: &CallError) {
@@ -273,6 +164,11 @@ impl CachedEntity {
             run.admitted.clear();
         }
     }
+}
+
+/// Truncates a reason to the length that is stored.
+pub fn truncate_reason(reason: &str) -> &str {
+    reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default()
 }
 
 fn stored_reason(entity: &Entity) -> Option<&str> {

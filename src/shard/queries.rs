@@ -8,8 +8,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{DirectQuery, EntityId, Rejection, Reply, input, reply::Kind as ReplyKind};
-use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueueKey, TaskKind};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{DirectQuery, EntityId, QueryTaskToken, Rejection, Reply, input};
+use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueryDelivery, QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::common::v1::{Payloads, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
 use bristlecone_proto::temporal::api::errordetails::v1::QueryFailedFailure;
@@ -19,7 +20,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use tokio::time::Instant;
 
-use super::actor::Actor;
+use super::CallError;
 use super::mailbox::{Responder, ShardMessage};
 
 /// Maximum number of direct queries waiting in one shard.
@@ -59,17 +60,17 @@ pub struct HistoryWaiter {
 
 /// A query that is offered to workers as a separate task.
 #[derive(Debug)]
-pub struct DirectQueryTask {
-    pub entity: EntityId,
-    pub run_id: String,
-    pub request: Box<QueryWorkflowRequest>,
-    pub respond: Responder,
-    pub deadline: Instant,
-    pub route: DirectQuery,
-    pub on_sticky: bool,
+struct DirectQueryTask {
+    entity: EntityId,
+    run_id: String,
+    request: Box<QueryWorkflowRequest>,
+    respond: Responder,
+    deadline: Instant,
+    route: DirectQuery,
+    on_sticky: bool,
     /// When the query moves from the sticky queue to the normal one.
     sticky_until: Instant,
-    pub taken: bool,
+    taken: bool,
     /// When to ask the broker whether any worker polls the queue; `None` after the last check.
     check_pollers_at: Option<Instant>,
 }
@@ -134,12 +135,47 @@ impl Queries {
         id
     }
 
-    pub fn get_mut(&mut self, id: u64) -> Option<&mut DirectQueryTask> {
-        self.direct.get_mut(&id)
+    /// Marks a query as taken and builds its task. Returns `None` if it is gone or already taken. `me` is this node's id.
+    pub fn claim(&mut self, id: u64, me: u64) -> Option<QueryDelivery> {
+        let query = self.direct.get_mut(&id).filter(|query| !query.taken)?;
+        query.taken = true;
+        Some(QueryDelivery {
+            token: Some(QueryTaskToken {
+                namespace_id: query.entity.namespace_id.clone(),
+                workflow_id: query.entity.workflow_id.clone(),
+                node_id: me,
+                query_id: id,
+            }),
+            query: query.request.query.clone(),
+            run_id: query.run_id.clone(),
+            workflow_type: query.route.workflow_type.clone(),
+            previous_started_event_id: query.route.previous_started_event_id,
+            next_event_id: query.route.next_event_id,
+            task_queue: query.route.task_queue.clone(),
+            // A worker that polls its sticky queue has the history.
+            events: query.on_sticky.then(Default::default),
+        })
     }
 
-    pub fn remove(&mut self, id: u64) -> Option<DirectQueryTask> {
-        self.direct.remove(&id)
+    /// Removes a query and returns its caller's reply channel.
+    pub fn remove(&mut self, id: u64) -> Option<Responder> {
+        self.direct.remove(&id).map(|query| query.respond)
+    }
+
+    /// Builds the message that resets the sticky queue of a query's run.
+    pub fn reset_sticky_message(&self, id: u64) -> Option<ShardMessage> {
+        let query = self.direct.get(&id)?;
+        let entity = query.entity.clone();
+        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: query.run_id.clone() };
+        let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
+        Some(ShardMessage::one_way(entity, input::Kind::ResetSticky(reset)))
+    }
+
+    /// Fails all queries at the end of an epoch.
+    pub fn fail_all(&mut self) {
+        for query in std::mem::take(&mut self.direct).into_values() {
+            drop(query.respond.send(Err(CallError::Unknown)));
+        }
     }
 
     /// Builds the offer of a query for its current queue, sticky or normal.
@@ -218,10 +254,6 @@ impl Queries {
             drop(query.respond.send(Ok(reply::rejected(rejection))));
         }
     }
-
-    pub fn drain(&mut self) -> impl Iterator<Item = DirectQueryTask> {
-        std::mem::take(&mut self.direct).into_values()
-    }
 }
 
 impl DirectQueryTask {
@@ -237,18 +269,6 @@ impl DirectQueryTask {
             name: self.route.task_queue.clone(),
             kind: TaskKind::Workflow.into(),
         }
-    }
-}
-
-impl Actor {
-    /// Offers a query that has left the sticky queue. Workflow tasks are to follow it: their worker seems to be gone.
-    pub fn offer_off_sticky(&mut self, id: u64) {
-        self.offer_query(id);
-        let Some(query) = self.queries.get_mut(id) else { return };
-        let entity = query.entity.clone();
-        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: query.run_id.clone() };
-        let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
-        self.admit(ShardMessage::one_way(entity, input::Kind::ResetSticky(reset)));
     }
 }
 
@@ -285,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_with_a_long_deadline_looks_for_pollers_after_29_seconds() {
+    fn a_query_with_a_long_deadline_checks_for_pollers_after_29_seconds() {
         let (now, mut queries) = (Instant::now(), Queries::new(0));
         let at = |seconds| now + Duration::from_secs(seconds);
         let (respond, _caller) = Responder::for_test();

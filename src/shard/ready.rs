@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_namespaces_take_turns() {
+    fn serves_deferred_namespaces_round_robin() {
         let mut ready = ReadyQueue::default();
         ready.extend(["x", "y"].into_iter().flat_map(|namespace| (0..3).map(move |number| message(namespace, number))));
         let decided: Vec<String> = (0..6).flat_map(|_| batch(&mut ready)).collect();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_is_not_counted_closes_the_batch_by_its_time() {
+    fn elapsed_time_counts_as_work() {
         let mut ready = ReadyQueue::default();
         ready.extend((0..1_000).map(|number| message("slow", number)).chain([message("a", 0)]));
         ready.begin_batch();

@@ -3,45 +3,69 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
+use std::ops::Range;
+
 use bristlecone_proto::entity::Reply;
 use bristlecone_storage::state::keys::Slot;
+use bristlecone_storage::state::{Error, StateStore};
 
 use super::CallError;
-use super::actor::{Actor, EpochEndReason};
+use super::limits::BatchLimits;
 use super::mailbox::Responder;
+use super::pending::PendingBatch;
 use crate::loader::LoadError;
 use crate::visibility::repair::{Repair, counts, record};
 
-impl Actor {
-    pub fn repair(&mut self, slot: Slot, repair: &Repair, respond: Responder) -> Result<(), EpochEndReason> {
-        if !self.slots.contains(&slot) {
-            // Who asked may be gone.
+/// Repairs that wait until the actor has no pending batch.
+#[derive(Debug, Default)]
+pub struct RepairQueue(VecDeque<(Slot, Box<Repair>, Responder)>);
+
+impl RepairQueue {
+    /// Queues a repair of one slot.
+    pub fn push(&mut self, slot: Slot, repair: Box<Repair>, respond: Responder) {
+        self.0.push_back((slot, repair, respond));
+    }
+
+    /// Adds the oldest queued repair to the batch, which must be empty. Returns whether there was one.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn run_next(
+        &mut self,
+        store: &dyn StateStore,
+        slots: &Range<Slot>,
+        limits: BatchLimits,
+        pending: &mut PendingBatch,
+    ) -> Result<bool, Error> {
+        let Some((slot, repair, respond)) = self.0.pop_front() else { return Ok(false) };
+        if !slots.contains(&slot) {
+            // The caller may have stopped waiting.
             drop(respond.send(Err(CallError::WrongShard)));
-            return Ok(());
+            return Ok(true);
         }
-        let store = &*self.ctx.store;
-        let (savepoint, limits) = (self.pending.rows.savepoint(), self.batch_limits());
-        let repaired = match repair {
+        let savepoint = pending.rows().savepoint();
+        let repaired = match &*repair {
             Repair::Records(suspects) => suspects.iter().try_for_each(|suspect| {
                 // The caller audits the slot again and asks for the rest.
-                if self.pending.bytes() >= limits.full {
+                if pending.bytes() >= limits.full {
                     return Ok(());
                 }
-                match record(store, slot, suspect, &mut self.pending.rows) {
-                    // It says so whenever it is asked for anything.
+                match record(store, slot, suspect, pending.rows()) {
+                    // A corrupt run reports its own error whenever it is accessed.
                     Err(LoadError::Corrupt(_)) => Ok(()),
                     Err(LoadError::Store(error)) => Err(error),
                     Ok(()) => Ok(()),
                 }
             }),
-            Repair::Counts { namespace_id } => counts(store, slot, namespace_id, &mut self.pending.rows),
+            Repair::Counts { namespace_id } => counts(store, slot, namespace_id, pending.rows()),
         };
-        repaired.map_err(|error| self.storage(&error))?;
-        if let Err(error) = limits.check(&self.pending.rows, 0) {
-            tracing::error!(slot, %error, "visibility rows cannot be repaired");
-            self.pending.rows.roll_back(savepoint);
+        repaired?;
+        if let Err(error) = limits.check(pending.rows(), 0) {
+            tracing::error!(slot, %error, "visibility repair failed");
+            pending.rows().roll_back(savepoint);
         }
-        self.pending.reply(respond, Reply::default());
-        Ok(())
+        pending.reply(respond, Reply::default());
+        Ok(true)
     }
 }

@@ -6,27 +6,30 @@
 //! reaches its limit continues after the last run it found, so runs that cannot be purged do not block the others.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use bristlecone_proto::entity::EntityId;
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Attribute, IndexValue, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, Read};
+use bristlecone_storage::state::keys::{Attribute, IndexValue, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, Read, keys};
 use bytes::Bytes;
+use tokio::time::Instant;
 
+use super::background::{Background, Event};
 use crate::loader;
+use crate::metadata::MetaView;
 
 /// Minimum pause between complete sweeps.
-pub const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// A sweep over many namespaces is slow, so the pause is at least this multiple of its duration.
-pub const PAUSE_FACTOR: u32 = 100;
+const PAUSE_FACTOR: u32 = 100;
 /// Maximum pause. A single disk stall must not postpone the next sweep indefinitely.
-pub const PAUSE_MAX: Duration = Duration::from_secs(3_600);
+const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 /// Pause before continuing a sweep that reached [`RUNS_MAX`].
-pub const CONTINUE_DELAY: Duration = Duration::from_secs(1);
+const CONTINUE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of runs that one sweep returns.
-pub const RUNS_MAX: usize = 1_000;
+const RUNS_MAX: usize = 1_000;
 
 /// A run whose retention period has ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,12 +57,60 @@ pub struct Swept {
     pub next: Option<Position>,
 }
 
+/// Schedules a shard's sweeps, one at a time.
+#[derive(Debug)]
+pub struct Sweeper {
+    /// When the next sweep is due; `None` while one is in flight.
+    next_at: Option<Instant>,
+    /// Where the next sweep continues.
+    after: Option<Position>,
+}
+
+impl Sweeper {
+    /// Schedules the first sweep one interval from now, because a new leader has more urgent work.
+    pub fn after_failover() -> Self {
+        Self { next_at: Some(Instant::now() + SWEEP_INTERVAL), after: None }
+    }
+
+    /// Returns whether a sweep is due. If so, the caller must start or postpone it.
+    pub fn take_due(&mut self, now: Instant) -> bool {
+        self.next_at.take_if(|at| *at <= now).is_some()
+    }
+
+    /// Postpones a due sweep by one interval.
+    pub fn postpone(&mut self) {
+        self.next_at = Some(Instant::now() + SWEEP_INTERVAL);
+    }
+
+    /// Starts a sweep on a reader task. Its result must be passed to [`Sweeper::finished`].
+    pub fn start(&self, background: &Background, meta: &MetaView, slots: Range<Slot>, now: UnixNanos) {
+        let slots: Vec<Slot> = slots.collect();
+        let retentions =
+            meta.namespaces().map(|entry| (entry.record.id.clone(), entry.for_machine.retention)).collect();
+        let after = self.after.clone();
+        background.read_rows(move |store| {
+            let begun = Instant::now();
+            let found = sweep(store, &slots, &retentions, now, after.as_ref());
+            Event::Expired(found, begun.elapsed())
+        });
+    }
+
+    /// Schedules the next sweep, and returns the runs to purge.
+    pub fn finished(&mut self, swept: Swept, took: Duration) -> Vec<Expired> {
+        let full_pause = (took * PAUSE_FACTOR).clamp(SWEEP_INTERVAL, PAUSE_MAX);
+        let pause = if swept.next.is_none() { full_pause } else { CONTINUE_DELAY };
+        self.after = swept.next;
+        self.next_at = Some(Instant::now() + pause);
+        swept.expired
+    }
+}
+
 /// Finds up to [`RUNS_MAX`] expired runs, starting after `after`. `retentions` maps namespace ids to nanoseconds, where
 /// 0 means unlimited retention.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
-pub fn sweep(
+fn sweep(
     rows: &(impl Read + ?Sized),
     slots: &[Slot],
     retentions: &BTreeMap<String, i64>,
@@ -140,7 +191,7 @@ mod tests {
         for (run_id, record) in [run(1, Some(100)), run(2, Some(500)), run(3, None), run(4, Some(50))] {
             crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
-        store.write(&[batch.finish().expect("a batch")]).expect("it applies");
+        store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
         let found = |retention, now| {
             let retentions = BTreeMap::from([(NAMESPACE.to_string(), retention)]);
             let expired = sweep(&store, &[6, 7, 8], &retentions, now, None).expect("rows").expired;
@@ -162,7 +213,7 @@ mod tests {
             let slot = if number < RUNS_MAX + 200 { 6 } else { 8 };
             crate::visibility::index::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
-        store.write(&[batch.finish().expect("a batch")]).expect("it applies");
+        store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
         let retentions = BTreeMap::from([(NAMESPACE.to_string(), 1)]);
         let (mut found, mut after) = (std::collections::BTreeSet::new(), None);
         for _ in 0..3 {

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn all_shards_together_keep_to_the_rate() {
+    fn the_limit_holds_across_all_shards() {
         let mut sent = Vec::new();
         for slots in [0..341, 341..682, 682..1_024] {
             let (mut limiter, mut now, mut rows) = (StartRateLimiter::default(), START, starts("limited", 1_000));

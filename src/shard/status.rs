@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
-use super::actor::EpochEndReason;
 use super::quarantine::Quarantined;
 use crate::metadata::MetaView;
 
@@ -118,6 +117,23 @@ impl Monitor {
     }
 }
 
+/// Why an epoch ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EpochEndReason {
+    /// Another node has become the leader, or an election is in progress.
+    #[error("leadership lost")]
+    NotLeader,
+    /// A batch could not be committed, or may still commit.
+    #[error("proposal rejected or outcome unknown")]
+    Unknown,
+    /// The store could not be read.
+    #[error("storage read failed")]
+    Storage,
+    /// The actor was stopped so that another node can lead.
+    #[error("leadership transfer requested")]
+    LeadershipTransfer,
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::time::advance;
@@ -141,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn epochs_that_keep_failing_are_a_problem_until_that_stops() {
+    async fn reports_repeated_epoch_failures_within_the_window() {
         let monitor = Monitor::default();
         for reason in [
             EpochEndReason::Unknown,

@@ -8,18 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_machine::{News, UpdateNews, reply};
-use bristlecone_proto::entity::{
-    EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input, reply::Kind as ReplyKind,
-};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionResponse;
 use tokio::time::Instant;
 
 use super::EntityKey;
-use super::actor::Actor;
-use super::commit::PostCommit;
+use super::cache::{CachedEntity, EntityCache};
 use super::mailbox::{Body, ReplyTo, Responder, ShardMessage};
+use super::pending::{PendingBatch, PostCommit};
+use super::ready::ReadyQueue;
+use crate::config::Dynamic;
 
 /// Maximum number of waiting callers per entity.
 const WAITING_MAX: usize = 10_000;
@@ -48,6 +49,60 @@ impl UpdateWaits {
     /// Returns whether no timeout is scheduled.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
+    }
+
+    /// Parks the caller if its update has not reached the requested stage. Otherwise returns the responder, so that the
+    /// reply can be sent with this batch.
+    pub fn wait(
+        &mut self,
+        entities: &mut EntityCache,
+        config: &Dynamic,
+        key: &EntityKey,
+        (input, reply): (&Input, &Reply),
+        respond: Responder,
+        deadline: Option<Instant>,
+    ) -> Option<Responder> {
+        let (status, start) = match &reply.kind {
+            Some(ReplyKind::Update(status)) => (status, None),
+            Some(ReplyKind::UpdateWithStart(UpdateWithStartStatus { start, update: Some(status) })) => {
+                (status, start.clone())
+            }
+            _ => return Some(respond),
+        };
+        let wanted = wanted(input);
+        if status.stage() >= wanted {
+            return Some(respond);
+        }
+        let Some(cached) = entities.loaded(key).filter(|cached| cached.updates.len() < WAITING_MAX) else {
+            return Some(respond);
+        };
+        // The long poll timeout, after which the caller gets the current stage.
+        let wait_ms = config.of(&cached.entity.id.namespace).frontend.history_wait_ms;
+        let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
+        let until = deadline.map_or(longest, |deadline| deadline.min(longest));
+        let (input, status) = (input.clone(), status.clone());
+        cached.updates.push(WaitingUpdate { wanted, status, start, input, respond, until, deadline });
+        self.ends.insert((until, key.clone()));
+        None
+    }
+
+    /// Replies to the callers whose long poll has timed out.
+    pub fn expire(&mut self, entities: &mut EntityCache, pending: &mut PendingBatch, now: Instant) {
+        for key in self.take_due(now) {
+            let Some(cached) = entities.loaded(&key) else { continue };
+            let (timed_out, waiting): (Vec<_>, Vec<_>) =
+                std::mem::take(&mut cached.updates).into_iter().partition(|waiting| waiting.until <= now);
+            cached.updates = waiting;
+            for waiting in timed_out {
+                let action = if waiting.deadline.is_some_and(|deadline| deadline <= now) {
+                    waiting.failed(reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded"))
+                } else {
+                    let status = waiting.status.clone();
+                    waiting.answered(status)
+                };
+                pending.defer(action);
+            }
+        }
     }
 
     fn take_due(&mut self, now: Instant) -> BTreeSet<EntityKey> {
@@ -97,117 +152,6 @@ impl WaitingUpdate {
     }
 }
 
-impl Actor {
-    /// Parks the caller if its update has not reached the requested stage. Otherwise returns the responder, so that the
-    /// reply can be sent with this batch.
-    pub fn wait_for_update(
-        &mut self,
-        key: &EntityKey,
-        input: &Input,
-        reply: &Reply,
-        respond: Responder,
-        deadline: Option<Instant>,
-    ) -> Option<Responder> {
-        let (status, start) = match &reply.kind {
-            Some(ReplyKind::Update(status)) => (status, None),
-            Some(ReplyKind::UpdateWithStart(UpdateWithStartStatus { start, update: Some(status) })) => {
-                (status, start.clone())
-            }
-            _ => return Some(respond),
-        };
-        let wanted = wanted(input);
-        if status.stage() >= wanted {
-            return Some(respond);
-        }
-        let Some(cached) = self.entities.loaded(key).filter(|cached| cached.updates.len() < WAITING_MAX) else {
-            return Some(respond);
-        };
-        // The long poll timeout, after which the caller gets the current stage.
-        let wait_ms = self.ctx.dynamic.of(&cached.entity.id.namespace).frontend.history_wait_ms;
-        let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
-        let until = deadline.map_or(longest, |deadline| deadline.min(longest));
-        let (input, status) = (input.clone(), status.clone());
-        cached.updates.push(WaitingUpdate { wanted, status, start, input, respond, until, deadline });
-        self.update_waits.ends.insert((until, key.clone()));
-        None
-    }
-
-    /// Notifies waiting callers of a step's changes to their updates. Only the last change to each update counts.
-    pub fn settle_updates(&mut self, key: &EntityKey, entity: &EntityId, news: Vec<UpdateNews>) {
-        if self.entities.loaded(key).is_none_or(|cached| cached.updates.is_empty()) {
-            return;
-        }
-        let last: BTreeMap<(String, String), UpdateNews> =
-            news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
-        let Some(cached) = self.entities.loaded(key) else { return };
-        let news_of =
-            |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
-        let concerned: Vec<_> = cached.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
-        for waiting in concerned {
-            if let Some(news) = news_of(&waiting) {
-                self.settle_update(key, entity, waiting, &news.news);
-            }
-        }
-    }
-
-    fn settle_update(&mut self, key: &EntityKey, entity: &EntityId, mut waiting: WaitingUpdate, news: &News) {
-        let asks_again = waiting.start.is_some() && !waiting.started_its_run();
-        match news {
-            News::Accepted => {
-                waiting.status.set_stage(Stage::Accepted);
-                if waiting.wanted > Stage::Accepted {
-                    if let Some(cached) = self.entities.loaded(key) {
-                        cached.updates.push(waiting);
-                    }
-                    return;
-                }
-                let status = waiting.status.clone();
-                self.pending.defer(waiting.answered(status));
-            }
-            News::Completed(outcome) => {
-                let stage = Stage::Completed.into();
-                let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
-                self.pending.defer(waiting.answered(status));
-            }
-            // The run closed before it accepted an update-with-start. Retry, which can now start a new run.
-            News::Aborted(rejection) if asks_again && rejection.code == reply::code::NOT_FOUND => {
-                self.ask_again(entity, waiting);
-            }
-            News::Aborted(rejection) => self.pending.defer(waiting.failed(rejection.clone())),
-            // Clients retry this error and then reach the next run.
-            News::Continuing => {
-                let closing = "workflow operation can not be applied because workflow is closing";
-                self.pending.defer(waiting.failed(reply::busy_workflow(closing)));
-            }
-        }
-    }
-
-    fn ask_again(&mut self, entity: &EntityId, waiting: WaitingUpdate) {
-        let WaitingUpdate { input, respond, deadline, .. } = waiting;
-        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
-        self.ready.push_back(ShardMessage { entity: entity.clone(), body, deadline });
-    }
-
-    /// Replies to the callers whose long poll has timed out.
-    pub fn expire_updates(&mut self, now: Instant) {
-        for key in self.update_waits.take_due(now) {
-            let Some(cached) = self.entities.loaded(&key) else { continue };
-            let (over, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut cached.updates).into_iter().partition(|waiting| waiting.until <= now);
-            cached.updates = waiting;
-            for waiting in over {
-                let release = if waiting.deadline.is_some_and(|deadline| deadline <= now) {
-                    waiting.failed(reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded"))
-                } else {
-                    let status = waiting.status.clone();
-                    waiting.answered(status)
-                };
-                self.pending.defer(release);
-            }
-        }
-    }
-}
-
 /// Returns the stage that the caller waits for.
 fn wanted(input: &Input) -> Stage {
     let or_completed = |stage| if stage == Stage::Unspecified { Stage::Completed } else { stage };
@@ -224,4 +168,71 @@ fn wanted(input: &Input) -> Stage {
         }
         _ => Stage::Unspecified,
     }
+}
+
+/// Notifies waiting callers of a step's changes to their updates. Only the last change to each update counts.
+pub fn settle(
+    cached: &mut CachedEntity,
+    pending: &mut PendingBatch,
+    ready: &mut ReadyQueue,
+    entity: &EntityId,
+    news: Vec<UpdateNews>,
+) {
+    if cached.updates.is_empty() {
+        return;
+    }
+    let last: BTreeMap<(String, String), UpdateNews> =
+        news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
+
+    let news_of =
+        |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
+    let concerned: Vec<_> = cached.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
+    for waiting in concerned {
+        if let Some(news) = news_of(&waiting) {
+            settle_one(cached, pending, ready, entity, waiting, &news.news);
+        }
+    }
+}
+
+fn settle_one(
+    cached: &mut CachedEntity,
+    pending: &mut PendingBatch,
+    ready: &mut ReadyQueue,
+    entity: &EntityId,
+    mut waiting: WaitingUpdate,
+    news: &News,
+) {
+    let may_retry = waiting.start.is_some() && !waiting.started_its_run();
+    match news {
+        News::Accepted => {
+            waiting.status.set_stage(Stage::Accepted);
+            if waiting.wanted > Stage::Accepted {
+                cached.updates.push(waiting);
+                return;
+            }
+            let status = waiting.status.clone();
+            pending.defer(waiting.answered(status));
+        }
+        News::Completed(outcome) => {
+            let stage = Stage::Completed.into();
+            let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
+            pending.defer(waiting.answered(status));
+        }
+        // The run closed before it accepted an update-with-start. Retry, which can now start a new run.
+        News::Aborted(rejection) if may_retry && rejection.code == reply::code::NOT_FOUND => {
+            retry(ready, entity, waiting);
+        }
+        News::Aborted(rejection) => pending.defer(waiting.failed(rejection.clone())),
+        // Clients retry this error and then reach the next run.
+        News::Continuing => {
+            let closing = "workflow operation can not be applied because workflow is closing";
+            pending.defer(waiting.failed(reply::busy_workflow(closing)));
+        }
+    }
+}
+
+fn retry(ready: &mut ReadyQueue, entity: &EntityId, waiting: WaitingUpdate) {
+    let WaitingUpdate { input, respond, deadline, .. } = waiting;
+    let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
+    ready.push_back(ShardMessage { entity: entity.clone(), body, deadline });
 }

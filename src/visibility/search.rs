@@ -410,7 +410,9 @@ enum Placement {
     /// May be on this page; its record must be read.
     Candidate,
     /// `all_after` means that all remaining rows of the index range are on later pages too.
-    LaterPage { all_after: bool },
+    LaterPage {
+        all_after: bool,
+    },
 }
 
 fn count(page: &mut ListPage, status: Status, runs: i64) {

@@ -95,7 +95,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
 
     a_deep_failure_in_an_update_stays_readable(&api).await;
     let log = cluster.node(1).log();
-    assert!(!log.contains("a batch breaks a limit"), "{log}");
+    assert!(!log.contains("batch exceeds a storage limit"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -102,7 +102,7 @@ impl Shard {
         loop {
             let tasks = self.offers();
             if tasks.is_empty() {
-                assert!(self.backlog.queues.is_empty(), "something is left");
+                assert!(self.backlog.queues.is_empty(), "the backlog should be empty");
                 return all;
             }
             for task in tasks {
@@ -118,7 +118,7 @@ impl Shard {
 }
 
 #[test]
-fn what_is_urgent_does_not_wait_until_others_have_gone() {
+fn offers_urgent_tasks_despite_a_full_window() {
     let mut shard = Shard::new();
     shard.fill(3, 0..600, "");
     assert_eq!(shard.numbers().len(), OFFERED_MAX);
@@ -131,7 +131,7 @@ fn what_is_urgent_does_not_wait_until_others_have_gone() {
 }
 
 #[test]
-fn a_long_queue_goes_by_priority_and_age_also_under_another_leader() {
+fn orders_a_long_queue_by_priority_and_age_across_failover() {
     for fails_over in [false, true] {
         let mut shard = Shard::new();
         shard.fill(9, 0..MANY, "");
@@ -145,7 +145,7 @@ fn a_long_queue_goes_by_priority_and_age_also_under_another_leader() {
 }
 
 #[test]
-fn a_key_does_not_wait_behind_the_flood_of_another() {
+fn a_flood_on_one_fairness_key_does_not_block_another() {
     for fails_over in [false, true] {
         let mut shard = Shard::new();
         shard.fill(3, 0..MANY, "flood");
@@ -169,7 +169,7 @@ fn a_key_does_not_wait_behind_the_flood_of_another() {
 }
 
 #[test]
-fn what_is_not_offered_is_counted_by_priority() {
+fn counts_unoffered_tasks_by_priority() {
     let mut shard = Shard::new();
     shard.fill(1, 0..MANY, "");
     shard.offers();
@@ -189,7 +189,7 @@ fn a_speculative_task_is_not_forgotten_in_a_long_queue() {
 }
 
 #[test]
-fn what_workers_hold_does_not_keep_others_waiting() {
+fn taken_tasks_do_not_occupy_the_offer_window() {
     let mut shard = Shard::new();
     shard.fill(3, 0..MANY, "");
     for first in (0..MANY).step_by(OFFERED_MAX) {
@@ -205,7 +205,7 @@ fn what_workers_hold_does_not_keep_others_waiting() {
 
 /// Writes, overwrites and deletes rows during refills, both with few fairness keys and with more keys than flows.
 #[test]
-fn every_row_is_offered_and_nothing_else() {
+fn offers_exactly_the_stored_rows() {
     for (seed, keys) in (0..).zip([1, 3, 100, 4 * FLOWS_MAX]) {
         let (mut shard, mut rng) = (Shard::new(), StdRng::seed_from_u64(seed));
         let mut rows = BTreeSet::new();
@@ -241,7 +241,7 @@ fn every_row_is_offered_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_queues_are_offered_again_a_few_at_a_time_and_namespaces_take_turns() {
+async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
     let mut backlog = Backlog::default();
     for (namespace, queues) in [("busy", 1_000), ("quiet", 3)] {
         for number in 0..queues {
@@ -249,7 +249,7 @@ async fn many_queues_are_offered_again_a_few_at_a_time_and_namespaces_take_turns
             backlog.on_row(namespace, &key, Some(record::Task::default()));
         }
     }
-    assert_eq!(backlog.take_work(1).0.len(), 1_003, "new tasks are offered at once");
+    assert_eq!(backlog.take_work(1).0.len(), 1_003, "new tasks are offered immediately");
     backlog.reoffer();
     let first = backlog.take_work(1).0;
     let quiet = first.iter().filter(|offer| offer.queue.as_ref().unwrap().namespace_id == "quiet");

@@ -37,7 +37,7 @@ fn slot() -> Slot {
 fn write(store: &ModelStore, build: impl FnOnce(&mut BatchBuilder)) {
     let mut batch = BatchBuilder::new();
     build(&mut batch);
-    store.write(&[batch.finish().expect("a batch")]).expect("it is written");
+    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
 }
 
 /// Returns the rows of a run with one search attribute, as the state machine writes them.
@@ -88,18 +88,18 @@ fn stored() -> ModelStore {
         }
     });
     for run_id in [OPEN_RUN, CLOSED_RUN] {
-        let record = expected(&store, slot(), &entity(), run_id).expect("read").expect("it is there");
+        let record = expected(&store, slot(), &entity(), run_id).expect("read").expect("the run exists");
         write(&store, |batch| index::write(slot(), NAMESPACE, run_id, None, Some(&record), batch));
     }
     store
 }
 
 fn run_audit(store: &ModelStore) -> Audit {
-    audit(store, slot(), &[NAMESPACE.to_owned(), OTHER.to_owned()], "").expect("it is read")
+    audit(store, slot(), &[NAMESPACE.to_owned(), OTHER.to_owned()], "").expect("read succeeds")
 }
 
 fn hash(store: &ModelStore) -> u64 {
-    state_hash(store, &keys::one_slot(slot())).expect("it is read")
+    state_hash(store, &keys::one_slot(slot())).expect("read succeeds")
 }
 
 /// Applies `corrupt`, asserts that an audit reports `faults`, and asserts that a repair restores the original rows.
@@ -111,10 +111,10 @@ fn assert_found_and_repaired(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilder
     assert_eq!(found.faults, VisibilityFaults { checked: 2, ..faults });
     write(&store, |batch| {
         for suspect in &found.suspects {
-            repair::record(&store, slot(), suspect, batch).expect("it is mended");
+            repair::record(&store, slot(), suspect, batch).expect("repair succeeds");
         }
     });
-    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
+    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds"));
     assert_eq!(
         run_audit(&store),
         Audit { faults: VisibilityFaults { checked: 2, ..VisibilityFaults::default() }, suspects: vec![] }
@@ -123,7 +123,7 @@ fn assert_found_and_repaired(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilder
 }
 
 fn record_of(store: &ModelStore, run_id: &str) -> Visibility {
-    record(store, slot(), NAMESPACE, run_id).expect("read").expect("it is listed")
+    record(store, slot(), NAMESPACE, run_id).expect("read").expect("the record exists")
 }
 
 fn index_row(record: &Visibility, attribute: &Attribute<'_>) -> Vec<u8> {
@@ -133,13 +133,13 @@ fn index_row(record: &Visibility, attribute: &Attribute<'_>) -> Vec<u8> {
 }
 
 #[test]
-fn what_the_engine_writes_has_no_faults() {
+fn finds_no_faults_in_intact_rows() {
     let nothing = Key::Visibility { namespace: Id::new(OTHER), run: Id::new(OPEN_RUN) };
     assert_found_and_repaired(|_, batch| batch.delete_row(slot(), &nothing), VisibilityFaults::default());
 }
 
 #[test]
-fn a_run_that_is_not_listed() {
+fn repairs_a_run_without_visibility_rows() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(store, OPEN_RUN)), None, batch);
     };
@@ -150,7 +150,7 @@ fn a_run_that_is_not_listed() {
 }
 
 #[test]
-fn a_record_that_is_lost_though_its_index_rows_are_there() {
+fn repairs_a_missing_record() {
     let key = Key::Visibility { namespace: Id::new(NAMESPACE), run: Id::new(CLOSED_RUN) };
     let strays = index::index_rows(NAMESPACE, CLOSED_RUN, &record_of(&stored(), CLOSED_RUN)).len() as u64;
     let faults = VisibilityFaults { missing: 1, misindexed: strays, ..VisibilityFaults::default() };
@@ -158,7 +158,7 @@ fn a_record_that_is_lost_though_its_index_rows_are_there() {
 }
 
 #[test]
-fn a_run_that_is_listed_as_it_is_not() {
+fn repairs_an_incorrect_record() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         let now = record_of(store, CLOSED_RUN);
         let other = Visibility { status: Status::Failed.into(), workflow_type: "Other".into(), ..now.clone() };
@@ -171,7 +171,7 @@ fn a_run_that_is_listed_as_it_is_not() {
 }
 
 #[test]
-fn what_is_listed_and_does_not_exist() {
+fn removes_the_record_of_a_nonexistent_run() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         let gone = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b8ff";
         let record = Visibility { run_id: gone.into(), ..record_of(store, OPEN_RUN) };
@@ -181,7 +181,7 @@ fn what_is_listed_and_does_not_exist() {
 }
 
 #[test]
-fn index_rows_that_are_lost_or_wrong() {
+fn repairs_missing_and_stale_index_rows() {
     let color = Attribute::Named { name: "Color".into() };
     let lost = |store: &ModelStore, batch: &mut BatchBuilder| {
         batch.delete(&index_row(&record_of(store, OPEN_RUN), &color));
@@ -195,7 +195,7 @@ fn index_rows_that_are_lost_or_wrong() {
 }
 
 #[test]
-fn counters_that_are_off() {
+fn repairs_incorrect_counters() {
     let corrupt = |store: &ModelStore, batch: &mut BatchBuilder| {
         batch.add_to_row(slot(), &index::counter(NAMESPACE, &record_of(store, OPEN_RUN)), 3);
     };
@@ -203,16 +203,16 @@ fn counters_that_are_off() {
 }
 
 #[test]
-fn only_the_namespace_that_is_asked_for_is_looked_at() {
+fn audits_only_the_requested_namespace() {
     let store = stored();
     let namespaces = [NAMESPACE.to_owned(), OTHER.to_owned()];
-    let checked = |only: &str| audit(&store, slot(), &namespaces, only).expect("it is read").faults;
+    let checked = |only: &str| audit(&store, slot(), &namespaces, only).expect("read succeeds").faults;
     assert_eq!(checked(OTHER), VisibilityFaults::default());
     assert_eq!(checked(NAMESPACE), VisibilityFaults { checked: 2, ..VisibilityFaults::default() });
 }
 
 #[test]
-fn older_runs_are_their_entities_when_the_latest_was_deleted() {
+fn attributes_older_runs_after_the_latest_is_deleted() {
     let store = stored();
     write(&store, |batch| {
         index::write(slot(), NAMESPACE, OPEN_RUN, Some(&record_of(&store, OPEN_RUN)), None, batch);
@@ -231,7 +231,7 @@ fn older_runs_are_their_entities_when_the_latest_was_deleted() {
     });
     let found = run_audit(&store);
     assert_eq!(found.suspects.len(), 1);
-    write(&store, |batch| repair::record(&store, slot(), &found.suspects[0], batch).expect("it is mended"));
-    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("they are counted"));
+    write(&store, |batch| repair::record(&store, slot(), &found.suspects[0], batch).expect("repair succeeds"));
+    write(&store, |batch| repair::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds"));
     assert_eq!(hash(&store), intact);
 }

@@ -176,7 +176,7 @@ fn query() -> impl Strategy<Value = String> {
 const LONG: Duration = Duration::from_secs(30);
 
 fn run_search(store: &dyn StateStore, filter: &Filter, list: &ListShards) -> ListPage {
-    search(store, SLOTS, filter, list, LONG).expect("it answers")
+    search(store, SLOTS, filter, list, LONG).expect("search succeeds")
 }
 
 fn fill(runs: &[Visibility]) -> RocksStore {
@@ -193,7 +193,7 @@ fn fill(runs: &[Visibility]) -> RocksStore {
         index::write(slot, NAMESPACE, &gone, None, Some(run), &mut batch);
         index::write(slot, NAMESPACE, &gone, Some(run), None, &mut batch);
     }
-    store.write(&[batch.finish().expect("a small batch")]).expect("it is written");
+    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
     store
 }
 
@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_search_finds_what_looking_at_all_finds(
+    fn search_matches_a_brute_force_filter(
         runs in proptest::collection::vec(run(), 0..60),
         queries in proptest::collection::vec((query(), proptest::sample::select(&ORDERS[..]), 1..9_u32), 12),
     ) {
@@ -265,7 +265,7 @@ proptest! {
                 let scan = Some(Scan { from: Some(from), end_slot: keys::SLOTS.into(), every_run, started_until: 15 });
                 let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) });
                 prop_assert!(page.rows.len() < 2 * page_size as usize);
-                from = page.next.expect("the slot is the shard's");
+                from = page.next.expect("the shard owns the slot");
                 found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
             }
             let expected: Vec<String> = expected.iter().map(|(_, run)| run.run_id.clone()).collect();
@@ -286,7 +286,7 @@ fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
     for run in (0..7).map(run) {
         let mut batch = BatchBuilder::new();
         index::write(SLOTS.start, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
-        store.write(&[batch.finish().expect("one record")]).expect("it is written");
+        store.write(&[batch.finish().expect("one record")]).expect("write succeeds");
     }
     let (filter, mut found) = (Filter::default(), 0);
     let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
@@ -294,13 +294,13 @@ fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
         let scan = Some(Scan { from: Some(from), end_slot: SLOTS.end.into(), ..Scan::default() });
         let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, 50, Bytes::new(), false) });
         found += page.rows.len();
-        from = page.next.expect("the slot is the shard's");
+        from = page.next.expect("the shard owns the slot");
     }
     assert_eq!(found, 7);
 }
 
 #[test]
-fn a_long_list_costs_no_more_than_the_rows_there_are() {
+fn a_long_value_list_costs_in_proportion_to_stored_rows() {
     const RUNS: u32 = 200;
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     let mut batch = BatchBuilder::new();
@@ -312,7 +312,7 @@ fn a_long_list_costs_no_more_than_the_rows_there_are() {
             Visibility { workflow_id: workflow_id(at), run_id: run_id(at), search_attributes, ..Visibility::default() };
         index::write(keys::slot_of(NAMESPACE, &run.workflow_id), NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
     }
-    store.write(&[batch.finish().expect("a small batch")]).expect("it is written");
+    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
     let even = |value: &dyn Fn(u32) -> String| {
         (0..8_000).map(|at| format!("'{}'", value(2 * at))).collect::<Vec<_>>().join(",")
     };
@@ -321,7 +321,7 @@ fn a_long_list_costs_no_more_than_the_rows_there_are() {
         let filter = Filter::parse(&format!("{name} IN ({values})"), &custom()).expect("a valid query");
         let (rows, count) = (store.view(), list(&filter, 0, Bytes::new(), true));
         let mut search = Search::new(&*rows, &filter, &count, 0, Instant::now() + LONG);
-        search.slots(0..keys::SLOTS, &(0..keys::SLOTS), &filter.plans()[0]).expect("it answers");
+        search.slots(0..keys::SLOTS, &(0..keys::SLOTS), &filter.plans()[0]).expect("search succeeds");
         assert_eq!(search.page.count, i64::from(RUNS / 2), "{name}");
         // One seek for each value in each slot would be eight million.
         assert!(search.cost < 10_000 * SEEK_COST, "{name} cost {}", search.cost);
@@ -329,7 +329,7 @@ fn a_long_list_costs_no_more_than_the_rows_there_are() {
 }
 
 #[test]
-fn what_is_sorted_by_is_in_order_and_the_missing_come_last() {
+fn sorts_by_attribute_with_missing_values_last() {
     let run = |id: u8, size: Option<i64>| Visibility {
         workflow_id: format!("w{id}"),
         run_id: uuid::Uuid::from_u128(id.into()).to_string(),
@@ -382,7 +382,7 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
 }
 
 #[test]
-fn the_cheapest_way_is_taken() {
+fn chooses_the_cheapest_plan() {
     let run = |at: u32, color: &str| Visibility {
         workflow_id: format!("w{at}"),
         workflow_type: "T".into(),
@@ -400,7 +400,7 @@ fn the_cheapest_way_is_taken() {
     let chosen = |query: &str| {
         let filter = Filter::parse(query, &custom()).expect("a valid query");
         choose(&*store.view(), &SLOTS, &filter, &list(&filter, 10, Bytes::new(), false), Instant::now() + LONG)
-            .expect("it answers")
+            .expect("search succeeds")
     };
     let index = |name: &str, value| Access::Index { name: name.into(), probe: Probe::Is(value) };
     let rare = index("Color", Value::Text("rare".into()));

@@ -2,8 +2,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bristlecone_machine::{self as machine, Entity, Step, StepContext, reply};
-use bristlecone_proto::entity::{Input, input::Kind};
+use bristlecone_machine as machine;
+use bristlecone_machine::{Entity, Step, StepContext, reply};
+use bristlecone_proto::entity::Input;
+use bristlecone_proto::entity::input::Kind;
 use bristlecone_storage::runtime::panic_message;
 
 use crate::loader::WrittenHistory;
@@ -70,9 +72,9 @@ impl Actor {
         if step.rows.is_empty() {
             return Ok((step, Vec::new()));
         }
-        let limits = self.batch_limits();
+        let limits = self.proposer.limits();
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let batch = &mut self.pending.rows;
+        let batch = self.pending.rows();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(written) => {
@@ -101,7 +103,7 @@ impl Actor {
             _ => format!("The request exceeds a storage limit ({error})."),
         });
         let mut step = machine::reject(&cached.entity, input, rejection);
-        if limits.append(key.slot(), &cached.entity, &step.rows, &mut self.pending.rows).is_err() {
+        if limits.append(key.slot(), &cached.entity, &step.rows, self.pending.rows()).is_err() {
             // Not even the receipt fits, so every redelivery is rejected as well.
             (step.next, step.rows) = (None, Vec::new());
         }

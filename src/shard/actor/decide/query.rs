@@ -9,10 +9,10 @@ use bristlecone_proto::temporal::api::query::v1::{WorkflowQuery, WorkflowQueryRe
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowResponse, RespondQueryTaskCompletedRequest};
 use tokio::time::Instant;
 
-use super::{Noted, millis};
+use super::{StepOutcome, millis};
 use crate::shard::actor::Actor;
-use crate::shard::commit::PostCommit;
 use crate::shard::mailbox::Responder;
+use crate::shard::pending::PostCommit;
 use crate::shard::queries::{self, WaitingQuery};
 use crate::shard::{CallError, EntityKey};
 
@@ -87,7 +87,7 @@ impl Actor {
         entity: &EntityId,
         input: &mut Input,
         reply: &Reply,
-        noted: &Noted,
+        outcome: &StepOutcome,
     ) {
         let Some(cached) = self.entities.loaded(key) else { return };
         if cached.queries.is_empty() {
@@ -109,7 +109,7 @@ impl Actor {
                 self.pending.reply(query.respond, reply);
             }
         }
-        if !noted.task_closed {
+        if !outcome.task_closed {
             return;
         }
         let Some(cached) = self.entities.loaded(key) else { return };
@@ -122,10 +122,10 @@ impl Actor {
     /// Passes a worker's result for a direct query to its caller, and acknowledges it to the worker.
     pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Responder) {
         let reply = match self.queries.remove(id) {
-            Some(query) => {
+            Some(caller) => {
                 let result = answer.completed_type();
                 let answer = queries::answer(result, answer.query_result, &answer.error_message, answer.failure);
-                self.pending.reply(query.respond, answer);
+                self.pending.reply(caller, answer);
                 reply::done()
             }
             None => reply::rejected(reply::not_found("query task not found, or already expired")),

@@ -8,31 +8,32 @@ use std::time::Duration;
 
 use bristlecone_machine as machine;
 use bristlecone_machine::{Entity, Row, StepContext, reply};
-use bristlecone_proto::entity::{EntityId, HistoryEnd, Input, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, HistoryEnd, Input, Reply, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
+use bristlecone_storage::planted::Bug;
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
-use super::actor::{Actor, Fetch, is_wake, reject};
-use super::cache::Entry;
-use super::erase::Target;
-use super::freshness::Lookup;
-use super::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage};
-use super::queries::{HistoryWaiter, WaitingQuery};
-use super::{CallError, EntityKey, memory};
+use super::Actor;
 use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
+use crate::shard::erase::Target;
+use crate::shard::freshness::Lookup;
+use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
+use crate::shard::queries::{HistoryWaiter, WaitingQuery};
+use crate::shard::{CallError, EntityKey, memory, updates};
 
 /// Maximum number of history long polls per entity.
 const WAITERS_MAX: usize = 10_000;
 /// Delay before retrying a failed wake.
-const WAKE_AGAIN_NANOS: i64 = 1_000_000_000;
+const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
 
 /// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
-struct Noted {
+struct StepOutcome {
     history_grew: bool,
     /// A workflow task or the run itself closed.
     task_closed: bool,
@@ -40,16 +41,12 @@ struct Noted {
 
 impl Actor {
     /// Decides one ready message.
-    pub fn decide(&mut self, message: ShardMessage) {
+    pub(super) fn decide(&mut self, message: ShardMessage) {
         let key = EntityKey::of(&message.entity);
-        match self.entities.get(&key) {
-            Some(Entry { cached: Some(cached), waiting: None }) => {
-                cached.has_ready_message = false;
-                self.passed_barrier = std::mem::take(&mut cached.passed_barrier);
-            }
-            // The entity was evicted or blocked after the message became ready.
-            _ => return self.admit(message),
-        }
+        // The entity may have been evicted or blocked since the message became ready.
+        let Some(cached) = self.entities.unblocked(&key) else { return self.admit(message) };
+        cached.has_ready_message = false;
+        self.passed_barrier = std::mem::take(&mut cached.passed_barrier);
         if let Some(deadline) = message.deadline
             && deadline <= Instant::now()
         {
@@ -65,7 +62,7 @@ impl Actor {
             return self.fence(&key, message);
         }
         self.passed_barrier |= planted::has(Bug::StaleShardFinal);
-        if !self.passed_barrier && !self.namespace_takes(&message) {
+        if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);
         }
         let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
@@ -98,10 +95,10 @@ impl Actor {
     }
 
     /// Returns whether the message's namespace exists and accepts it, according to this node's metadata.
-    fn namespace_takes(&self, message: &ShardMessage) -> bool {
+    fn namespace_accepts(&self, message: &ShardMessage) -> bool {
         let meta = self.ctx.meta.borrow();
         meta.namespace_by_id(&message.entity.namespace_id).is_some_and(|namespace| match &message.body {
-            Body::Input { input, .. } => takes(namespace, &message.entity, input),
+            Body::Input { input, .. } => accepts(namespace, &message.entity, input),
             _ => !is_renamed(namespace, &message.entity),
         })
     }
@@ -127,10 +124,8 @@ impl Actor {
             return false;
         }
         cached.forget_runs_except(&needed);
-        self.fetches.push(Fetch { key: key.clone(), entity: message.entity.clone(), runs: Some(missing), also: None });
-        if let Some(entry) = self.entities.get(key) {
-            entry.waiting = Some(Default::default());
-        }
+        self.fetcher.request_runs(key.clone(), message.entity.clone(), missing);
+        self.entities.block(key);
         true
     }
 
@@ -146,7 +141,7 @@ impl Actor {
             return self.decide_claim(key, entity, *claim, &input);
         }
         if matches!(input.kind, Some(input::Kind::Wake(_))) {
-            self.waking = self.waking.saturating_sub(1);
+            self.wakes.finished();
         }
         if planted::has(Bug::DedupOff) {
             let fresh = format!("{:032x}", self.ctx.entropy.next());
@@ -157,14 +152,14 @@ impl Actor {
             }
         }
         let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
-        let (mut reply, noted) = match self.step(key, &entity, &input, caller) {
+        let (mut reply, outcome) = match self.step(key, &entity, &input, caller) {
             Ok(done) => done,
             Err(error) => {
                 let message = ShardMessage { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
                 return self.input_failed(key, message, error);
             }
         };
-        self.settle_queries(key, &entity, &mut input, &reply, &noted);
+        self.settle_queries(key, &entity, &mut input, &reply, &outcome);
         if let Some(input::Kind::Answer(answer)) = &input.kind {
             self.outbox.resend(key, answer.sequence);
         }
@@ -177,7 +172,10 @@ impl Actor {
             self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
         }
         let ReplyTo::Caller(respond) = respond else { return };
-        if let Some(respond) = self.wait_for_update(key, &input, &reply, respond, deadline) {
+        let config = &self.ctx.dynamic;
+        if let Some(respond) =
+            self.update_waits.wait(&mut self.entities, config, key, (&input, &reply), respond, deadline)
+        {
             self.pending.reply(respond, reply);
         }
     }
@@ -187,7 +185,9 @@ impl Actor {
         match error {
             CallError::StaleMetadata => {
                 // The wake was counted as finished, but it is queued again.
-                self.waking += usize::from(is_wake(&message.body));
+                if is_wake(&message.body) {
+                    self.wakes.queued();
+                }
                 self.await_barrier(key, message);
             }
             // A deletion must succeed even if the state machine cannot perform it.
@@ -202,8 +202,8 @@ impl Actor {
         if let Body::Input { input, .. } = &message.body {
             match &input.kind {
                 Some(input::Kind::Wake(_)) => {
-                    let again = self.now() + WAKE_AGAIN_NANOS;
-                    self.deadlines.retry_at(key, again);
+                    let retry_at = self.now() + WAKE_RETRY_NANOS;
+                    self.deadlines.retry_at(key, retry_at);
                 }
                 Some(input::Kind::Answer(answer)) => self.outbox.resend(key, answer.sequence),
                 _ => {}
@@ -219,15 +219,15 @@ impl Actor {
         id: &EntityId,
         input: &Input,
         caller_timeout_ms: u64,
-    ) -> Result<(Reply, Noted), CallError> {
+    ) -> Result<(Reply, StepOutcome), CallError> {
         let now = self.now();
         let meta = self.ctx.meta.borrow().clone();
         let namespace = meta.namespace_by_id(&id.namespace_id);
-        let Some(namespace) = namespace.filter(|entry| takes(entry, id, input)) else {
+        let Some(namespace) = namespace.filter(|entry| accepts(entry, id, input)) else {
             if !self.passed_barrier {
                 return Err(CallError::StaleMetadata);
             }
-            return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), Noted::default()));
+            return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), StepOutcome::default()));
         };
         let lookup = Lookup::new(&meta);
         let settings = self.ctx.dynamic.of(&namespace.record.name);
@@ -259,24 +259,24 @@ impl Actor {
         if let Some(cached) = self.entities.loaded(key)
             && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &cached.entity, input, &step)
         {
-            return Ok((reply::rejected(exhausted.into()), Noted::default()));
+            return Ok((reply::rejected(exhausted.into()), StepOutcome::default()));
         }
-        let before = self.pending.rows.bytes_len();
+        let before = self.pending.bytes();
         let (step, written) = self.append_step(key, input, step)?;
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         self.size_warnings.check(&cached.entity, &step, &settings.warn);
-        self.pending.tally.record(&namespace.record.name, &step);
+        self.pending.record_metrics(&namespace.record.name, &step);
         for (key, task) in step.offers {
             self.backlog.on_speculative(&id.namespace_id, &key, task);
         }
         let writes = !step.rows.is_empty();
-        let mut noted = self.note_rows(key, id, step.rows, written);
+        let mut outcome = self.track_rows(key, id, step.rows, written);
         if writes && let Some(cached) = self.entities.loaded(key) {
             cached.in_flight = true;
             cached.failures = 0;
             cached.faults.erasure = None;
-            self.pending.touched.push(key.clone());
+            self.pending.touch(key);
         }
         if let Some(next) = step.next
             && let Some(cached) = self.entities.loaded(key)
@@ -288,7 +288,7 @@ impl Actor {
             if continues {
                 cached.entity.receipts = Default::default();
             }
-            noted.task_closed |=
+            outcome.task_closed |=
                 was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
             let soft = machine::deadline(&cached.entity).soft;
             self.deadlines.set_soft(key, soft);
@@ -296,24 +296,32 @@ impl Actor {
         if was_quarantined && self.entities.loaded(key).is_some_and(|cached| cached.quarantine_reason().is_none()) {
             self.quarantine_ended(key);
         }
-        self.reweigh(key, 0, self.pending.rows.bytes_len() - before);
-        if noted.history_grew {
-            self.pending.grown.push(key.clone());
+        self.cache_budget.reweigh(&mut self.entities, key, 0, self.pending.bytes() - before);
+        if outcome.history_grew {
+            self.pending.history_grew(key);
         }
-        if !step.news.is_empty() {
-            self.settle_updates(key, id, step.news);
+        if !step.news.is_empty()
+            && let Some(cached) = self.entities.loaded(key)
+        {
+            updates::settle(cached, &mut self.pending, &mut self.ready, id, step.news);
         }
-        tracing::trace!(workflow = key.workflow_id(), bytes = self.pending.rows.bytes_len() - before, "step");
-        Ok((step.reply, noted))
+        tracing::trace!(workflow = key.workflow_id(), bytes = self.pending.bytes() - before, "step");
+        Ok((step.reply, outcome))
     }
 
     /// Updates the in-memory components to match rows that were just added to the batch.
-    fn note_rows(&mut self, key: &EntityKey, id: &EntityId, rows: Vec<Row>, written: Vec<WrittenHistory>) -> Noted {
-        let mut noted = Noted::default();
+    fn track_rows(
+        &mut self,
+        key: &EntityKey,
+        id: &EntityId,
+        rows: Vec<Row>,
+        written: Vec<WrittenHistory>,
+    ) -> StepOutcome {
+        let mut outcome = StepOutcome::default();
         let slot = key.slot();
         for row in rows {
             if let Row::Send { sequence, send } = &row {
-                self.memory.note_send(&self.ctx.memory, key, *sequence, send.as_deref());
+                self.outbox.charge(&self.ctx.memory, key, *sequence, send.as_deref());
             }
             match &row {
                 Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, key, task.clone()),
@@ -321,21 +329,21 @@ impl Actor {
                 Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
                 Row::Send { sequence, send: None } => {
                     if let Some(target) = self.outbox.removed(key, *sequence) {
-                        self.pending.forgets.push((id.clone(), *sequence, target));
+                        self.pending.delivered(id.clone(), *sequence, target);
                     }
                 }
                 // Wake long polls: they also wait for a standalone activity's state, and must learn of a purged run.
-                Row::Head { head: Some(head), .. } if head.standalone.is_some() => noted.history_grew = true,
+                Row::Head { head: Some(head), .. } if head.standalone.is_some() => outcome.history_grew = true,
                 Row::PurgeRun { run_id } => {
-                    noted.history_grew = true;
+                    outcome.history_grew = true;
                     // The store still has its rows until the batch is applied.
                     if let Some(cached) = self.entities.loaded(key) {
                         cached.unknown_runs.insert(run_id.clone());
                     }
                 }
                 Row::History { events, .. } => {
-                    noted.history_grew = true;
-                    noted.task_closed |= events.iter().any(|event| closes_task(event.attributes.as_ref()));
+                    outcome.history_grew = true;
+                    outcome.task_closed |= events.iter().any(|event| closes_task(event.attributes.as_ref()));
                 }
                 _ => {}
             }
@@ -343,11 +351,11 @@ impl Actor {
         for history in written {
             self.entities.push_recent(key, history);
         }
-        noted
+        outcome
     }
 
     /// Replies with the end of a run's history, or parks the long poll until there are more events.
-    pub fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
+    pub(super) fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
         let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
         let reply = match self.step(key, entity, &input, 0) {
             Ok((reply, _)) => reply,
@@ -415,7 +423,7 @@ fn is_another_run(before: &Entity, now: &Entity) -> bool {
 
 /// Returns whether the namespace accepts the input. A permanently deleted namespace starts no new runs. A deprecated or
 /// restorable one rejects scheduled starts here and client starts in the frontend, but still starts children.
-fn takes(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
+fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
     // under which they were written.
     let is_internal =
@@ -424,7 +432,7 @@ fn takes(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
         return false;
     }
     match namespace.record.state() {
-        NamespaceState::Deleted if namespace.record.former.is_none() => !begins(input),
+        NamespaceState::Deleted if namespace.record.former.is_none() => !starts_run(input),
         NamespaceState::Deleted | NamespaceState::Deprecated => {
             !matches!(input.kind, Some(input::Kind::ScheduledStart(_)))
         }
@@ -439,7 +447,7 @@ fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
 }
 
 /// Returns whether the input may start a run.
-fn begins(input: &Input) -> bool {
+fn starts_run(input: &Input) -> bool {
     use input::Kind;
     let kind = input.kind.as_ref();
     kind.is_some_and(|kind| {

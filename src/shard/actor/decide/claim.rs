@@ -2,15 +2,17 @@
 
 use bristlecone_machine::context::nanos;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
-use bristlecone_proto::entity::{EntityId, Input, QueryTaskToken, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, Input};
+use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{self, QueryDelivery, WorkflowDelivery};
-use bristlecone_proto::record;
+use bristlecone_proto::{node, record};
 
 use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
-use crate::shard::commit::{Delivery, PostCommit};
+use crate::shard::delivery::Delivery;
 use crate::shard::mailbox::Claim;
+use crate::shard::pending::PostCommit;
 
 impl Actor {
     /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
@@ -40,34 +42,14 @@ impl Actor {
                 (Outcome::Stale, None)
             }
         };
-        let delivery = delivery.map(|delivery| self.with_events_at_hand(key, delivery));
+        let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
         self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
     }
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
-        let id = claim.task.query_id;
-        let me = self.ctx.me;
-        let delivery = self.queries.get_mut(id).filter(|query| !query.taken).map(|query| {
-            query.taken = true;
-            Delivery::Query(Box::new(QueryDelivery {
-                token: Some(QueryTaskToken {
-                    namespace_id: query.entity.namespace_id.clone(),
-                    workflow_id: query.entity.workflow_id.clone(),
-                    node_id: me,
-                    query_id: id,
-                }),
-                query: query.request.query.clone(),
-                run_id: query.run_id.clone(),
-                workflow_type: query.route.workflow_type.clone(),
-                previous_started_event_id: query.route.previous_started_event_id,
-                next_event_id: query.route.next_event_id,
-                task_queue: query.route.task_queue.clone(),
-                // A worker that polls its sticky queue has the history.
-                events: query.on_sticky.then(Default::default),
-            }))
-        });
+        let delivery = self.queries.claim(claim.task.query_id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
         let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
-        let delivery = delivery.map(|delivery| self.with_events_at_hand(key, delivery));
+        let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
         self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
     }
 }

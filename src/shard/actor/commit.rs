@@ -1,0 +1,114 @@
+//! Commits the pending batch, then sends the replies, offers and messages that waited for it.
+
+use std::sync::Arc;
+
+use bristlecone_proto::entity::{Harden, input};
+use bristlecone_storage::runtime::Clock;
+
+use super::Actor;
+use crate::shard::delivery::finish_claim;
+use crate::shard::mailbox::{Body, ShardMessage};
+use crate::shard::pending::{Effects, PostCommit};
+use crate::shard::status::EpochEndReason;
+use crate::shard::{CallError, EntityKey, outbox};
+
+/// During a commit, the actor stops taking from the mailbox once this many messages are ready.
+const READY_MAX: usize = 4_096;
+
+impl Actor {
+    /// Commits the pending batch and performs its effects. Entities are loaded while it waits, but nothing is decided.
+    pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let (rows, meta_index, effects) = self.pending.take();
+        let began_at = self.ctx.clocks.wall();
+        let commit = self.proposer.commit(rows, meta_index, self.time.last());
+        if let Err(reason) = self.prefetch_during(commit).await {
+            effects.fail(&CallError::Unknown);
+            return Err(reason);
+        }
+        self.proposer.confirmed(began_at);
+        self.perform(effects);
+        Ok(())
+    }
+
+    /// Awaits `future` while admitting messages and handling background results.
+    async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        tokio::pin!(future);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut future => return done,
+                event = self.background.next_event() => {
+                    // The commit must finish, so a failed read does not end the epoch here.
+                    if let Some(event) = event
+                        && let Err(reason) = self.take_event(event)
+                    {
+                        tracing::warn!(%reason, "background read failed during a commit");
+                    }
+                }
+                () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
+            }
+            self.start_fetching();
+        }
+    }
+
+    fn perform(&mut self, Effects { actions, touched, grown, delivered, metrics }: Effects) {
+        metrics.publish();
+        for key in touched {
+            if let Some(cached) = self.entities.loaded(&key) {
+                cached.applied();
+            }
+        }
+        for action in actions {
+            match action {
+                // The caller may have stopped waiting.
+                PostCommit::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
+                PostCommit::OfferQuery(id) => self.offer_query(id),
+                PostCommit::Requeue(message) => self.ready.push_back(*message),
+                PostCommit::CountQuarantined => self.quarantine_counter.request(&self.background, self.slots.clone()),
+                PostCommit::Claim { claim, outcome, delivery } => {
+                    finish_claim(&self.ctx, &self.mailbox, self.proposer.group().id(), *claim, outcome, delivery);
+                }
+            }
+        }
+        for (sender, sequence, target) in delivered {
+            self.ctx.tasks.spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
+        }
+        self.wake_readers(grown);
+        self.dispatch();
+    }
+
+    /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
+    pub(super) fn dispatch(&mut self) {
+        self.dispatch_backlog();
+        let now = self.now();
+        for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
+            let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
+            self.ctx.tasks.spawn(outbox::deliver(from, sender.to_id(), sequence, send));
+        }
+    }
+
+    /// Requeues the long polls of entities whose history grew, so that the next batch answers them.
+    fn wake_readers(&mut self, grown: Vec<EntityKey>) {
+        for key in grown {
+            for waiter in self.entities.take_waiters(&key) {
+                let entity = waiter.head.entity.clone().unwrap_or_default();
+                let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
+                self.ready.push_back(ShardMessage { entity, body, deadline: Some(waiter.deadline) });
+            }
+        }
+    }
+
+    /// Persists soft starts, so that the next leader knows about them.
+    pub(super) fn harden_all(&mut self) {
+        for (run_id, id) in self.entities.soft_starts() {
+            // The remaining starts are recovered from their task tokens, as after a crash.
+            if self.pending.bytes() >= self.proposer.limits().full {
+                break;
+            }
+            self.decide(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Runs the actor's blocking reads and metadata barriers on other tasks, and returns their results as events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_storage::state::{Error, StateStore};
+use tokio::sync::mpsc;
+
+use super::backlog::Refill;
+use super::erase::ErasurePlan;
+use super::fetch::{Fetch, Loaded};
+use super::quarantine::Quarantined;
+use super::retention::Swept;
+use super::{EntityKey, ShardContext, deadlines};
+use crate::memory::Charge;
+
+/// The result of a background task.
+#[derive(Debug)]
+pub enum Event {
+    /// The completed fetches, those postponed to limit memory use, and the charge for the former.
+    Loaded(Vec<(EntityKey, Result<Loaded, Error>)>, Vec<Fetch>, Charge),
+    /// A scan of deadline rows has finished.
+    Deadlines(Result<deadlines::ScanResult, Error>),
+    /// A retention sweep has finished, after the given time.
+    Expired(Result<Swept, Error>, Duration),
+    /// More task rows were read for the backlog.
+    Refill(Refill, Result<(), Error>),
+    /// The metadata read barrier that blocks an entity has passed (`true`) or failed.
+    Barrier(EntityKey, bool),
+    /// The same for the barrier before a retention sweep.
+    SweepBarrier(bool),
+    /// An erasure has been planned.
+    ErasurePlan(EntityKey, Result<Box<ErasurePlan>, Error>),
+    /// The quarantine index has been scanned.
+    Quarantined(Result<Quarantined, Error>),
+}
+
+/// The background tasks of one epoch. Results that arrive after the epoch has ended are dropped.
+pub struct Background {
+    ctx: Arc<ShardContext>,
+    sender: mpsc::UnboundedSender<Event>,
+    receiver: mpsc::UnboundedReceiver<Event>,
+}
+
+impl Background {
+    /// Creates the channel for a new epoch.
+    pub fn new(ctx: Arc<ShardContext>) -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { ctx, sender, receiver }
+    }
+
+    /// Runs `read` on a *reader task*, which may block on disk.
+    pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
+        let (store, events, tasks) = (Arc::clone(&self.ctx.store), self.sender.clone(), self.ctx.tasks.clone());
+        self.ctx.tasks.spawn(async move {
+            let event = tasks.blocking(move || read(&*store)).await;
+            drop(events.send(event));
+        });
+    }
+
+    /// Starts a metadata read barrier; `event` reports whether it passed.
+    pub fn after_barrier(&self, event: impl FnOnce(bool) -> Event + Send + 'static) {
+        let (ctx, events) = (Arc::clone(&self.ctx), self.sender.clone());
+        self.ctx.tasks.spawn(async move {
+            let passed = ctx.metadata.catch_up().await.is_ok();
+
+            drop(events.send(event(passed)));
+        });
+    }
+
+    /// Waits for the next result. Cancel safe.
+    pub async fn next_event(&mut self) -> Option<Event> {
+        self.receiver.recv().await
+    }
+}

@@ -1,0 +1,205 @@
+//! Sends a started task, with the history events that it needs, to the node that holds its poll.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::entity::{
+    ActivityStarted, Input, Poll, Quarantine, UndoActivityStart, UndoWorkflowTaskStart, input,
+};
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{Deliver, EventPage, OfferedTask, QueryDelivery, WorkflowDelivery, deliver};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_storage::state::keys::Slot;
+use tokio::time::Instant;
+
+use super::cache::EntityCache;
+use super::history::{EventRange, EventReader, ReadError, find_event};
+use super::mailbox::{Claim, Mailbox, ShardMessage};
+use super::{EntityKey, ShardContext};
+use crate::loader::report_undecodable;
+
+/// Number of events in the first history page that is sent with a task.
+pub const PAGE_EVENTS: i64 = 256;
+
+/// A started task on its way to a worker.
+#[derive(Debug)]
+pub enum Delivery {
+    /// A workflow task.
+    Workflow(Box<WorkflowDelivery>),
+    /// An activity task.
+    Activity(Box<ActivityStarted>),
+    /// A direct query task.
+    Query(Box<QueryDelivery>),
+}
+
+/// Completes a committed claim: starts the delivery, if any, and reports the outcome to the broker.
+pub fn finish_claim(
+    ctx: &Arc<ShardContext>,
+    mailbox: &Mailbox,
+    group_id: u64,
+    claim: Claim,
+    outcome: Outcome,
+    delivery: Option<Delivery>,
+) {
+    let Claim { task, poll, backlog_count_hint, poller_delta, done, .. } = claim;
+    deliver(ctx, mailbox, group_id, task, &poll, (backlog_count_hint, poller_delta), delivery);
+    // Report only after the delivery has begun, so that a stopping node that waits for the claim also waits for the
+    // delivery. The task stays started even if the broker is gone.
+    let _ = done.send(outcome);
+}
+
+fn deliver(
+    ctx: &Arc<ShardContext>,
+    mailbox: &Mailbox,
+    group_id: u64,
+    task: OfferedTask,
+    poll: &Poll,
+    advice: (i64, i32),
+    delivery: Option<Delivery>,
+) {
+    let Some(mut delivery) = delivery else { return };
+    let ((backlog_count_hint, poller_delta), to) = (advice, poll.node_id);
+    let entity = task.entity.unwrap_or_default();
+    let undo = delivery.undo(&poll.request_id);
+    let envelope = Deliver {
+        poll_id: poll.poll_id,
+        entity: Some(entity.clone()),
+        undo,
+        group_id,
+        backlog_count_hint,
+        poller_delta,
+        query_id: task.query_id,
+        task: None,
+    };
+    let queues = ctx.queues.clone();
+    match delivery.missing_events() {
+        None => queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into()),
+        Some(wanted) => {
+            let tasks = &ctx.tasks;
+            let (ctx, mailbox) = (Arc::clone(ctx), mailbox.clone());
+            let starting = queues.begin_start();
+            tasks.spawn(async move {
+                let _starting = starting;
+                let Some(page) = read(&ctx, EntityKey::of(&entity).slot(), wanted).await else {
+                    return tracing::error!("failed to read the history for a task; the task will time out");
+                };
+                match delivery.add_events(page) {
+                    Ok(()) => {
+                        queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
+                    }
+                    // If the mailbox is full, the task's next attempt fails the same way.
+                    Err(reason) => {
+                        drop(
+                            mailbox.push(ShardMessage::one_way(entity, input::Kind::Quarantine(Quarantine { reason }))),
+                        );
+                    }
+                }
+            });
+        }
+    }
+}
+
+/// Reads events from the store, retrying for up to five seconds.
+async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<EventPage> {
+    let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
+    let until = Instant::now() + Duration::from_secs(5);
+    while Instant::now() < until {
+        let permit = ctx.memory.history_read().await;
+        match reader.read(slot, wanted.clone()).await {
+            Ok(page) => return Some(page),
+            Err(ReadError::Store(error)) => ctx.read_failures.report(&error),
+            Err(error) => tracing::warn!(%error, "failed to read history events; retrying"),
+        }
+        drop(permit);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    None
+}
+
+impl Delivery {
+    /// Attaches the events that the task needs if they are cached.
+    pub fn with_cached_events(mut self, entities: &mut EntityCache, key: &EntityKey) -> Self {
+        let Some(wanted) = self.missing_events() else { return self };
+        let page = entities
+            .loaded(key)
+            .and_then(|cached| cached.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
+        if let Some((batches, next_event_id)) = page {
+            // On failure the events stay missing. The reader task then fails too, and quarantines the entity.
+            drop(self.add_events(EventPage { batches, next_event_id }));
+        }
+        self
+    }
+
+    /// Returns the range of events that the task still needs.
+    fn missing_events(&self) -> Option<EventRange> {
+        let (run_id, first, end, max_events) = match self {
+            Self::Workflow(workflow) if workflow.events.is_none() => {
+                let started = workflow.started.as_ref()?;
+                let run_id = started.token.as_ref()?.run_id.clone();
+                (run_id, started.first_event_id, started.next_event_id, PAGE_EVENTS)
+            }
+            Self::Activity(activity) if activity.scheduled.is_none() => {
+                let token = activity.token.as_ref()?;
+                (token.run_id.clone(), token.scheduled_event_id, token.scheduled_event_id + 1, 1)
+            }
+            Self::Query(query) if query.events.is_none() => (query.run_id.clone(), 1, query.next_event_id, PAGE_EVENTS),
+            Self::Workflow(_) | Self::Activity(_) | Self::Query(_) => return None,
+        };
+        Some(EventRange { run_id, first, end, max_events, reverse: false })
+    }
+
+    /// Attaches the events that [`Delivery::missing_events`] asked for.
+    ///
+    /// # Errors
+    /// Returns the reason if an activity's input cannot be read. The activity must not run without it.
+    fn add_events(&mut self, page: EventPage) -> Result<(), String> {
+        match self {
+            Self::Workflow(workflow) => workflow.events = Some(page),
+            Self::Query(query) => query.events = Some(page),
+            Self::Activity(activity) => {
+                let event = activity.token.as_ref().map_or(0, |token| token.scheduled_event_id);
+                let found = find_event(page, event).map_err(|error| report_undecodable("history", &error))?;
+                let Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) = found else {
+                    return Err(format!("the history lacks the scheduled event {event} of an activity"));
+                };
+                activity.scheduled = Some(scheduled);
+            }
+        }
+        Ok(())
+    }
+
+    fn task(self) -> deliver::Task {
+        match self {
+            Self::Workflow(workflow) => deliver::Task::Workflow(workflow),
+            Self::Activity(activity) => deliver::Task::Activity(activity),
+            Self::Query(query) => deliver::Task::Query(*query),
+        }
+    }
+
+    /// Builds the input that undoes the task's start if the delivery fails.
+    fn undo(&self, request_id: &str) -> Option<Input> {
+        let request_id = request_id.to_string();
+        let kind = match self {
+            Self::Workflow(workflow) => {
+                let token = workflow.started.as_ref()?.token.as_ref()?;
+                input::Kind::UndoWorkflowTaskStart(UndoWorkflowTaskStart {
+                    run_id: token.run_id.clone(),
+                    scheduled_event_id: token.scheduled_event_id,
+                    request_id,
+                })
+            }
+            Self::Activity(activity) => {
+                let token = activity.token.as_ref()?;
+                input::Kind::UndoActivityStart(UndoActivityStart {
+                    run_id: token.run_id.clone(),
+                    scheduled_event_id: token.scheduled_event_id,
+                    attempt: token.attempt,
+                    request_id,
+                })
+            }
+            // A query has no start to undo. It is offered again or times out.
+            Self::Query(_) => return None,
+        };
+        Some(Input { kind: Some(kind), origin: None })
+    }
+}

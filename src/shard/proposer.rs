@@ -1,0 +1,104 @@
+//! Commits the batches of one epoch through Raft.
+
+use std::sync::Arc;
+
+use bristlecone_raft::{Decision, Epoch, Group, ProposeError};
+use bristlecone_storage::planted;
+use bristlecone_storage::planted::Bug;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+
+use super::limits::BatchLimits;
+use super::mailbox::Mailbox;
+use super::status::EpochEndReason;
+use super::{ShardContext, outbox};
+
+/// The row format that this version writes.
+const FEATURE_LEVEL: u16 = 0;
+
+/// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
+pub struct Proposer {
+    group: Group,
+    epoch: Epoch,
+    /// Number of the last decision in this epoch.
+    number: u64,
+    /// This node was still the leader at this wall time.
+    led_at: UnixNanos,
+}
+
+impl Proposer {
+    /// Creates the proposer of a new epoch.
+    pub fn new(group: Group, epoch: Epoch) -> Self {
+        Self { group, epoch, number: 0, led_at: 0 }
+    }
+
+    /// Returns the shard's Raft group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Returns the size limits for a batch.
+    pub fn limits(&self) -> BatchLimits {
+        BatchLimits::new(self.group.mutation_bytes_max())
+    }
+
+    /// Returns a future that completes when `rows` are applied. If there is nothing to write, it only confirms the
+    /// epoch with a read barrier. It does not borrow `self`, so the actor can keep working while it waits.
+    ///
+    /// # Errors
+    /// Any failure ends the epoch, and the rows may still be applied.
+    pub fn commit(
+        &mut self,
+        rows: BatchBuilder,
+        meta_index: u64,
+        time: UnixNanos,
+    ) -> impl Future<Output = Result<(), EpochEndReason>> + use<> {
+        let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
+        let (group, epoch) = (self.group.clone(), self.epoch);
+        async move {
+            match decision {
+                Some(decision) => propose(&group, &epoch, decision?).await,
+                None => group.confirm(&epoch).await.map_err(|_| EpochEndReason::Unknown),
+            }
+        }
+    }
+
+    /// Records that a commit which began at wall time `began_at` has succeeded.
+    pub fn confirmed(&mut self, began_at: UnixNanos) {
+        self.led_at = began_at;
+    }
+
+    /// Returns what an outbox delivery needs to send in this epoch.
+    pub fn sender(&self, ctx: Arc<ShardContext>, mailbox: Mailbox) -> outbox::Sender {
+        outbox::Sender { ctx, mailbox, group: self.group.clone(), epoch: self.epoch, led_at: self.led_at }
+    }
+
+    fn next_decision(
+        &mut self,
+        rows: BatchBuilder,
+        meta_index: u64,
+        time: UnixNanos,
+    ) -> Result<Decision, EpochEndReason> {
+        let mutations = rows.finish().map_err(|error| {
+            tracing::error!(%error, "batch exceeds a storage limit");
+            EpochEndReason::Unknown
+        })?;
+        self.number += 1;
+        Ok(Decision { number: self.number, time, meta_index, feature_level: FEATURE_LEVEL, mutations })
+    }
+}
+
+async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<(), EpochEndReason> {
+    let outcome = group.propose(epoch, decision).await;
+    if planted::has(Bug::LostMemoryApplied) && matches!(outcome, Err(ProposeError::Unknown)) {
+        return Ok(());
+    }
+    if planted::has(Bug::HoleApplied) && outcome.is_err() && group.leadership().borrow().is_local {
+        return Ok(());
+    }
+    outcome.map(|_| ()).map_err(|error| match error {
+        ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
+        // An oversized batch was not written. The next epoch decides its inputs in smaller batches.
+        ProposeError::TooLarge { .. } | ProposeError::Refused | ProposeError::Unknown => EpochEndReason::Unknown,
+    })
+}

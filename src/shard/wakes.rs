@@ -1,0 +1,60 @@
+//! Limits when and how fast due deadlines are turned into wake messages.
+
+use std::time::Duration;
+
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::Instant;
+
+use super::deadlines::Deadlines;
+use super::ready::ReadyQueue;
+use super::{EntityKey, deadlines};
+
+/// Delay before a new leader fires timers. It lets workers retry heartbeats and completions that failed during the
+/// election, so healthy tasks do not time out.
+const FAILOVER_TIMER_GRACE: Duration = Duration::from_millis(300);
+
+/// Applies the grace period after a failover, and bounds the number of wakes in flight.
+#[derive(Debug)]
+pub struct WakeThrottle {
+    /// No timer fires before this time.
+    grace_ends: Instant,
+    /// Wakes that have been admitted but not yet decided.
+    in_flight: usize,
+}
+
+impl WakeThrottle {
+    /// Starts the grace period of a new epoch.
+    pub fn after_failover() -> Self {
+        Self { grace_ends: Instant::now() + FAILOVER_TIMER_GRACE, in_flight: 0 }
+    }
+
+    /// Returns whether timers are still held back.
+    pub fn is_in_grace_period(&self) -> bool {
+        Instant::now() < self.grace_ends
+    }
+
+    /// Takes the entities to wake now, and counts their wakes as in flight.
+    pub fn take_due(&mut self, deadlines: &mut Deadlines, ready: &ReadyQueue, now: UnixNanos) -> Vec<EntityKey> {
+        // Wakes queued in a deferred namespace must not delay the timers of other namespaces.
+        let has_capacity = self.in_flight < deadlines::WAKES_MAX + ready.deferred_len();
+        let due = if has_capacity { deadlines.due(now, &ready.deferred()) } else { Vec::new() };
+        self.in_flight += due.len();
+        due
+    }
+
+    /// Returns when the next timer may fire, or `None` if there is none or too many wakes are in flight.
+    pub fn next_due(&self, deadlines: &Deadlines, to_instant: impl Fn(UnixNanos) -> Instant) -> Option<Instant> {
+        let due = deadlines.next().filter(|_| self.in_flight < deadlines::WAKES_MAX)?;
+        Some(to_instant(due).max(self.grace_ends))
+    }
+
+    /// Counts a wake that was queued other than through [`WakeThrottle::take_due`].
+    pub fn queued(&mut self) {
+        self.in_flight += 1;
+    }
+
+    /// Records that a wake was decided or rejected.
+    pub fn finished(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+}
