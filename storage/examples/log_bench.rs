@@ -1,7 +1,7 @@
-//! Measures the segment log on a real disk: appends a second in group commit, and how long a commit takes.
+//! Benchmarks the segment log on a real disk: group commit throughput and commit latency.
 //!
-//! `cargo run --release -p bristlecone-storage --example log_bench -- [dir] [writers] [seconds] [bytes]`:
-//! each writer appends one entry at a time to its own group and waits until it is durable.
+//! Usage: `cargo run --release -p bristlecone-storage --example log_bench -- [dir] [writers] [seconds] [bytes]`.
+//! Each writer appends one entry to its own group, waits until the entry is durable, and repeats.
 
 use std::env;
 use std::path::PathBuf;
@@ -14,13 +14,13 @@ use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::RealVfs;
 use bytes::Bytes;
 
-/// Writer counts that are measured when none is given.
+/// Writer counts to measure if the command line specifies none.
 const WRITERS: [u64; 5] = [1, 4, 16, 64, 256];
 
 #[derive(Debug)]
-struct Started(Instant);
+struct ClockEntropy(Instant);
 
-impl Entropy for Started {
+impl Entropy for ClockEntropy {
     fn next(&self) -> u128 {
         self.0.elapsed().as_nanos() << 96
     }
@@ -32,7 +32,7 @@ fn main() {
     let writers = args.next().and_then(|count| count.parse().ok());
     let seconds = args.next().and_then(|count| count.parse().ok()).unwrap_or(5);
     let bytes = args.next().and_then(|count| count.parse().ok()).unwrap_or(300);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
     println!("writers  appends/s  syncs/s  appends/sync   p50 ms   p90 ms   p99 ms p99.9 ms   max ms");
     for writers in writers.map_or(WRITERS.to_vec(), |count| vec![count]) {
         let dir = dir.join(format!("{writers}-writers"));
@@ -42,9 +42,10 @@ fn main() {
 
 async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     let tasks = Tasks::threaded();
-    let entropy = Started(Instant::now());
-    let log =
-        Log::open(Arc::new(RealVfs), dir.join("log"), LogOptions::default(), &tasks, &entropy).await.expect("a log");
+    let entropy = ClockEntropy(Instant::now());
+    let log = Log::open(Arc::new(RealVfs), dir.join("log"), LogOptions::default(), &tasks, &entropy)
+        .await
+        .expect("the log opens");
     let mut running = Vec::new();
     let (before, start) = (log.stats().syncs, Instant::now());
     for group in 1..=writers {
@@ -53,7 +54,7 @@ async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     }
     let mut latencies = Vec::new();
     for writer in running {
-        latencies.extend(writer.await.expect("a writer ends by itself"));
+        latencies.extend(writer.await.expect("the writer does not panic"));
     }
     let seconds = start.elapsed().as_secs_f64();
     let syncs = log.stats().syncs - before;
@@ -78,7 +79,7 @@ async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     let _ = std::fs::remove_dir_all(dir);
 }
 
-/// Appends until the time is over; how long each append took.
+/// Appends entries until `end` and returns the latency of each append.
 async fn write(log: Log, group: u64, end: Instant, bytes: Bytes) -> Vec<Duration> {
     let mut latencies = Vec::new();
     let mut index = log.state(group).last.map_or(1, |last| last.index + 1);
@@ -87,7 +88,7 @@ async fn write(log: Log, group: u64, end: Instant, bytes: Bytes) -> Vec<Duration
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let start = Instant::now();
         log.append(group, vec![entry], Box::new(move |result| drop(sender.send(result))));
-        receiver.await.expect("an answer").expect("a durable entry");
+        receiver.await.expect("the callback is called").expect("the append succeeds");
         latencies.push(start.elapsed());
         if index.is_multiple_of(1_000) {
             log.release(group, index - 500);

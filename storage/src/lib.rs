@@ -1,16 +1,10 @@
-//! What is kept: the replicated rows (`state`), the segment log (`log`), the file system (`vfs`) and
-//! whatever else a node borrows from the operating system (`runtime`).
+//! The persistence layer: the replicated state store ([`state`]), the segment log ([`log`]), the file system
+//! abstraction ([`vfs`]), and access to clocks, randomness and tasks ([`runtime`]).
 //!
 //! # Contract
-//! Tables, keys, bytes and their durability; nothing of Raft's rules and nothing of workflows. Each
-//! seam has a real implementation and an in-memory model with pending and durable bytes, which the
-//! simulation uses and a conformance suite holds to the real one.
-//!
-//! # Depends on
-//! `proto` (records), RocksDB (named in `state/rocks.rs` alone).
-//!
-//! # Used by
-//! `raft` and `src`.
+//! This crate deals with tables, keys, bytes and their durability. It contains no Raft or workflow logic. Each storage
+//! abstraction has a real implementation and an in-memory model that distinguishes pending from durable bytes. The
+//! simulation uses the models, and conformance suites check that they behave like the real implementations.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! Bugs that the simulation plants to prove that its invariants detect them.
+//! Deliberate bugs that the simulation plants to prove that its invariants detect them.
 //!
 //! # Contract
 //! Without the `simulation` feature, [`has`] is the constant `false` and there is no way to plant a bug, so a release
-//! contains none of the faulty branches. Each bug is what an honest mistake in that place would do.
+//! contains none of the faulty branches. Each bug imitates a realistic mistake at that point in the code.
 
 #[cfg(feature = "simulation")]
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -11,72 +11,73 @@ use std::sync::atomic::{AtomicU8, Ordering};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bug {
-    /// Entries count as synced when they are only written.
+    /// Log entries are acknowledged after the write, without a sync.
     AckBeforeSync = 1,
-    /// A vote is answered before it is on the disk.
+    /// A vote is granted before it is persisted.
     VoteNotKept,
-    /// Reads are answered without confirming leadership.
+    /// Reads are served without confirming leadership.
     ReadWithoutBarrier,
     /// A run is loaded by its id without checking which namespace owns it.
     RunOwnerUnchecked,
-    /// A step joins the batch without being measured against the store's limits.
+    /// A step is added to the batch without being checked against the store's limits.
     StepNotMeasured,
-    /// A node answers that a namespace does not exist without catching up with the metadata first.
+    /// A node reports that a namespace does not exist without first catching up with the metadata.
     StaleMetadataFinal,
-    /// A shard rejects a message for a namespace that it does not know without catching up with the metadata first.
+    /// A shard rejects a message for an unknown namespace without first catching up with the metadata.
     StaleShardFinal,
     /// A retention sweep starts without catching up with the metadata first.
     StaleRetention,
     /// The name of a deleted namespace is freed while a shard's leader may not know of the deletion.
     NameFreedEarly,
-    /// A new leader decides although its metadata is older than the shard's last fence.
+    /// A new leader processes requests although its metadata is older than the shard's last fence.
     FenceForgotten,
-    /// Request ids are not looked at.
+    /// Request ids are ignored, so retries are not deduplicated.
     DedupOff,
-    /// A new leader does not look for deadlines.
+    /// A new leader does not load pending deadlines.
     DeadlinesForgotten,
-    /// A completion of an activity that is refused is answered as if it had been taken.
+    /// A rejected activity completion is reported as successful.
     DoubleCompletion,
-    /// Snapshots lack the second half of their slots.
+    /// Snapshots omit the second half of their slots.
     SnapshotCutShort,
-    /// Shards follow every step of the wall clock at once.
+    /// Shards follow wall clock jumps immediately.
     WallClock,
-    /// The shard goes on when the outcome of a batch is unknown, and replicas apply whatever comes.
+    /// A shard continues after a batch with an unknown outcome, and replicas apply entries without validating them.
     LostMemoryApplied,
-    /// A new leader does not look for effects that are still to be delivered.
+    /// A new leader does not load undelivered outbox messages.
     OutboxForgotten,
-    /// The log forgets entries that the rows do not hold durably.
+    /// The log purges entries whose effects the state store has not flushed.
     PurgeAboveFlushed,
-    /// The Started event is made anew when the completion comes.
+    /// A workflow task's started event is regenerated when the task completes.
     StartedRewritten,
-    /// A failed sync is taken for a good one.
+    /// A failed sync is treated as successful.
     SyncErrorIgnored,
-    /// A call whose outcome is unknown is made again as if it were another.
+    /// A request with an unknown outcome is retried as a new request.
     RetriedAsNew,
-    /// A refused entry leaves a hole: the shard goes on with the next number, and replicas take it.
+    /// After a rejected entry, the shard continues with the next sequence number and replicas accept the gap.
     HoleApplied,
-    /// A snapshot is added to the rows that are there, and does not replace them.
+    /// A snapshot is merged with the existing rows instead of replacing them.
     IngestOverOld,
     /// Tasks that were offered once are never offered again.
     OfferedOnce,
-    /// A replica that has not applied all of a history gives what it has.
+    /// A lagging replica returns an incomplete history.
     ShortPages,
-    /// A leader that begins again goes on in the term that it led.
+    /// A restarted leader resumes leadership in its previous term.
     TermResumed,
-    /// Polls and tasks go to the broker that their queue had first.
+    /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
-    /// A workflow that continues as new forgets which messages it has taken.
+    /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
-    /// The log ends wherever its segments seem to end: a lost tail is taken for one that was never written.
+    /// Recovery mistakes a lost log tail for one that was never written.
     LostTailAccepted,
     /// The handshake admits whichever process claims a node id last.
     CopyAdmitted,
-    /// A stopping node ends its polls without withdrawing them from the brokers and waiting for claims under way.
+    /// A stopping node ends its polls without withdrawing them from the brokers or waiting for in-flight claims.
     PollsNotWithdrawn,
 }
 
 #[cfg(feature = "simulation")]
 impl Bug {
+    /// Every bug that can be planted.
     pub const ALL: &[Self] = &[
         Self::AckBeforeSync,
         Self::VoteNotKept,
@@ -111,10 +112,12 @@ impl Bug {
         Self::PollsNotWithdrawn,
     ];
 
+    /// Returns the name used on the simulator's command line.
     pub fn name(self) -> String {
         format!("{self:?}")
     }
 
+    /// Looks up a bug by its [`Bug::name`].
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|bug| bug.name() == name)
     }
@@ -126,19 +129,19 @@ pub const ENABLED: bool = cfg!(feature = "simulation");
 #[cfg(feature = "simulation")]
 static PLANTED: AtomicU8 = AtomicU8::new(0);
 
-/// Plants a bug for the rest of the process's life.
+/// Plants `bug` for the whole process, replacing any previously planted bug.
 #[cfg(feature = "simulation")]
 pub fn plant(bug: Bug) {
     PLANTED.store(bug as u8, Ordering::Relaxed);
 }
 
-/// Whether `bug` is planted.
+/// Returns whether `bug` is planted.
 #[inline(always)]
 pub fn has(bug: Bug) -> bool {
     planted() == bug as u8
 }
 
-/// Whether any bug is planted.
+/// Returns whether any bug is planted.
 #[inline(always)]
 pub fn any() -> bool {
     planted() != 0

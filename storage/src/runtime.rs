@@ -1,11 +1,11 @@
-//! What a node borrows from the operating system besides files: wall clock, randomness, and somewhere
-//! to run tasks. Each has a real implementation and one that the simulation drives.
+//! Operating system services other than files: the wall clock, randomness and task spawning. Each has a real
+//! implementation and one that the simulation controls.
 //!
 //! # Contract
-//! No other code of the project reads a wall clock, draws randomness or spawns a task or thread.
-//! Monotonic time is tokio's (`tokio::time::Instant`), which the simulation pauses.
+//! All other code reads the wall clock, draws random numbers and spawns tasks through this module. Monotonic time
+//! comes from `tokio::time::Instant`, which the simulation pauses.
 //!
-//! Tasks are supervised: a panic in one is reported by [`Tasks::failed`], which ends the node. Only
+//! Tasks are supervised: [`Tasks::failed`] reports a panic in any of them, which shuts down the node. Only
 //! [`Tasks::spawn_request`] is exempt.
 
 use std::any::Any;
@@ -28,13 +28,15 @@ use tokio::task::{AbortHandle, JoinHandle};
 /// Unix time in nanoseconds.
 pub type UnixNanos = i64;
 
-/// The wall clock of a node, which may be wrong.
+/// A node's wall clock, which may be skewed or jump.
 pub trait Clock: Debug + Send + Sync + 'static {
+    /// Returns the current wall-clock time.
     fn wall(&self) -> UnixNanos;
 }
 
-/// Random bits.
+/// A source of randomness.
 pub trait Entropy: Debug + Send + Sync + 'static {
+    /// Returns 128 random bits.
     fn next(&self) -> u128;
 }
 
@@ -49,10 +51,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// Where a node's tasks run, and the switch that ends them all.
+/// Spawns and supervises a node's tasks, and can abort them all.
 ///
-/// In production blocking work goes to threads; in a simulation (`threads` off) it runs where it is
-/// asked for, so that one seed gives one order.
+/// In production, blocking work runs on separate threads. In a simulation it runs inline, so that a seed always
+/// produces the same execution order.
 #[derive(Debug, Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -63,7 +65,7 @@ struct Inner {
     threads: bool,
     stopped: AtomicBool,
     running: Mutex<Running>,
-    /// In a simulation: while it is set no task gets on; tasks that would are listed.
+    /// `Some` while the simulation has paused the node; holds the wakers of tasks that were polled meanwhile.
     paused: Mutex<Option<Vec<Waker>>>,
     /// The first failure of a supervised task.
     failure: watch::Sender<Option<String>>,
@@ -76,7 +78,7 @@ impl Inner {
         });
     }
 
-    fn holds_back(&self, context: &Context<'_>) -> bool {
+    fn park_if_paused(&self, context: &Context<'_>) -> bool {
         match &mut *self.paused.lock() {
             Some(waiting) => {
                 waiting.push(context.waker().clone());
@@ -87,29 +89,33 @@ impl Inner {
     }
 }
 
-/// A task that gets on only while its node is not paused.
+/// Runs `task`, but does not poll it while the node is paused.
 async fn pausable<F: Future>(inner: Arc<Inner>, task: F) -> F::Output {
     let mut task = pin!(task);
-    std::future::poll_fn(|context| if inner.holds_back(context) { Poll::Pending } else { task.as_mut().poll(context) })
-        .await
+    std::future::poll_fn(
+        |context| if inner.park_if_paused(context) { Poll::Pending } else { task.as_mut().poll(context) },
+    )
+    .await
 }
 
-/// Tasks that can be aborted. A handle keeps the memory of its task, so those of finished ones are let go as soon as
-/// they may be half of all.
+/// Abort handles of spawned tasks. A handle keeps its task's allocation alive, so handles of finished tasks are pruned
+/// whenever the list has doubled in length.
 #[derive(Debug, Default)]
 struct Running {
     tasks: Vec<AbortHandle>,
     prune_at: usize,
 }
 
-/// Below so many tasks the finished ones are not looked for.
+/// Minimum number of handles before finished tasks are pruned.
 const PRUNE_MIN: usize = 64;
 
 impl Tasks {
+    /// Creates a task set for production, which runs blocking work on separate threads.
     pub fn threaded() -> Self {
         Self::new(true)
     }
 
+    /// Creates a deterministic task set for simulations and tests, which runs blocking work inline.
     pub fn single_threaded() -> Self {
         Self::new(false)
     }
@@ -119,12 +125,12 @@ impl Tasks {
         Self { inner: Arc::new(Inner { threads, stopped, running, paused, failure: watch::Sender::new(None) }) }
     }
 
-    /// Whether blocking work may have threads of its own.
+    /// Returns whether blocking work may use separate threads.
     pub fn has_threads(&self) -> bool {
         self.inner.threads
     }
 
-    /// Runs a task until it ends or [`Tasks::stop`] is called. Must be called inside a tokio runtime.
+    /// Spawns a task that runs until it finishes or [`Tasks::stop`] is called. Must be called inside a tokio runtime.
     /// A panic in the task is reported by [`Tasks::failed`].
     #[track_caller]
     pub fn spawn<F>(&self, task: F) -> AbortHandle
@@ -134,7 +140,7 @@ impl Tasks {
         self.spawn_joined(task).abort_handle()
     }
 
-    /// As [`Tasks::spawn`], for a task whose result is waited for.
+    /// Like [`Tasks::spawn`], but returns a handle for awaiting the task's result.
     #[track_caller]
     pub fn spawn_joined<F>(&self, task: F) -> JoinHandle<F::Output>
     where
@@ -157,7 +163,7 @@ impl Tasks {
         }))
     }
 
-    /// Runs a task that must last as long as the node: [`Tasks::failed`] reports its end or panic under `name`.
+    /// Spawns a task that must run as long as the node. [`Tasks::failed`] reports its exit or panic under `name`.
     pub fn spawn_service<F>(&self, name: &'static str, task: F) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,
@@ -170,8 +176,8 @@ impl Tasks {
         self.start(watched.boxed()).abort_handle()
     }
 
-    /// Runs a task that serves one request. A panic fails only that request: if it ended the node, retries of the
-    /// request would end one node after another.
+    /// Spawns a task that serves one request. A panic fails only that request: if it shut down the node, retries of
+    /// the request would take down one node after another.
     pub fn spawn_request<F>(&self, task: F) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,
@@ -179,14 +185,14 @@ impl Tasks {
         self.start(task.boxed()).abort_handle()
     }
 
-    /// Resolves with the reason once a supervised task has panicked or a service has ended.
+    /// Waits until a supervised task panics or a service exits, and returns the reason.
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.failure.subscribe();
-        // The sender lives in `self`, so the wait ends only with a reason.
+        // `self` owns the sender, so the channel cannot close during the wait.
         failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
-    /// Callers box their task: tokio compiles some two hundred functions for each type of future that it runs.
+    /// Callers box their task, because tokio generates about 200 functions for each future type that it spawns.
     fn start<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -208,7 +214,7 @@ impl Tasks {
         handle
     }
 
-    /// Runs work that may wait for a disk, off the runtime's own threads.
+    /// Runs work that may block, such as disk I/O, outside the runtime's worker threads.
     pub async fn blocking<R, F>(&self, work: F) -> R
     where
         F: FnOnce() -> R + Send + 'static,
@@ -223,18 +229,18 @@ impl Tasks {
             Ok(result) => *result.downcast().expect("the work returns an R"),
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Blocking work is cancelled only when the runtime itself goes down.
+                // Blocking work is cancelled only when the runtime shuts down.
                 Err(_) => std::future::pending().await,
             },
         }
     }
 
-    /// Holds all tasks back, as when the process or its machine is stopped for a while; for simulations only.
+    /// Suspends all tasks, as if the process or machine were frozen. For simulations only.
     pub fn pause(&self) {
         self.inner.paused.lock().get_or_insert_default();
     }
 
-    /// Lets the tasks go on.
+    /// Resumes the tasks after [`Tasks::pause`].
     pub fn resume(&self) {
         let waiting = self.inner.paused.lock().take();
         for waker in waiting.into_iter().flatten() {
@@ -242,7 +248,7 @@ impl Tasks {
         }
     }
 
-    /// Aborts every task that was spawned here; later ones are aborted at once.
+    /// Aborts all tasks. Tasks spawned afterwards are aborted immediately.
     pub fn stop(&self) {
         let mut running = self.inner.running.lock();
         self.inner.stopped.store(true, Ordering::Release);
@@ -252,15 +258,16 @@ impl Tasks {
     }
 }
 
-/// Runs CPU-bound work on the current thread without holding up any other task: the thread first hands its task queue,
-/// timers and sockets to another one. That costs tens of microseconds, so use it for work that may take milliseconds.
-/// On a single-threaded runtime, such as the simulation's, the work simply runs.
+/// Runs CPU-bound work on the current thread without blocking other tasks.
+///
+/// The thread first hands its task queue, timers and sockets to another thread. That costs tens of microseconds, so
+/// use this for work that may take milliseconds. On a single-threaded runtime the work runs inline.
 pub fn compute<R>(work: impl FnOnce() -> R) -> R {
     let has_workers = Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
     if has_workers { tokio::task::block_in_place(work) } else { work() }
 }
 
-/// The text of a caught panic.
+/// Returns the message of a caught panic.
 pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("no message")
@@ -303,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_node_does_nothing_until_it_goes_on() {
+    async fn paused_tasks_make_no_progress_until_resumed() {
         let tasks = Tasks::single_threaded();
         let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
         tasks.spawn(async move {
@@ -323,9 +330,9 @@ mod tests {
         assert_eq!(ticks.recv().await, Some(2));
     }
 
-    /// Each computation ends only after a timer task has seen all of them running.
+    /// Each computation finishes only after a timer task has seen all of them running.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn timers_fire_while_more_tasks_compute_than_the_runtime_has_threads() {
+    async fn timers_fire_while_computations_outnumber_worker_threads() {
         let tasks = Tasks::threaded();
         let (running, mut releases) = tokio::sync::mpsc::unbounded_channel();
         let computations = [(); 3].map(|()| {

@@ -1,59 +1,61 @@
-//! What one write carries and one sync makes durable.
+//! A batch: the records that are written with one call and made durable with one sync.
 //!
 //! # Contract
-//! A batch is a head and records (see [`super::record`]), as one stream over its sectors (see
-//! [`super::sector`]). It is built where it will stand, so positions are known while it is filled; only
-//! the chain is known when it is sealed. The head (integers are little-endian):
+//! A batch is a header followed by records (see [`super::record`]). These bytes, called its stream, are spread over
+//! one or more sectors (see [`super::sector`]). A batch's file offset is fixed when it is started, so the location of
+//! each record is known as soon as it is added. The hash chain is filled in when the batch is sealed.
 //!
-//! | bytes | what |
+//! Header layout (integers are little-endian):
+//!
+//! | bytes | content |
 //! | --- | --- |
 //! | 0..4 | magic |
-//! | 4..8 | bytes of records behind the head |
-//! | 8..16 | segment |
-//! | 16..24 | chain: hash over all batches before this one |
-//! | 24..28 | 1 when the segment begins here, else 0 |
+//! | 4..8 | total length of the records |
+//! | 8..16 | segment number |
+//! | 16..24 | hash chain over all earlier batches |
+//! | 24..28 | 1 for the first batch of a segment, otherwise 0 |
 //! | 28..32 | zero |
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::group::Place;
+use super::group::Location;
 use super::record::Record;
 use super::{Done, sector};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"BLG1");
 
-/// Bytes of the head.
-pub(super) const HEAD: usize = 32;
+/// Length of the batch header.
+pub(super) const HEADER_BYTES: usize = 32;
 
-/// A buffer that grew beyond this many bytes is not kept for the next batch.
-const KEPT_BYTES: usize = 8 << 20;
+/// Largest buffer that is reused for the next batch.
+const REUSED_BUFFER_BYTES_MAX: usize = 8 << 20;
 
-/// An entry that this batch carries to a new place.
+/// An entry that segment GC relocates with this batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Move {
     pub(super) group: u64,
     pub(super) index: u64,
-    pub(super) from: Place,
-    pub(super) to: Place,
+    pub(super) from: Location,
+    pub(super) to: Location,
 }
 
-/// A batch that is filled or waits for the disk.
+/// A batch that is being filled or is waiting to be written.
 #[derive(Default)]
 pub(super) struct Batch {
-    /// 0 until there is a record in it.
+    /// Sequence number in the log; 0 while the batch is empty.
     pub(super) number: u64,
     pub(super) segment: u64,
     /// Offset in the segment.
     pub(super) offset: u64,
     pub(super) begins_segment: bool,
-    /// Bytes of the stream, head included; 0 when there is no record.
+    /// Length of the stream including the header; 0 while the batch is empty.
     len: usize,
-    /// Bytes of its records.
+    /// Total length of the records.
     pub(super) queued: usize,
     sectors: Vec<u8>,
     frame: Vec<u8>,
-    pub(super) dones: Vec<Done>,
-    /// Somebody waits for it.
+    pub(super) callbacks: Vec<Done>,
+    /// Whether to write the batch now, because a callback or segment GC is waiting for it.
     pub(super) urgent: bool,
     pub(super) moves: Vec<Move>,
 }
@@ -63,25 +65,25 @@ impl Batch {
         self.len == 0
     }
 
-    /// Length of its stream when `more` bytes come to it.
+    /// Returns the length that the stream would have after adding `more` bytes.
     pub(super) fn len_with(&self, more: usize) -> usize {
-        self.len.max(HEAD) + more
+        self.len.max(HEADER_BYTES) + more
     }
 
-    /// Bytes that it takes in the file.
+    /// Returns the number of bytes that the batch occupies in the file.
     pub(super) fn extent(&self) -> usize {
         sector::extent(self.len)
     }
 
-    /// Opens an empty batch at a place in a segment.
+    /// Starts an empty batch at `offset` in `segment`.
     pub(super) fn start(&mut self, number: u64, segment: u64, offset: u64, begins_segment: bool) {
         (self.number, self.segment, self.offset, self.begins_segment) = (number, segment, offset, begins_segment);
-        sector::put(&mut self.sectors, &[0; HEAD]);
-        self.len = HEAD;
+        sector::put(&mut self.sectors, &[0; HEADER_BYTES]);
+        self.len = HEADER_BYTES;
     }
 
-    /// Adds a record; where it stands now.
-    pub(super) fn put(&mut self, group: u64, record: &Record<'_>) -> Place {
+    /// Appends a record and returns its location.
+    pub(super) fn put(&mut self, group: u64, record: &Record<'_>) -> Location {
         let tail = record.encode(group, &mut self.frame);
         let at = self.offset + sector::position(self.len) as u64;
         let len = self.frame.len() + tail.len();
@@ -89,59 +91,65 @@ impl Batch {
         sector::put(&mut self.sectors, tail);
         self.len += len;
         self.queued += len;
-        Place::new(self.segment, at, len)
+        Location::new(self.segment, at, len)
     }
 
-    /// Makes the sectors final and returns the chain after this batch.
+    /// Fills in the header and sector checksums, and returns the hash chain including this batch.
     pub(super) fn seal(&mut self, session: u32, hash_chain: u64) -> u64 {
-        let mut head = Vec::with_capacity(HEAD);
-        head.extend_from_slice(&MAGIC.to_le_bytes());
-        let len = u32::try_from(self.len - HEAD).expect("a batch is smaller than its segment, at most 1 GiB");
-        head.extend_from_slice(&len.to_le_bytes());
-        head.extend_from_slice(&self.segment.to_le_bytes());
-        head.extend_from_slice(&hash_chain.to_le_bytes());
-        head.extend_from_slice(&u32::from(self.begins_segment).to_le_bytes());
-        head.extend_from_slice(&[0; 4]);
-        let place = sector::position(0)..sector::position(0) + HEAD;
-        self.sectors.get_mut(place).expect("a started batch has a head").copy_from_slice(&head);
+        let mut header = Vec::with_capacity(HEADER_BYTES);
+        header.extend_from_slice(&MAGIC.to_le_bytes());
+        let len = u32::try_from(self.len - HEADER_BYTES).expect("a batch is smaller than its segment, at most 1 GiB");
+        header.extend_from_slice(&len.to_le_bytes());
+        header.extend_from_slice(&self.segment.to_le_bytes());
+        header.extend_from_slice(&hash_chain.to_le_bytes());
+        header.extend_from_slice(&u32::from(self.begins_segment).to_le_bytes());
+        header.extend_from_slice(&[0; 4]);
+        let dest = sector::position(0)..sector::position(0) + HEADER_BYTES;
+        self.sectors.get_mut(dest).expect("a started batch has a header").copy_from_slice(&header);
         sector::seal(&mut self.sectors, self.offset, session, self.number);
         hash_chain_after(hash_chain, &self.sectors)
     }
 
-    /// The bytes for the file, after [`Batch::seal`].
+    /// Returns the bytes to write. Valid only after [`Batch::seal`].
     pub(super) fn sealed(&self) -> &[u8] {
         &self.sectors
     }
 
-    /// Forgets everything but the buffers.
+    /// Resets the batch for reuse, keeping its buffers.
     pub(super) fn recycle(mut self) -> Self {
         self.sectors.clear();
-        self.dones.clear();
+        self.callbacks.clear();
         self.moves.clear();
-        if self.sectors.capacity() > KEPT_BYTES {
+        if self.sectors.capacity() > REUSED_BUFFER_BYTES_MAX {
             self.sectors = Vec::new();
         }
-        Self { sectors: self.sectors, frame: self.frame, dones: self.dones, moves: self.moves, ..Self::default() }
+        Self {
+            sectors: self.sectors,
+            frame: self.frame,
+            callbacks: self.callbacks,
+            moves: self.moves,
+            ..Self::default()
+        }
     }
 }
 
-/// The chain after a batch with these sealed bytes.
+/// Extends the hash chain with the bytes of a sealed batch.
 pub(super) fn hash_chain_after(hash_chain: u64, sealed: &[u8]) -> u64 {
     xxh3_64_with_seed(sealed, hash_chain)
 }
 
-/// The head of a batch as read.
+/// A decoded batch header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
-    /// Bytes of the stream, head included.
+pub(super) struct Header {
+    /// Length of the stream including the header.
     pub(super) len: usize,
     pub(super) segment: u64,
     pub(super) hash_chain: u64,
     pub(super) begins_segment: bool,
 }
 
-impl Head {
-    /// Reads the head at the start of a batch's stream.
+impl Header {
+    /// Decodes the header at the start of a batch's stream, or returns `None` if it is invalid.
     pub(super) fn decode(stream: &[u8]) -> Option<Self> {
         let (magic, rest) = stream.split_first_chunk::<4>()?;
         let (len, rest) = rest.split_first_chunk::<4>()?;
@@ -158,7 +166,7 @@ impl Head {
             return None;
         }
         Some(Self {
-            len: HEAD.checked_add(usize::try_from(u32::from_le_bytes(*len)).ok()?)?,
+            len: HEADER_BYTES.checked_add(usize::try_from(u32::from_le_bytes(*len)).ok()?)?,
             segment: u64::from_le_bytes(*segment),
             hash_chain: u64::from_le_bytes(*hash_chain),
             begins_segment,

@@ -1,42 +1,48 @@
-//! What can go wrong with the log, by what the caller can do about it.
+//! Log errors, grouped by what the caller can do about them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Why the log did not do what it was asked.
+/// An error from the segment log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// A write or a sync failed: nothing after it is kept and nothing is retried. The node must exit.
+    /// A write or sync failed. The log persists nothing further and does not retry. The node must exit.
     #[error("the log stopped after an I/O error: {0}")]
     Poisoned(Arc<str>),
-    /// The disk was full when a segment was needed. The log is stopped as by [`LogError::Poisoned`]; after
-    /// a restart it serves reads, and takes writes again once there is space.
+    /// The disk was full when a new segment was needed. The log stops as for [`LogError::Poisoned`]. After a restart
+    /// it serves reads, and it accepts writes again once there is free space.
     #[error("the log stopped because the disk is full: {0}")]
     Full(Arc<str>),
-    /// Bytes that had been synced are not what was written, or cannot be read. A node whose log is
-    /// damaged must not serve again under its node id.
+    /// Synced data is corrupt or unreadable. The node must never serve again under the same node id.
     #[error(transparent)]
     Corrupt(#[from] Corruption),
-    /// The entries from this index on were asked for, but are purged: a snapshot is needed.
-    #[error("group {group}: entry {index} is purged")]
-    Purged { group: u64, index: u64 },
-    /// The caller broke the contract (a hole between entries, a record beyond its limit). Nothing was kept.
-    #[error("refused by the log: {0}")]
-    Refused(Arc<str>),
+    /// The requested entries have been purged, so the reader needs a snapshot instead.
+    #[error("group {group}: entry {index} has been purged")]
+    Purged {
+        /// The group that was read.
+        group: u64,
+        /// The first requested index.
+        index: u64,
+    },
+    /// The call violated the contract, for example with a gap between entries or an oversized record. It had no effect.
+    #[error("the log rejected the operation: {0}")]
+    Rejected(Arc<str>),
     /// The log was closed by its owner.
     #[error("the log is closed")]
     Closed,
-    /// The directory cannot be opened for a reason outside of the log's bytes.
+    /// The log could not be opened for a reason other than corruption, such as missing permissions.
     #[error("cannot open the log: {0}")]
     Open(Arc<str>),
 }
 
-/// Where the log is damaged.
+/// The location and nature of corruption in the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the log is corrupt: {} at byte {offset}: {what}", file.display())]
 pub struct Corruption {
+    /// The corrupt file, or the log directory if the file is unknown.
     pub file: PathBuf,
-    /// Byte in the file from which on it cannot be trusted.
+    /// Offset of the first byte that cannot be trusted.
     pub offset: u64,
+    /// Description of the problem.
     pub what: String,
 }

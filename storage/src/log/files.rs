@@ -1,9 +1,9 @@
-//! The segment files on disk: made, kept for reuse, deleted.
+//! Creation, reuse and deletion of segment files.
 //!
 //! # Contract
-//! A file keeps its name (`<number>.seg`) for its life; which segment it holds stands in its first batch. It
-//! gets its name when it is zero from end to end and synced, so that writing to it never has to change the
-//! file's metadata. A file that is reused keeps its old bytes: their batch numbers tell them from new ones.
+//! A file keeps its name (`<number>.seg`) for life. Its first batch records which segment it currently holds. A new
+//! file is zero-filled and synced before it gets that name, so later writes never change file metadata. A reused file
+//! is not cleared: batch numbers distinguish its stale data from new data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,55 +16,57 @@ use super::error::Corruption;
 use super::sector::SECTOR;
 use crate::vfs::{Open, Vfs, VfsFile};
 
-/// Bytes of zeros written at a time.
-const ZEROS: usize = 1 << 20;
+/// Bytes written per call when zero-filling a new file.
+const FILL_CHUNK_BYTES: usize = 1 << 20;
 
-/// Ending of a segment file, and of one that is being made.
-const READY: &str = "seg";
-const UNREADY: &str = "new";
+/// Extensions of a complete segment file and of one that is still being created.
+const SEGMENT_EXTENSION: &str = "seg";
+const TEMP_EXTENSION: &str = "new";
 
-/// Whether the log gives this name to files in its directory.
+/// Returns whether `name` is a file name that the log uses in its directory.
 pub fn is_log_file(name: &str) -> bool {
     parse_name(name).is_some()
 }
 
-/// The number and the extension of a segment file.
+/// Splits a segment file name into its number and extension.
 fn parse_name(name: &str) -> Option<(u64, &str)> {
     let (digits, extension) = name.split_once('.')?;
     let number: u64 = digits.parse().ok()?;
-    (format!("{number:08}") == digits && [READY, UNREADY].contains(&extension)).then_some((number, extension))
+    (format!("{number:08}") == digits && [SEGMENT_EXTENSION, TEMP_EXTENSION].contains(&extension))
+        .then_some((number, extension))
 }
 
-/// An open segment file. Whoever reads it holds the `Arc`; it is reused when nobody does.
+/// An open segment file. Readers hold a clone of the `Arc`, which prevents the file from being reused.
 #[derive(Debug)]
 pub(super) struct SegmentFile {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn VfsFile>,
-    /// Whole sectors, in bytes.
+    /// File length, rounded down to whole sectors.
     pub(super) bytes: u64,
 }
 
 impl SegmentFile {
-    /// The number in its name.
+    /// Returns the number in the file name.
     pub(super) fn number(&self) -> Option<u32> {
         self.path.file_stem()?.to_str()?.parse().ok()
     }
 
-    pub(super) fn damage(&self, offset: u64, what: &str) -> Corruption {
+    pub(super) fn corruption(&self, offset: u64, what: &str) -> Corruption {
         Corruption { file: self.path.clone(), offset, what: what.to_owned() }
     }
 
     pub(super) fn unreadable(&self, offset: u64, error: &io::Error) -> Corruption {
-        self.damage(offset, &format!("cannot be read: {error}"))
+        self.corruption(offset, &format!("read failed: {error}"))
     }
 }
 
+/// The log directory and its pool of spare files.
 #[derive(Debug)]
 pub(super) struct Files {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     spares: Mutex<Spares>,
-    /// Bytes of all files.
+    /// Total size of all segment files.
     bytes: AtomicU64,
 }
 
@@ -75,8 +77,8 @@ struct Spares {
 }
 
 impl Files {
-    /// Opens all files of a directory, which is created when it is not there; half-made ones are removed. Their
-    /// names are made durable: whoever gave them may have died before that. Files with other names are left alone.
+    /// Opens all segment files in `dir`, creating the directory if needed. Removes partly created files and ignores
+    /// foreign ones. Syncs the directory, because a previous process may have crashed before doing so.
     pub(super) fn open(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<(Self, Vec<Arc<SegmentFile>>)> {
         vfs.create_dir_all(&dir)?;
         let mut found = Vec::new();
@@ -84,14 +86,14 @@ impl Files {
         for name in vfs.list(&dir)? {
             let path = dir.join(&name);
             match parse_name(&name) {
-                Some((number, READY)) => {
+                Some((number, SEGMENT_EXTENSION)) => {
                     next_name = next_name.max(number.saturating_add(1));
                     let file = vfs.open(&path, Open::Existing)?;
                     let whole = file.len()? / SECTOR as u64 * SECTOR as u64;
                     bytes += whole;
                     found.push(Arc::new(SegmentFile { path, file, bytes: whole }));
                 }
-                Some((_, UNREADY)) => vfs.remove(&path)?,
+                Some((_, TEMP_EXTENSION)) => vfs.remove(&path)?,
                 _ => {}
             }
         }
@@ -116,12 +118,12 @@ impl Files {
         &self.dir
     }
 
-    /// Path of the segment file with this number.
+    /// Returns the path of the segment file with this number.
     pub(super) fn path_of(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("{number:08}.{READY}"))
+        self.dir.join(format!("{number:08}.{SEGMENT_EXTENSION}"))
     }
 
-    /// A file of this length to write a segment into, made when there is no spare one.
+    /// Returns a file of length `bytes` for a new segment: a spare if one is available, otherwise a new file.
     pub(super) fn take(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {
         let fits = |spare: &Arc<SegmentFile>| spare.bytes == bytes && Arc::strong_count(spare) == 1;
         let mut spares = self.spares.lock();
@@ -129,25 +131,25 @@ impl Files {
             return Ok(spares.files.swap_remove(at));
         }
         drop(spares);
-        self.make(bytes)
+        self.create(bytes)
     }
 
-    /// Takes a file back whose segment is free.
-    pub(super) fn give_back(&self, file: Arc<SegmentFile>) {
+    /// Adds the file of a freed segment to the spare pool.
+    pub(super) fn add_spare(&self, file: Arc<SegmentFile>) {
         self.spares.lock().files.push(file);
     }
 
-    /// Makes a spare file when there is none of this length.
+    /// Creates a spare file unless there already is one of length `bytes`.
     pub(super) fn prepare(&self, bytes: u64) -> io::Result<()> {
         if self.spares.lock().files.iter().any(|spare| spare.bytes == bytes) {
             return Ok(());
         }
-        let file = self.make(bytes)?;
-        self.give_back(file);
+        let file = self.create(bytes)?;
+        self.add_spare(file);
         Ok(())
     }
 
-    /// Deletes spare files beyond `kept` and those of another length.
+    /// Deletes all spare files except for at most `kept` of length `bytes`.
     pub(super) fn trim(&self, kept: usize, bytes: u64) -> io::Result<()> {
         let mut fitting = 0;
         let surplus = |spare: &mut Arc<SegmentFile>| {
@@ -162,38 +164,38 @@ impl Files {
         Ok(())
     }
 
-    fn make(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {
+    fn create(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {
         let name = {
             let mut spares = self.spares.lock();
             spares.next_name += 1;
             format!("{:08}", spares.next_name - 1)
         };
-        let unready = self.dir.join(format!("{name}.{UNREADY}"));
-        let path = self.dir.join(format!("{name}.{READY}"));
-        let file = self.vfs.open(&unready, Open::CreateNew)?;
-        if let Err(error) = self.fill(&*file, bytes) {
-            // Give the space back; what cannot be removed now goes at the next opening.
-            let _ = self.vfs.remove(&unready);
+        let temp_path = self.dir.join(format!("{name}.{TEMP_EXTENSION}"));
+        let path = self.dir.join(format!("{name}.{SEGMENT_EXTENSION}"));
+        let file = self.vfs.open(&temp_path, Open::CreateNew)?;
+        if let Err(error) = self.zero_fill(&*file, bytes) {
+            // Free the space. If this fails too, the file is removed the next time the log is opened.
+            let _ = self.vfs.remove(&temp_path);
             return Err(error);
         }
-        self.vfs.rename(&unready, &path)?;
+        self.vfs.rename(&temp_path, &path)?;
         self.vfs.sync_dir(&self.dir)?;
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(Arc::new(SegmentFile { path, file, bytes }))
     }
 
-    fn fill(&self, file: &dyn VfsFile, bytes: u64) -> io::Result<()> {
+    fn zero_fill(&self, file: &dyn VfsFile, bytes: u64) -> io::Result<()> {
         file.allocate(bytes)?;
-        if !file.wants_filling() {
+        if !file.benefits_from_zero_fill() {
             return file.sync_all();
         }
-        let zeros = vec![0; ZEROS];
+        let zeros = vec![0; FILL_CHUNK_BYTES];
         let mut at = 0;
         while at < bytes {
-            let count = (bytes - at).min(ZEROS as u64);
+            let count = (bytes - at).min(FILL_CHUNK_BYTES as u64);
             let zeros = usize::try_from(count).ok().and_then(|count| zeros.get(..count));
-            file.write_at(zeros.expect("not longer than the zeros"), at)?;
-            // In small steps, so that the log's own syncs do not wait behind all of it.
+            file.write_at(zeros.expect("count is at most the buffer's length"), at)?;
+            // Sync in small steps so that the log's commits do not queue behind one large sync.
             file.sync_data()?;
             at += count;
         }

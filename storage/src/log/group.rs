@@ -1,9 +1,8 @@
-//! One group in memory: its marks, where its entries stand, and the last of them as bytes.
+//! The in-memory state of one Raft group: its metadata, the locations of its entries, and a cache of the newest ones.
 //!
 //! # Contract
-//! The same changes are made here when an operation is called and when its record is read back, so a
-//! log that was opened again stands where it stood. Every entry that ceases to count is reported to
-//! the caller (`dead`), who keeps the books of the segments.
+//! Live operations and replay call the same methods, so a reopened log has the same state as before. Each removed
+//! entry is reported through the `on_removed` callback, which the caller uses to track live bytes per segment.
 
 use std::collections::VecDeque;
 
@@ -11,37 +10,37 @@ use bristlecone_raft_proto::record::LogId;
 use bytes::Bytes;
 
 use super::index::Index;
-use super::record::Marks;
+use super::record::Checkpoint;
 use super::{GroupLog, LogEntry};
 
-/// Bytes that an entry in memory is charged besides its own.
+/// Bytes charged against the cache limit for each entry, in addition to its payload.
 const CACHED_OVERHEAD: usize = 96;
 
-/// Where a record stands.
+/// The location of a record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub(super) segment: u64,
-    pub(super) spot: Spot,
+    pub(super) span: Span,
 }
 
-/// Where in its segment.
+/// The location of a record within its segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Spot {
-    /// Offset of its first byte in the file.
+pub(super) struct Span {
+    /// File offset of the first byte.
     pub(super) at: u32,
-    /// Bytes of the record, frame included, heads of sectors not included.
+    /// Length of the record, including its frame but excluding sector headers.
     pub(super) len: u32,
 }
 
-impl Place {
+impl Location {
     pub(super) fn new(segment: u64, at: u64, len: usize) -> Self {
         let at = u32::try_from(at).expect("a segment has at most 1 GiB");
         let len = u32::try_from(len).expect("a record is shorter than a segment");
-        Self { segment, spot: Spot { at, len } }
+        Self { segment, span: Span { at, len } }
     }
 }
 
-/// One group.
+/// The in-memory state of one Raft group.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     pub(super) log: GroupLog,
@@ -49,7 +48,7 @@ pub(super) struct Group {
     tail: Tail,
 }
 
-/// The last entries as bytes: without holes up to the last one.
+/// A cache of consecutive entries that ends with the group's last entry.
 #[derive(Debug, Default)]
 struct Tail {
     entries: VecDeque<Cached>,
@@ -59,7 +58,7 @@ struct Tail {
 #[derive(Debug)]
 struct Cached {
     entry: LogEntry,
-    /// Number of the batch that carries it.
+    /// Number of the batch that contains the entry.
     batch: u64,
 }
 
@@ -70,24 +69,24 @@ impl Cached {
 }
 
 impl Group {
-    /// A group with these marks and no entry read yet.
-    pub(super) fn new(marks: &Marks<'_>) -> Self {
+    /// Creates a group from a checkpoint, with no entries indexed yet.
+    pub(super) fn new(checkpoint: &Checkpoint<'_>) -> Self {
         let log = GroupLog {
-            purged: marks.purged,
-            last: marks.last,
-            vote: owned(marks.vote),
-            committed: owned(marks.committed),
+            purged: checkpoint.purged,
+            last: checkpoint.last,
+            vote: owned(checkpoint.vote),
+            committed: owned(checkpoint.committed),
         };
         Self { log, ..Self::default() }
     }
 
-    /// The index that the next entry must have; any when there is none before it.
+    /// Returns the index that the next entry must have, or `None` if any index is allowed.
     pub(super) fn next_index(&self) -> Option<u64> {
         self.log.last.map(|last| last.index + 1)
     }
 
-    pub(super) fn marks(&self) -> Marks<'_> {
-        Marks {
+    pub(super) fn checkpoint(&self) -> Checkpoint<'_> {
+        Checkpoint {
             purged: self.log.purged,
             last: self.log.last,
             vote: self.log.vote.as_deref(),
@@ -95,69 +94,69 @@ impl Group {
         }
     }
 
-    pub(super) fn append(&mut self, id: LogId, place: Place) {
-        self.index.push(id.index, place);
+    pub(super) fn append(&mut self, id: LogId, location: Location) {
+        self.index.push(id.index, location);
         self.log.last = Some(id);
     }
 
-    /// Keeps the bytes of the entry that was just appended.
-    pub(super) fn keep(&mut self, entry: LogEntry, batch: u64) {
+    /// Caches the entry that was just appended.
+    pub(super) fn cache(&mut self, entry: LogEntry, batch: u64) {
         let cached = Cached { entry, batch };
         self.tail.bytes += cached.charge();
         self.tail.entries.push_back(cached);
     }
 
-    pub(super) fn truncate(&mut self, last: Option<LogId>, dead: &mut dyn FnMut(Place)) {
+    pub(super) fn truncate(&mut self, last: Option<LogId>, on_removed: &mut dyn FnMut(Location)) {
         let end = last.map_or(0, |id| id.index + 1);
-        self.index.cut_end(end, dead);
+        self.index.remove_from(end, on_removed);
         while self.tail.entries.back().is_some_and(|cached| cached.entry.id.index >= end) {
             self.tail.drop_back();
         }
         self.log.last = last.or(self.log.purged);
     }
 
-    pub(super) fn purge(&mut self, id: LogId, dead: &mut dyn FnMut(Place)) {
-        self.index.cut_start(id.index, dead);
-        self.forget(id.index, u64::MAX);
+    pub(super) fn purge(&mut self, id: LogId, on_removed: &mut dyn FnMut(Location)) {
+        self.index.remove_up_to(id.index, on_removed);
+        self.evict(id.index, u64::MAX);
         self.log.purged = Some(id);
         if self.log.last.is_none_or(|last| last.index <= id.index) {
             self.log.last = Some(id);
         }
     }
 
-    pub(super) fn reset(&mut self, id: LogId, dead: &mut dyn FnMut(Place)) {
-        self.remove(dead);
+    pub(super) fn reset(&mut self, id: LogId, on_removed: &mut dyn FnMut(Location)) {
+        self.remove(on_removed);
         (self.log.purged, self.log.last) = (Some(id), Some(id));
     }
 
-    /// Drops all entries.
-    pub(super) fn remove(&mut self, dead: &mut dyn FnMut(Place)) {
-        self.index.cut_end(0, dead);
+    /// Removes all entries.
+    pub(super) fn remove(&mut self, on_removed: &mut dyn FnMut(Location)) {
+        self.index.remove_from(0, on_removed);
         self.tail = Tail::default();
     }
 
-    /// Drops bytes of entries up to an index whose batch is at most `synced` from memory.
-    pub(super) fn forget(&mut self, up_to: u64, synced: u64) {
+    /// Evicts cached entries up to index `up_to`, except those in batches after `synced`.
+    pub(super) fn evict(&mut self, up_to: u64, synced: u64) {
         let old = |cached: &Cached| cached.entry.id.index <= up_to && cached.batch <= synced;
         while self.tail.entries.front().is_some_and(old) {
             self.tail.drop_front();
         }
     }
 
-    /// Drops the older half of the bytes in memory, as far as it is synced.
-    pub(super) fn forget_half(&mut self, synced: u64) {
+    /// Evicts the older half of the cached bytes, except entries in batches after `synced`.
+    pub(super) fn evict_half(&mut self, synced: u64) {
         let goal = self.tail.bytes / 2;
         while self.tail.bytes > goal && self.tail.entries.front().is_some_and(|cached| cached.batch <= synced) {
             self.tail.drop_front();
         }
     }
 
-    /// Bytes that entries in memory are charged.
+    /// Returns the size of the cache in bytes, including per-entry overhead.
     pub(super) fn tail_bytes(&self) -> usize {
         self.tail.bytes
     }
 
-    /// An entry that is in memory.
+    /// Returns the entry at `index` if it is cached.
     pub(super) fn cached(&self, index: u64) -> Option<&LogEntry> {
         let first = self.tail.entries.front()?.entry.id.index;
         let at = usize::try_from(index.checked_sub(first)?).ok()?;
@@ -175,7 +174,7 @@ impl Tail {
     }
 }
 
-/// Copies the byte strings of marks that were read back.
+/// Copies a vote or commit marker out of a decoded record.
 pub(super) fn owned(bytes: Option<&[u8]>) -> Option<Bytes> {
     bytes.map(Bytes::copy_from_slice)
 }

@@ -1,14 +1,13 @@
-//! Where the entries of a group stand: eight bytes an entry.
+//! Maps the entry indexes of one group to their locations on disk, using eight bytes per entry.
 //!
 //! # Contract
-//! Entries that are neighbours in the group and stand in one segment make a run. Runs are in the order of
-//! their indexes and do not overlap; holes are there only while a log is read at its opening (an entry that
-//! was moved comes later in the stream than its successors).
+//! A run is a sequence of consecutive entries in the same segment. Runs are sorted by index and do not overlap. Gaps
+//! exist only during replay, because a relocated entry appears in the log after its successors.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::group::{Place, Spot};
+use super::group::{Location, Span};
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
@@ -19,123 +18,123 @@ pub(super) struct Index {
 struct Run {
     first: u64,
     segment: u64,
-    spots: VecDeque<Spot>,
+    spans: VecDeque<Span>,
 }
 
 impl Run {
     fn end(&self) -> u64 {
-        self.first + self.spots.len() as u64
+        self.first + self.spans.len() as u64
     }
 
-    fn get(&self, index: u64) -> Option<Place> {
+    fn get(&self, index: u64) -> Option<Location> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.spots.get(at).map(|spot| Place { segment: self.segment, spot: *spot })
+        self.spans.get(at).map(|span| Location { segment: self.segment, span: *span })
     }
 }
 
 impl Index {
-    /// First index, and one past the last; `None` when it is empty.
+    /// Returns the range from the first to the last index, or `None` if there are no entries.
     pub(super) fn bounds(&self) -> Option<Range<u64>> {
         Some(self.runs.front()?.first..self.runs.back()?.end())
     }
 
-    /// First index that is missing between the first and the last one.
-    pub(super) fn hole(&self) -> Option<u64> {
+    /// Returns the first missing index within [`Index::bounds`].
+    pub(super) fn gap(&self) -> Option<u64> {
         let pairs = self.runs.iter().zip(self.runs.iter().skip(1));
         pairs.filter(|(run, next)| run.end() != next.first).map(|(run, _)| run.end()).next()
     }
 
-    pub(super) fn get(&self, index: u64) -> Option<Place> {
+    pub(super) fn get(&self, index: u64) -> Option<Location> {
         self.runs.get(self.at_or_before(index)?)?.get(index)
     }
 
-    /// Adds the entry behind all others.
-    pub(super) fn push(&mut self, index: u64, place: Place) {
+    /// Appends an entry after all others.
+    pub(super) fn push(&mut self, index: u64, location: Location) {
         match self.runs.back_mut() {
-            Some(run) if run.segment == place.segment && run.end() == index => run.spots.push_back(place.spot),
-            _ => self.runs.push_back(Run::one(index, place)),
+            Some(run) if run.segment == location.segment && run.end() == index => run.spans.push_back(location.span),
+            _ => self.runs.push_back(Run::one(index, location)),
         }
     }
 
-    /// Puts an entry at another place, or where a hole is; its old place.
-    pub(super) fn set(&mut self, index: u64, place: Place) -> Option<Place> {
+    /// Relocates an entry or fills a gap. Returns the previous location, if any.
+    pub(super) fn set(&mut self, index: u64, location: Location) -> Option<Location> {
         let Some(at) = self.at_or_before(index) else {
-            self.runs.push_front(Run::one(index, place));
+            self.runs.push_front(Run::one(index, location));
             return None;
         };
-        let run = self.runs.get_mut(at).expect("at_or_before gives the number of a run");
+        let run = self.runs.get_mut(at).expect("at_or_before returns a valid position");
         let old = run.get(index);
         let mut next = at + 1;
         if old.is_some() {
-            let inside = usize::try_from(index - run.first).expect("below the length");
+            let inside = usize::try_from(index - run.first).expect("the offset is less than the run's length");
             if inside == 0 {
-                // What is moved goes from the front: no copying of the rest.
-                run.spots.pop_front();
+                // Segment GC relocates entries in order, so this case is common and avoids copying the run.
+                run.spans.pop_front();
                 run.first += 1;
-                if run.spots.is_empty() {
+                if run.spans.is_empty() {
                     self.runs.remove(at);
                 }
                 next = at;
             } else {
-                let (segment, later) = (run.segment, run.spots.split_off(inside + 1));
-                run.spots.pop_back();
+                let (segment, later) = (run.segment, run.spans.split_off(inside + 1));
+                run.spans.pop_back();
                 if !later.is_empty() {
-                    self.runs.insert(next, Run { first: index + 1, segment, spots: later });
+                    self.runs.insert(next, Run { first: index + 1, segment, spans: later });
                 }
             }
         }
         match next.checked_sub(1).and_then(|before| self.runs.get_mut(before)) {
-            Some(run) if run.segment == place.segment && run.end() == index => run.spots.push_back(place.spot),
-            _ => self.runs.insert(next, Run::one(index, place)),
+            Some(run) if run.segment == location.segment && run.end() == index => run.spans.push_back(location.span),
+            _ => self.runs.insert(next, Run::one(index, location)),
         }
         old
     }
 
-    /// Removes the entries up to an index.
-    pub(super) fn cut_start(&mut self, up_to: u64, dead: &mut dyn FnMut(Place)) {
+    /// Removes all entries up to and including `up_to`.
+    pub(super) fn remove_up_to(&mut self, up_to: u64, on_removed: &mut dyn FnMut(Location)) {
         while let Some(run) = self.runs.front_mut().filter(|run| run.first <= up_to) {
             let segment = run.segment;
             while run.first <= up_to {
-                let Some(spot) = run.spots.pop_front() else { break };
+                let Some(span) = run.spans.pop_front() else { break };
                 run.first += 1;
-                dead(Place { segment, spot });
+                on_removed(Location { segment, span });
             }
-            if !run.spots.is_empty() {
-                run.spots.shrink_to(run.spots.len() * 2);
+            if !run.spans.is_empty() {
+                run.spans.shrink_to(run.spans.len() * 2);
                 break;
             }
             self.runs.pop_front();
         }
     }
 
-    /// Removes the entries from an index on.
-    pub(super) fn cut_end(&mut self, from: u64, dead: &mut dyn FnMut(Place)) {
+    /// Removes all entries at or after `from`.
+    pub(super) fn remove_from(&mut self, from: u64, on_removed: &mut dyn FnMut(Location)) {
         while let Some(run) = self.runs.back_mut().filter(|run| run.end() > from) {
             let segment = run.segment;
             while run.end() > from {
-                let Some(spot) = run.spots.pop_back() else { break };
-                dead(Place { segment, spot });
+                let Some(span) = run.spans.pop_back() else { break };
+                on_removed(Location { segment, span });
             }
-            if !run.spots.is_empty() {
+            if !run.spans.is_empty() {
                 break;
             }
             self.runs.pop_back();
         }
     }
 
-    /// All entries with their places, in order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, Place)> {
+    /// Returns all indexes with their locations, in order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, Location)> {
         self.runs.iter().flat_map(|run| {
-            let places = run.spots.iter().map(|spot| Place { segment: run.segment, spot: *spot });
-            (run.first..).zip(places)
+            let locations = run.spans.iter().map(|span| Location { segment: run.segment, span: *span });
+            (run.first..).zip(locations)
         })
     }
 
-    /// Entries that stand in a segment, in order.
-    pub(super) fn in_segment(&self, segment: u64) -> impl Iterator<Item = (u64, Place)> {
+    /// Returns the entries that are stored in `segment`, in order.
+    pub(super) fn in_segment(&self, segment: u64) -> impl Iterator<Item = (u64, Location)> {
         self.runs.iter().filter(move |run| run.segment == segment).flat_map(|run| {
-            let places = run.spots.iter().map(|spot| Place { segment: run.segment, spot: *spot });
-            (run.first..).zip(places)
+            let locations = run.spans.iter().map(|span| Location { segment: run.segment, span: *span });
+            (run.first..).zip(locations)
         })
     }
 
@@ -145,8 +144,8 @@ impl Index {
 }
 
 impl Run {
-    fn one(index: u64, place: Place) -> Self {
-        Self { first: index, segment: place.segment, spots: VecDeque::from([place.spot]) }
+    fn one(index: u64, location: Location) -> Self {
+        Self { first: index, segment: location.segment, spans: VecDeque::from([location.span]) }
     }
 }
 
@@ -156,13 +155,13 @@ mod tests {
 
     use super::*;
 
-    fn place(segment: u64, at: u32) -> Place {
-        Place { segment, spot: Spot { at, len: 1 } }
+    fn location(segment: u64, at: u32) -> Location {
+        Location { segment, span: Span { at, len: 1 } }
     }
 
-    /// Random pushes, moves and cuts against an ordered map.
+    /// Compares random appends, relocations and removals with a `BTreeMap`.
     #[test]
-    fn it_is_an_ordered_map() {
+    fn behaves_like_an_ordered_map() {
         let mut seed = 1u64;
         let mut random = move |end: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -176,34 +175,34 @@ mod tests {
             let start = bounds.map_or(10, |bounds| bounds.start);
             match random(12) {
                 0 => {
-                    let mut dead = Vec::new();
+                    let mut on_removed = Vec::new();
                     let up_to = start + random(4);
-                    index.cut_start(up_to, &mut |place| dead.push(place));
+                    index.remove_up_to(up_to, &mut |location| on_removed.push(location));
                     assert_eq!(
-                        dead,
-                        model.extract_if(..=up_to, |_, _| true).map(|(_, place)| place).collect::<Vec<_>>()
+                        on_removed,
+                        model.extract_if(..=up_to, |_, _| true).map(|(_, location)| location).collect::<Vec<_>>()
                     );
                 }
                 1 => {
-                    let mut dead = Vec::new();
+                    let mut on_removed = Vec::new();
                     let from = end.saturating_sub(random(4));
-                    index.cut_end(from, &mut |place| dead.push(place));
-                    dead.reverse();
-                    assert_eq!(dead, model.split_off(&from).into_values().collect::<Vec<_>>());
+                    index.remove_from(from, &mut |location| on_removed.push(location));
+                    on_removed.reverse();
+                    assert_eq!(on_removed, model.split_off(&from).into_values().collect::<Vec<_>>());
                 }
                 2..=5 if start < end => {
                     let at = start + random(end - start);
-                    let to = place(random(4), step);
+                    let to = location(random(4), step);
                     assert_eq!(index.set(at, to), model.insert(at, to));
                 }
                 _ => {
-                    let to = place(random(2), step);
+                    let to = location(random(2), step);
                     index.push(end, to);
                     model.insert(end, to);
                 }
             }
-            assert_eq!(index.hole(), None);
-            assert!(index.iter().eq(model.iter().map(|(at, place)| (*at, *place))));
+            assert_eq!(index.gap(), None);
+            assert!(index.iter().eq(model.iter().map(|(at, location)| (*at, *location))));
             let known = model.keys().nth(usize::try_from(random(8)).unwrap());
             assert_eq!(known.and_then(|at| index.get(*at)), known.and_then(|at| model.get(at)).copied());
             assert_eq!(index.get(end + 9), None);
@@ -211,13 +210,13 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_seen_and_filled() {
+    fn detects_and_fills_gaps() {
         let mut index = Index::default();
-        index.push(5, place(2, 0));
-        index.set(3, place(3, 0));
-        assert_eq!((index.bounds(), index.hole()), (Some(3..6), Some(4)));
-        index.set(4, place(3, 1));
-        assert_eq!((index.hole(), index.get(4)), (None, Some(place(3, 1))));
-        assert_eq!(index.in_segment(3).collect::<Vec<_>>(), [(3, place(3, 0)), (4, place(3, 1))]);
+        index.push(5, location(2, 0));
+        index.set(3, location(3, 0));
+        assert_eq!((index.bounds(), index.gap()), (Some(3..6), Some(4)));
+        index.set(4, location(3, 1));
+        assert_eq!((index.gap(), index.get(4)), (None, Some(location(3, 1))));
+        assert_eq!(index.in_segment(3).collect::<Vec<_>>(), [(3, location(3, 0)), (4, location(3, 1))]);
     }
 }

@@ -1,26 +1,26 @@
 //! The high-water mark: a small file next to the log's directory that records the last synced batch.
 //!
 //! # Contract
-//! The segments alone cannot tell a lost tail from one that was never written. The mark can:
-//! - It is written after a batch is synced and before its callbacks run, so it never claims more than is durable,
-//!   and after a process crash it covers everything that was acknowledged.
-//! - It is not synced on the commit path. It is synced at opening, at closing, when a segment begins, and every
+//! The segments alone cannot distinguish a lost tail from one that was never written. The mark makes that possible:
+//! - It is written after a batch is synced and before its callbacks run. It therefore never claims more than is
+//!   durable, and after a process crash it covers everything that was acknowledged.
+//! - It is not synced on the commit path. It is synced on open, on close, when a segment begins, and every
 //!   [`SYNC_EVERY`] in the background, so after a power loss it may lag by that much.
-//! - It lives outside the directory, so that it also exposes an older copy of the whole directory.
+//! - It is stored outside the directory, so it also detects that the whole directory was replaced by an older copy.
 //!
-//! The file has two slots in separate pages, written in turn: the kernel may write a page back while it is being
-//! changed, which can tear one slot but not both. The valid slot with the higher batch number counts. A slot is one
-//! sector (integers are little-endian):
+//! The file has two slots in separate pages, which are written alternately. The kernel may write a page back while it
+//! is being changed, which can tear one slot but not both. The valid slot with the higher batch number wins. Each slot
+//! is one sector (integers are little-endian):
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! | --- | --- |
 //! | 0..4 | CRC32C of bytes 4..512 |
 //! | 4..8 | magic |
-//! | 8..16 | number of the last synced batch, 0 when there is none |
+//! | 8..16 | number of the last synced batch, or 0 if there is none |
 //! | 16..24 | hash chain after that batch |
-//! | 24..32 | its segment |
+//! | 24..32 | segment that contains that batch |
 //! | 32..40 | length of that segment's file |
-//! | 40..512 | file numbers (4 bytes each) of that segment and the ones before it, 0 when unknown |
+//! | 40..512 | file numbers (4 bytes each) of that segment and its predecessors; 0 if unknown |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,38 +40,38 @@ pub(super) const SYNC_EVERY: Duration = Duration::from_secs(1);
 const MAGIC: [u8; 4] = *b"BLM1";
 /// Offset of the second slot.
 const PAGE: usize = 4096;
-/// Bytes of a slot before the file numbers.
+/// Length of the part of a slot that precedes the file numbers.
 const FIXED: usize = 40;
 const FILES_MAX: usize = (SECTOR - FIXED) / 4;
 
-/// What an operator writes into the file to have the mark rebuilt from the segments. Corruption cannot produce it.
+/// An operator writes this into the file to have the mark rebuilt from the segments. Corruption cannot produce it.
 const REBUILD: &[u8] = b"rebuild";
 
-/// Path of the high-water mark of the log in `dir`.
+/// Returns the path of the high-water mark for the log in `dir`.
 pub fn mark_path(dir: &Path) -> PathBuf {
     dir.with_extension("mark")
 }
 
-/// How far the log is synced.
+/// The position up to which the log is synced.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) batch: u64,
     pub(super) hash_chain: u64,
     pub(super) segment: u64,
     pub(super) segment_bytes: u64,
-    /// Newest first. Only used to name a file that is missing.
+    /// File numbers of recent segments, newest first. Only used to name a missing file in errors.
     files: Vec<u32>,
 }
 
 impl Position {
-    /// Moves on to the next segment, which is stored in `file`.
+    /// Advances to the next segment, which is stored in `file`.
     pub(super) fn enter(&mut self, segment: u64, file: &SegmentFile) {
         self.files.truncate(FILES_MAX - 1);
         self.files.insert(0, file.number().unwrap_or(0));
         (self.segment, self.segment_bytes) = (segment, file.bytes);
     }
 
-    /// Number of the file that held a segment, if it is recorded.
+    /// Returns the number of the file that held `segment`, if it is recorded.
     pub(super) fn file_of(&self, segment: u64) -> Option<u32> {
         let age = usize::try_from(self.segment.checked_sub(segment)?).ok()?;
         self.files.get(age).copied().filter(|number| *number != 0)
@@ -110,7 +110,7 @@ impl Position {
     }
 }
 
-/// Reads the mark. `None` when there is no file and none is `required`, or when the operator asked for a rebuild.
+/// Reads the mark. Returns `None` if the file is missing and not `required`, or if the operator requested a rebuild.
 pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<Position>, LogError> {
     let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
     let unreadable = |error: io::Error| corrupt(format!("the high-water mark cannot be read: {error}"));
@@ -118,14 +118,14 @@ pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unreadable(error)),
-        // Permissions and the like say nothing about the content.
+        // Other errors, such as missing permissions, do not indicate corruption.
         Err(error) => return Err(LogError::Open(error.to_string().into())),
     };
     let mut bytes = vec![0; PAGE + SECTOR];
     let read = file.read_at(&mut bytes, 0).map_err(unreadable)?;
     bytes.truncate(read);
     if bytes.trim_ascii() == REBUILD {
-        tracing::warn!(path = %path.display(), "rebuilding the high-water mark as requested; a lost tail goes undetected");
+        tracing::warn!(path = %path.display(), "rebuilding the high-water mark; a lost log tail cannot be detected");
         return Ok(None);
     }
     let slots = bytes.chunks(PAGE).filter_map(Position::decode);
@@ -141,7 +141,7 @@ pub(super) struct Mark {
     unsynced: Mutex<Unsynced>,
 }
 
-/// What was written since the last sync began.
+/// Tracks what has been written since the last sync started.
 #[derive(Debug, Default)]
 struct Unsynced {
     batch: bool,
@@ -149,8 +149,8 @@ struct Unsynced {
 }
 
 impl Mark {
-    /// Stores `position` durably. A file that `was_valid` is overwritten in place, which works on a full disk; any
-    /// other is replaced atomically, so that a crash never leaves a mark without a valid slot.
+    /// Stores `position` durably. If the existing file `was_valid`, it is overwritten in place, which works on a full
+    /// disk. Otherwise it is replaced atomically, so that a crash never leaves a mark without a valid slot.
     pub(super) fn store(vfs: &dyn Vfs, path: PathBuf, position: &Position, was_valid: bool) -> io::Result<Self> {
         let mut page = position.encode();
         page.resize(PAGE, 0);
@@ -168,7 +168,7 @@ impl Mark {
         Ok(Self { path, file, unsynced: Mutex::default() })
     }
 
-    /// Records a batch that is synced. Does not sync.
+    /// Records that a batch has been synced. Does not sync the mark itself.
     pub(super) fn write(&self, position: &Position, begins_segment: bool) -> io::Result<()> {
         self.file.write_at(&position.encode(), position.batch % 2 * PAGE as u64)?;
         let mut unsynced = self.unsynced.lock();
@@ -177,7 +177,7 @@ impl Mark {
         Ok(())
     }
 
-    /// Whether a segment has begun since the last sync.
+    /// Returns whether a new segment has begun since the last sync.
     pub(super) fn has_unsynced_segment(&self) -> bool {
         self.unsynced.lock().segment
     }

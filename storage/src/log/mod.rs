@@ -1,46 +1,45 @@
-//! The segment log of a node: entries, votes and committed marks of all its Raft groups in one stream,
-//! with one disk sync for whatever waits.
+//! The segment log: a write-ahead log that stores the entries, votes and commit markers of all Raft groups on a node
+//! in one stream, so that one sync commits all pending operations (group commit).
 //!
 //! # Contract
-//! - Operations take effect in memory at once and in call order; they are durable, in that order, when
-//!   their `done` is called with `Ok`. Whatever waits while a sync runs goes into the next one.
-//! - `done` callbacks are called in order, on the log's own thread or task (after an error, or when the
-//!   call is refused, possibly on the caller's before the call returns). They must not block or panic.
-//! - The first I/O error of a write or sync stops the log for good: every pending and later callback gets
-//!   it, nothing is retried, and the hook of [`Log::on_poisoned`] is called.
-//! - Nothing that was acknowledged is ever dropped silently: what cannot be read back is
-//!   [`LogError::Corrupt`], at opening or at a read. A high-water mark (`mark`) extends that to the log's tail.
-//! - The directory belongs to one log at a time; its owner holds the lock of the data directory.
+//! - Operations take effect in memory immediately and in call order. They become durable in the same order, and an
+//!   operation is durable once its `done` callback receives `Ok`. Operations submitted during a sync join the next one.
+//! - Callbacks run in order on the log's writer thread or task. If the operation is rejected or the log has stopped,
+//!   the callback may run on the caller's thread before the call returns. Callbacks must not block or panic.
+//! - The first failed write or sync stops the log permanently. Every pending and later callback receives the error,
+//!   nothing is retried, and the [`Log::on_poisoned`] hooks are called.
+//! - Acknowledged data is never dropped silently. If it cannot be read back, opening or reading the log fails with
+//!   [`LogError::Corrupt`]. A high-water mark (`mark`) extends this guarantee to the tail of the log.
+//! - Only one `Log` may use a directory. Its owner must hold the lock on the data directory.
 //!
-//! # How it is built
-//! Calls put records (`record`) into the batch that is filled (`batch`, `state`); the writer (`writer`) takes
-//! it, writes it with one call, syncs, and calls back. A batch stands in sectors of its own (`sector`), so a
-//! synced byte is never written over, and each sector proves what it is, so that `scan` can tell a torn end
-//! from damage. Segments are numbered without holes and begin with the marks of all groups; the oldest one is free
-//! when no entry in it counts (`segments`), and `keeper` sees to it that this happens. `recover` and `replay` make
-//! the same state from the same records again.
+//! # Design
+//! Each call appends records (`record`) to the open batch (`batch`, `state`). The writer (`writer`) takes the batch,
+//! writes it with one call, syncs it and runs the callbacks. Batches never share a sector (`sector`), so synced bytes
+//! are never overwritten. Each sector carries a checksum and a batch number, which lets `scan` distinguish a torn
+//! write from corruption.
 //!
-//! # What a crash leaves
+//! Segments are numbered consecutively, and each begins with a checkpoint of every group's metadata. The oldest segment
+//! is freed once it has no live entries (`segments`); `gc` relocates entries to make that happen. When the log is
+//! opened, `recover` and `replay` rebuild the in-memory state from the records.
 //!
-//! | dies after | what is left | what recovers it |
+//! # Crash recovery
+//!
+//! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
-//! | a call | nothing | it was not acknowledged |
-//! | the write of a batch, in part | any of its sectors | `scan`: not complete, so the log ends before it |
-//! | the write of a batch | all of it in the page cache | `recover` writes it again and syncs before it counts |
-//! | a failed sync | clean pages that the disk may not have | the same |
-//! | the sync, before the callbacks | the batch | it is in the log; the caller finds it there |
-//! | the high-water mark was written, not synced | that mark or an earlier one | the log reaches at least that far |
-//! | half of a new segment file | a file `*.new` | removed at opening |
-//! | a new segment's file got its name | a blank file, or none | a spare file |
-//! | a part of a segment's first batch | its first sector: old, or new with old ones after it | a spare file; a new first sector is wiped, lest two files begin one segment |
-//! | entries were moved, not synced | the entries at their old places | nothing was freed yet |
-//! | entries were moved and synced | the entries at both places | the later record counts |
-//! | a segment was declared free, not synced | all of it | its file is not reused before that sync |
-//! | that record was synced | a file with old batches | a spare file: the log begins after it |
-//! | any step of an opening | what was there before | the next opening does the same |
-//!
-//! # Used by
-//! `raft` (a log store per group over one `Log`).
+//! | a call | nothing | none needed: it was not acknowledged |
+//! | part of a batch is written | any subset of its sectors | `scan` ends the log before the incomplete batch |
+//! | a batch is written | the whole batch in the page cache | `recover` rewrites and syncs it before using it |
+//! | a sync fails | clean pages that may not be on disk | same as above |
+//! | a sync, before the callbacks | the batch | the caller finds it in the log |
+//! | the high-water mark is written but not synced | that mark or an earlier one | the log extends at least that far |
+//! | part of a new segment file is created | a `*.new` file | removed on open |
+//! | a new segment file is renamed | a blank file, or none | used as a spare |
+//! | part of a segment's first batch is written | a torn batch | the file is marked blank and used as a spare |
+//! | entries are relocated but not synced | the entries at their old locations | nothing has been freed yet |
+//! | entries are relocated and synced | the entries at both locations | the later record wins |
+//! | a segment is marked free but not synced | the whole segment | its file is not reused before that sync |
+//! | that record is synced | a file with stale batches | used as a spare; the log starts after it |
+//! | any step of recovery | the same data as before | the next open repeats the step |
 
 mod batch;
 mod error;
@@ -86,10 +85,10 @@ use self::state::{Phase, State};
 use crate::runtime::{Entropy, Tasks};
 use crate::vfs::Vfs;
 
-/// Called once, when what it was given with is durable, or will never be.
+/// A callback that is called once, when its operation is durable or has failed.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-/// What the caller knows must be on disk; [`Log::open_expecting`] reports its absence as corruption.
+/// What the caller knows must be on disk. [`Log::open_expecting`] reports its absence as corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     /// The log may be new.
@@ -100,50 +99,56 @@ pub enum Expect {
     LogAndMark,
 }
 
-/// An entry of a group.
+/// A log entry of one Raft group.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogEntry {
+    /// The entry's Raft log id.
     pub id: LogId,
+    /// The payload, which is opaque to the log.
     pub bytes: Bytes,
 }
 
-/// What the log holds of one group.
+/// The metadata that the log stores for one Raft group.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GroupLog {
-    /// Entries up to this one are gone.
+    /// The last purged entry.
     pub purged: Option<LogId>,
-    /// The last entry; `purged` when there is none after it.
+    /// The last entry, or `purged` if no entries follow it.
     pub last: Option<LogId>,
+    /// The value last passed to [`Log::save_vote`].
     pub vote: Option<Bytes>,
+    /// The value last passed to [`Log::save_committed`].
     pub committed: Option<Bytes>,
 }
 
-/// Figures of a log, for metrics and tests.
+/// Log statistics, for metrics and tests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Bytes of all segment files, spare ones included.
+    /// Total size of all segment files, including spares.
     pub disk_bytes: u64,
+    /// Number of segments in use.
     pub segments: usize,
+    /// Number of spare segment files.
     pub spare_segments: usize,
-    /// Bytes that can be written without a new file: the rest of the last segment, and spare ones.
+    /// Bytes that can be written without creating a file: the rest of the last segment plus all spares.
     pub prepared_bytes: u64,
-    /// Bytes on disk of entries that are neither purged nor truncated.
+    /// Size on disk of the entries that have not been purged or truncated.
     pub live_bytes: u64,
-    /// Bytes of entries in memory.
+    /// Size of the entries cached in memory.
     pub tail_bytes: usize,
-    /// Bytes that wait for the disk.
+    /// Bytes waiting to be written and synced.
     pub queued_bytes: usize,
     /// Batches written and synced since the log was opened.
     pub syncs: u64,
 }
 
-/// A handle of the log; clones share it. When the last one is dropped, what waits is written and the log ends.
+/// A cloneable handle to the log. Dropping the last handle writes all pending operations and closes the log.
 #[derive(Clone)]
 pub struct Log {
     owner: Arc<Owner>,
 }
 
-/// Ends the log with its last handle.
+/// Closes the log when the last handle is dropped.
 struct Owner {
     shared: Arc<Shared>,
     tasks: Tasks,
@@ -163,10 +168,13 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
-    /// Opens the log in a directory (created when it is not there; its beginning is durable when this returns), reads
-    /// all of it, and starts its writer.
-    /// [`LogError::Corrupt`] when synced bytes are damaged: then nothing was changed on disk.
-    /// Must be called inside a tokio runtime.
+    /// Opens the log in `dir`, replays all of it and starts the writer. If there is no log, creates one, which is
+    /// durable when this returns. Must be called inside a tokio runtime.
+    ///
+    /// # Errors
+    /// - [`LogError::Corrupt`]: synced data is corrupt or missing. Nothing on disk was changed.
+    /// - [`LogError::Open`]: a file could not be opened or written, or a thread could not be started.
+    /// - [`LogError::Full`], [`LogError::Poisoned`]: the first batch of a new log could not be written.
     pub async fn open(
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
@@ -177,7 +185,10 @@ impl Log {
         Self::open_expecting(vfs, dir, Expect::Nothing, options, tasks, entropy).await
     }
 
-    /// As [`Log::open`], but never creates what `expect` says is there, so a retry fails in the same way.
+    /// Like [`Log::open`], but never creates anything that `expect` says must exist, so a retry fails the same way.
+    ///
+    /// # Errors
+    /// As for [`Log::open`]. Also [`LogError::Corrupt`] if something that `expect` requires is missing.
     pub async fn open_expecting(
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
@@ -186,8 +197,8 @@ impl Log {
         tasks: &Tasks,
         entropy: &dyn Entropy,
     ) -> Result<Self, LogError> {
-        // Any bits do, as long as two openings do not have the same ones.
-        let session = u32::try_from(entropy.next() >> 96).expect("32 bits are left");
+        // The session id only has to differ each time the log is opened.
+        let session = u32::try_from(entropy.next() >> 96).expect("the shift leaves 32 bits");
         let threads = tasks.has_threads();
         let (shared, position) = tasks
             .blocking(move || {
@@ -201,7 +212,7 @@ impl Log {
                 let mark = Mark::store(&*vfs, path.clone(), &position, marked.is_some());
                 let mark = mark.map_err(|error| failed(&path, error))?;
                 if state.head == 0 {
-                    // So that the first call does not wait for it.
+                    // Preallocate the first segment so that the first append does not wait for it.
                     files.prepare(state.options.segment_bytes).map_err(open_error)?;
                 }
                 Ok::<_, LogError>((Arc::new(Shared::new(state, files, mark, threads)), position))
@@ -221,59 +232,60 @@ impl Log {
         Ok(log)
     }
 
-    /// Makes the beginning of the first segment durable: a log in which nothing was written yet is not one that is gone.
+    /// Persists the start of the first segment, so that an empty log can be distinguished from a deleted one.
     async fn begin(&self) -> Result<(), LogError> {
         let (done, begun) = tokio::sync::oneshot::channel();
-        let tell: Done = Box::new(move |result| drop(done.send(result)));
-        self.submit(tell, |state| {
+        let callback: Done = Box::new(move |result| drop(done.send(result)));
+        self.submit(callback, |state| {
             state.begin();
             Ok(())
         });
         begun.await.unwrap_or(Err(LogError::Closed))
     }
 
-    /// Whether there was no log in the directory.
+    /// Returns whether opening the log created it.
     pub fn was_created(&self) -> bool {
         self.owner.created
     }
 
-    /// Adds entries after the last one of the group; they can be read at once. Their indexes are
-    /// consecutive and follow the last one (any index may be a group's first); otherwise, or when an entry is
-    /// longer than [`Log::entry_bytes_max`], none is kept and `done` gets [`LogError::Refused`].
-    /// Never refuses for want of room: await [`Log::wait_for_capacity`] before.
+    /// Appends entries to a group. They are readable immediately.
+    ///
+    /// Indexes must be consecutive and follow the group's last entry; an empty group may start at any index. If they
+    /// do not, or an entry is longer than [`Log::entry_bytes_max`], nothing is appended and `done` receives
+    /// [`LogError::Rejected`]. This method applies no backpressure, so await [`Log::wait_for_capacity`] first.
     pub fn append(&self, group: u64, entries: Vec<LogEntry>, done: Done) {
         self.submit(done, |state| state.append(group, entries));
     }
 
-    /// Replaces the vote of a group. At most 256 bytes.
+    /// Replaces a group's vote, which may be at most 256 bytes long.
     pub fn save_vote(&self, group: u64, vote: Bytes, done: Done) {
         self.submit(done, |state| state.save_vote(group, vote));
     }
 
-    /// Replaces the committed mark of a group; it becomes durable with whatever is synced next, and never
-    /// causes a sync. At most 256 bytes; a longer one is not kept.
+    /// Replaces a group's commit marker. Does not trigger a sync: the marker becomes durable with the next one.
+    /// A marker longer than 256 bytes is ignored.
     pub fn save_committed(&self, group: u64, committed: Bytes) {
-        self.ride_along(|state| state.save_committed(group, committed));
+        self.submit_lazy(|state| state.save_committed(group, committed));
     }
 
-    /// Removes the entries after `last` (`None`: all), which becomes the last one. Nothing happens when there
-    /// are none. [`LogError::Refused`] below what is purged.
+    /// Removes all entries after `last`, or all entries if `last` is `None`. Does nothing if there are none to remove.
+    /// `done` receives [`LogError::Rejected`] if `last` precedes the last purged entry.
     pub fn truncate_after(&self, group: u64, last: Option<LogId>, done: Done) {
         self.submit(done, |state| state.truncate_after(group, last));
     }
 
-    /// Removes the entries up to `id`, which becomes the purged one, and the last one when none is after it.
-    /// Becomes durable with whatever is synced next; the space is freed after that. A step back is ignored.
+    /// Removes all entries up to and including `id`. If none remain, `id` also becomes the last entry. Does nothing if
+    /// `id` is already purged. The purge becomes durable with the next sync, and space is freed after that.
     pub fn purge(&self, group: u64, id: LogId) {
-        self.ride_along(|state| state.purge(group, id));
+        self.submit_lazy(|state| state.purge(group, id));
     }
 
-    /// Removes all entries of a group and makes `id` its purged and last one. Vote and committed mark stay.
+    /// Removes all entries of a group and sets its purged and last ids to `id`. Keeps the vote and commit marker.
     pub fn reset(&self, group: u64, id: LogId, done: Done) {
         self.submit(done, |state| state.reset(group, id));
     }
 
-    /// Forgets a group with its vote and marks.
+    /// Removes a group, including its vote and commit marker.
     pub fn remove_group(&self, group: u64, done: Done) {
         self.submit(done, |state| {
             state.remove_group(group);
@@ -281,16 +293,16 @@ impl Log {
         });
     }
 
-    /// Calls `done` when everything before this call is durable, committed marks and purges included.
+    /// Calls `done` once all earlier operations are durable, including commit markers and purges.
     pub fn flush(&self, done: Done) {
         self.submit(done, |_| Ok(()));
     }
 
-    /// Waits until less than [`LogOptions::queued_bytes`] wait for the disk, or the log has stopped.
+    /// Provides backpressure: waits until fewer than [`LogOptions::queued_bytes`] are queued or the log has stopped.
     pub async fn wait_for_capacity(&self) {
         let shared = &self.owner.shared;
         loop {
-            let changed = shared.room.notified();
+            let changed = shared.capacity_freed.notified();
             {
                 let state = shared.state.lock();
                 if state.queued_bytes < shared.options.queued_bytes || !matches!(state.phase, Phase::Open) {
@@ -301,14 +313,20 @@ impl Log {
         }
     }
 
-    /// Entries with indexes in `range`, as many as there are, until their bytes exceed `max_bytes`, but at
-    /// least one. Served from memory where possible; otherwise it blocks on the disk.
-    /// [`LogError::Purged`] when the first of them is purged, [`LogError::Corrupt`] when one is damaged.
+    /// Returns the existing entries in `range`, limited to `max_bytes` of payload but always including the first.
+    /// Blocks on the disk for entries that are not cached.
+    ///
+    /// # Errors
+    /// - [`LogError::Purged`]: the first requested entry has been purged.
+    /// - [`LogError::Corrupt`]: an entry is corrupt or unreadable.
     pub fn read(&self, group: u64, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogEntry>, LogError> {
         self.plan(group, range, max_bytes)?.run(group)
     }
 
-    /// As [`Log::read`]; what is not in memory is read off the runtime's own threads.
+    /// Like [`Log::read`], but runs disk reads on a blocking thread.
+    ///
+    /// # Errors
+    /// As for [`Log::read`].
     pub async fn fetch(&self, group: u64, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogEntry>, LogError> {
         let plan = self.plan(group, range, max_bytes)?;
         if plan.needs_disk() {
@@ -317,36 +335,37 @@ impl Log {
         plan.run(group)
     }
 
-    /// What the log holds of a group, durable or not yet. Never touches the disk.
+    /// Returns a group's metadata, including changes that are not yet durable. Never reads the disk.
     pub fn state(&self, group: u64) -> GroupLog {
         self.owner.shared.state.lock().groups.get(&group).map(|group| group.log.clone()).unwrap_or_default()
     }
 
-    /// Groups that the log holds anything of, sorted.
+    /// Returns the ids of all groups in the log, sorted.
     pub fn groups(&self) -> Vec<u64> {
         self.owner.shared.state.lock().groups.keys().copied().collect()
     }
 
-    /// The entries of a group up to this index need not stay in memory (those that are not synced stay).
+    /// Evicts a group's entries up to and including `up_to` from the cache. Unsynced entries stay cached.
     pub fn release(&self, group: u64, up_to: u64) {
         self.owner.shared.state.lock().release(group, up_to);
     }
 
-    /// Longest entry that fits, in bytes: half a segment.
+    /// Returns the maximum length of an entry in bytes, which is half a segment.
     pub fn entry_bytes_max(&self) -> usize {
         self.owner.shared.options.entry_bytes_max()
     }
 
-    /// Bytes of all segment files, spare ones included.
+    /// Returns the total size of all segment files, including spares.
     pub fn disk_bytes(&self) -> u64 {
         self.owner.shared.files.bytes()
     }
 
-    /// For how long the disk has been writing and syncing the batch that it is busy with; zero when it is idle.
+    /// Returns how long the current batch has been writing and syncing, or zero if the writer is idle.
     pub fn busy_for(&self) -> Duration {
         self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Returns current statistics.
     pub fn stats(&self) -> LogStats {
         let Shared { state, files, .. } = &*self.owner.shared;
         let state = state.lock();
@@ -362,8 +381,8 @@ impl Log {
         }
     }
 
-    /// Registers what to do when the log stops after an error of the disk; at once when it has. Called before
-    /// any callback gets the error. It must not call the log.
+    /// Registers a hook that runs when a disk error stops the log, before any callback receives the error. If that has
+    /// already happened, the hook runs immediately. The hook must not call into the log.
     pub fn on_poisoned(&self, hook: Box<dyn FnOnce(&LogError) + Send>) {
         let state = self.owner.shared.state.lock();
         match &state.phase {
@@ -378,7 +397,7 @@ impl Log {
         }
     }
 
-    /// Writes and syncs what waits and ends the log; later calls get [`LogError::Closed`].
+    /// Writes and syncs all pending operations, then closes the log. Later operations fail with [`LogError::Closed`].
     pub async fn close(&self) {
         let shared = &self.owner.shared;
         shared.close();
@@ -391,7 +410,7 @@ impl Log {
         }
     }
 
-    /// Makes an operation, whose callback is called when it is durable.
+    /// Applies an operation and calls `done` once it is durable.
     fn submit(&self, done: Done, operation: impl FnOnce(&mut State) -> Result<(), LogError>) {
         let mut state = self.owner.shared.state.lock();
         let result = accepts(&state.phase).and_then(|()| operation(&mut state));
@@ -408,14 +427,14 @@ impl Log {
         }
     }
 
-    /// Makes an operation for which nobody waits.
-    fn ride_along(&self, operation: impl FnOnce(&mut State) -> Result<(), LogError>) {
+    /// Applies an operation without requesting a sync for it.
+    fn submit_lazy(&self, operation: impl FnOnce(&mut State) -> Result<(), LogError>) {
         let mut state = self.owner.shared.state.lock();
         let result = accepts(&state.phase).and_then(|()| operation(&mut state));
         let wake = state.has_work();
         drop(state);
         if let Err(error) = result {
-            tracing::debug!(%error, "not kept");
+            tracing::debug!(%error, "dropped a log operation that has no callback");
         }
         if wake {
             self.owner.shared.wake_writer();

@@ -1,28 +1,28 @@
-//! The log's sizes and limits.
+//! Size limits of the segment log.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Longest vote or committed mark, in bytes.
-pub(super) const MARK_BYTES_MAX: usize = 256;
+/// Maximum length of a vote or commit marker.
+pub(super) const MARKER_BYTES_MAX: usize = 256;
 
-/// A batch is closed when it would grow beyond this many bytes (a longer entry has a batch to itself).
+/// Maximum size of a batch. A longer entry gets its own batch.
 const BATCH_BYTES: u64 = 4 * MIB;
 
-/// Bytes that the marks of one group take at most at the start of a segment.
+/// Maximum size of one group's checkpoint at the start of a segment.
 const GROUP_BYTES: u64 = 640;
 
-/// Sizes and limits of a log. They may differ from one start of a node to the next.
+/// Size limits of a log. They may change between restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Bytes of a segment file, brought into 64 KiB..=1 GiB and to a multiple of 4 KiB. While longer segments
-    /// are in use, new ones are as long.
+    /// Size of a segment file, clamped to 64 KiB..=1 GiB and rounded up to a multiple of 4 KiB. If the log contains
+    /// larger segments when it is opened, new segments get that larger size.
     pub segment_bytes: u64,
-    /// Segment files kept for reuse, at least one; more than these are deleted.
+    /// Number of freed segment files to keep for reuse, at least 1. Additional files are deleted.
     pub spare_segments: usize,
-    /// Bytes of entries kept in memory, of all groups together; what is not synced yet is kept beyond it.
+    /// Size of the entry cache, shared by all groups. Unsynced entries stay cached even above this limit.
     pub tail_bytes: usize,
-    /// Bytes that may wait for the disk before [`super::Log::wait_for_capacity`] makes callers wait.
+    /// Bytes that may be queued for writing before [`super::Log::wait_for_capacity`] applies backpressure.
     pub queued_bytes: usize,
 }
 
@@ -33,7 +33,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// The same with sizes in their bounds.
+    /// Returns these options with every value clamped to its valid range.
     pub(super) fn bounded(self) -> Self {
         let segment_bytes = self.segment_bytes.clamp(64 * KIB, 1024 * MIB).next_multiple_of(4 * KIB);
         Self { segment_bytes, spare_segments: self.spare_segments.max(1), ..self }
@@ -43,12 +43,12 @@ impl LogOptions {
         to_usize(BATCH_BYTES.min(self.segment_bytes / 8))
     }
 
-    /// Groups whose marks fit into a quarter of a segment.
+    /// Returns the maximum number of groups, chosen so that their checkpoints fit in a quarter of a segment.
     pub(super) fn groups_max(&self) -> usize {
         to_usize(self.segment_bytes / 4 / GROUP_BYTES)
     }
 
-    /// Longest entry: with its frame and the marks of all groups it still fits into a segment.
+    /// Returns the maximum entry length, chosen so that an entry and all checkpoints fit in one segment.
     pub(super) fn entry_bytes_max(&self) -> usize {
         to_usize(self.segment_bytes / 2)
     }

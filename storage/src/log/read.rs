@@ -1,4 +1,4 @@
-//! Reads entries: from memory, or from the segments with every sector and record checked again.
+//! Reads entries from the cache or from segment files. Disk reads verify every sector and record checksum.
 
 use std::ops::Range;
 use std::path::Path;
@@ -9,27 +9,27 @@ use bytes::Bytes;
 use super::LogEntry;
 use super::error::{Corruption, LogError};
 use super::files::SegmentFile;
-use super::group::{Place, Spot};
+use super::group::{Location, Span};
 use super::record::{ENTRY_FRAME, Record};
 use super::sector::{self, SECTOR};
 use super::state::State;
 
-/// Entries of one segment that lie closer than this are read in one call.
-const GAP: u64 = 16 << 10;
+/// Entries in one segment that are at most this many bytes apart are read with one call.
+const COALESCE_GAP_BYTES: u64 = 16 << 10;
 
-/// Bytes of one call at most, unless one entry is longer.
-const CALL: u64 = 1 << 20;
+/// Maximum bytes per read call, unless a single entry is longer.
+const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// What to read where. It holds the files, so that they are not reused meanwhile.
+/// A planned read. It holds the segment files so that they are not reused before it runs.
 pub(super) struct Plan {
     parts: Vec<Part>,
     cached: Vec<LogEntry>,
 }
 
-/// Entries in one segment.
+/// The entries to read from one segment.
 struct Part {
     file: Arc<SegmentFile>,
-    entries: Vec<(u64, Spot)>,
+    entries: Vec<(u64, Span)>,
 }
 
 /// Plans a read; see [`super::Log::read`].
@@ -48,23 +48,26 @@ pub(super) fn plan(
     let Some(bounds) = group.index.bounds() else { return Ok(plan) };
     let (mut open, mut bytes) = (0, 0usize);
     for index in range.start.max(bounds.start)..range.end.min(bounds.end) {
-        let lost =
-            || Corruption { file: dir.to_owned(), offset: 0, what: format!("group {group_id}: no entry {index}") };
-        let place = group.index.get(index).ok_or_else(lost)?;
-        bytes = bytes.saturating_add((place.spot.len as usize).saturating_sub(ENTRY_FRAME));
+        let missing = || Corruption {
+            file: dir.to_owned(),
+            offset: 0,
+            what: format!("group {group_id}: entry {index} is missing"),
+        };
+        let location = group.index.get(index).ok_or_else(missing)?;
+        bytes = bytes.saturating_add((location.span.len as usize).saturating_sub(ENTRY_FRAME));
         if bytes > max_bytes && !(plan.parts.is_empty() && plan.cached.is_empty()) {
             break;
         }
         if let Some(entry) = group.cached(index) {
             plan.cached.push(entry.clone());
-        } else if open == place.segment
+        } else if open == location.segment
             && let Some(part) = plan.parts.last_mut()
         {
-            part.entries.push((index, place.spot));
+            part.entries.push((index, location.span));
         } else {
-            let file = state.segments.file(place.segment).ok_or_else(lost)?;
-            plan.parts.push(Part { file, entries: vec![(index, place.spot)] });
-            open = place.segment;
+            let file = state.segments.file(location.segment).ok_or_else(missing)?;
+            plan.parts.push(Part { file, entries: vec![(index, location.span)] });
+            open = location.segment;
         }
     }
     Ok(plan)
@@ -75,7 +78,7 @@ impl Plan {
         !self.parts.is_empty()
     }
 
-    /// Reads what is not in memory; the entries in order.
+    /// Reads the uncached entries from disk and returns all entries in order.
     pub(super) fn run(self, group: u64) -> Result<Vec<LogEntry>, LogError> {
         let mut entries =
             Vec::with_capacity(self.parts.iter().map(|part| part.entries.len()).sum::<usize>() + self.cached.len());
@@ -93,17 +96,17 @@ impl Part {
         while let Some((_, first)) = rest.first() {
             let (start, mut end) = extent(*first);
             let mut count = 1;
-            for (_, spot) in rest.iter().skip(1) {
-                let (next, next_end) = extent(*spot);
-                if next < start || next > end + GAP || next_end > start + CALL {
+            for (_, span) in rest.iter().skip(1) {
+                let (next, next_end) = extent(*span);
+                if next < start || next > end + COALESCE_GAP_BYTES || next_end > start + READ_BYTES_MAX {
                     break;
                 }
                 (end, count) = (end.max(next_end), count + 1);
             }
             let (now, later) = rest.split_at(count);
             let bytes = read_sectors(&self.file, start, end)?;
-            for (index, spot) in now {
-                into.push(entry(&self.file, &bytes, start, group, *index, *spot)?);
+            for (index, span) in now {
+                into.push(entry(&self.file, &bytes, start, group, *index, *span)?);
             }
             rest = later;
         }
@@ -112,17 +115,22 @@ impl Part {
 }
 
 /// Reads one entry.
-pub(super) fn read_entry(file: &SegmentFile, group: u64, index: u64, place: Place) -> Result<LogEntry, Corruption> {
-    let (start, end) = extent(place.spot);
+pub(super) fn read_entry(
+    file: &SegmentFile,
+    group: u64,
+    index: u64,
+    location: Location,
+) -> Result<LogEntry, Corruption> {
+    let (start, end) = extent(location.span);
     let bytes = read_sectors(file, start, end)?;
-    entry(file, &bytes, start, group, index, place.spot)
+    entry(file, &bytes, start, group, index, location.span)
 }
 
-/// The sectors that hold a record: offset of the first one and end of the last one.
-fn extent(spot: Spot) -> (u64, u64) {
-    let at = u64::from(spot.at);
+/// Returns the start and end offsets of the sectors that contain a record.
+fn extent(span: Span) -> (u64, u64) {
+    let at = u64::from(span.at);
     let start = at - at % SECTOR as u64;
-    (start, start + sector::span(spot.at as usize, spot.len as usize) as u64)
+    (start, start + sector::span(span.at as usize, span.len as usize) as u64)
 }
 
 fn read_sectors(file: &SegmentFile, start: u64, end: u64) -> Result<Vec<u8>, Corruption> {
@@ -131,26 +139,28 @@ fn read_sectors(file: &SegmentFile, start: u64, end: u64) -> Result<Vec<u8>, Cor
     Ok(bytes)
 }
 
-/// Takes an entry out of sectors that were read from `start` on.
+/// Extracts and verifies one entry from `sectors`, which were read at offset `start`.
 fn entry(
     file: &SegmentFile,
     sectors: &[u8],
     start: u64,
     group: u64,
     index: u64,
-    spot: Spot,
+    span: Span,
 ) -> Result<LogEntry, Corruption> {
-    let (own, _) = extent(spot);
+    let (own, _) = extent(span);
     let sectors = usize::try_from(own - start).ok().and_then(|skip| sectors.get(skip..)).unwrap_or_default();
-    let at = u64::from(spot.at);
-    let record = sector::take(sectors, own, at, spot.len as usize)
-        .map_err(|bad| file.damage(bad, &format!("a sector of entry {index} of group {group} is damaged")))?;
+    let at = u64::from(span.at);
+    let record = sector::extract(sectors, own, at, span.len as usize)
+        .map_err(|bad| file.corruption(bad, &format!("a sector of entry {index} of group {group} is corrupt")))?;
     match Record::decode(&record) {
         Ok((owner, Record::Entry(id, bytes) | Record::Moved(id, bytes), _)) if owner == group && id.index == index => {
             let skip = record.len() - bytes.len();
             Ok(LogEntry { id, bytes: Bytes::from(record).slice(skip..) })
         }
-        Ok(_) => Err(file.damage(at, &format!("entry {index} of group {group} is not where it belongs"))),
-        Err(what) => Err(file.damage(at, &format!("entry {index} of group {group}: {what}"))),
+        Ok(_) => {
+            Err(file.corruption(at, &format!("expected entry {index} of group {group}, but found another record")))
+        }
+        Err(what) => Err(file.corruption(at, &format!("entry {index} of group {group}: {what}"))),
     }
 }

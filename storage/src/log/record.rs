@@ -1,60 +1,60 @@
-//! The records of the log, and their bytes.
+//! Log records and their encoding.
 //!
 //! # Contract
-//! A frame is (integers are little-endian):
+//! Each record is framed as follows (integers are little-endian):
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! | --- | --- |
 //! | 0..4 | CRC32C of bytes 4.. |
 //! | 4..8 | length of the body |
-//! | 8..16 | group, 0 where the record is of none |
+//! | 8..16 | group id, or 0 if the record belongs to no group |
 //! | 16 | kind |
 //! | 17..20 | zero |
 //! | 20.. | body |
 //!
-//! Kinds are never reused and their bodies never change; a body that is new gets a new kind:
+//! Kind numbers are never reused and body layouts never change. A new layout gets a new kind:
 //!
 //! | kind | body |
 //! | --- | --- |
-//! | 1 Begin | format (4), first live segment (8), end of the segment before (8), groups (4) |
-//! | 2 Marks | purged (25), last (25), vote (2 + n), committed (2 + n) |
+//! | 1 Begin | format (4), first live segment (8), end offset of the previous segment (8), group count (4) |
+//! | 2 Checkpoint | purged (25), last (25), vote (2 + n), committed (2 + n) |
 //! | 3 Entry | log id (24), bytes |
 //! | 4 Moved | log id (24), bytes |
 //! | 5 Vote, 6 Committed | bytes |
-//! | 7 Truncate | log id that is the last one now (25) |
+//! | 7 Truncate | new last log id (25) |
 //! | 8 Purge, 9 Reset | log id (24) |
-//! | 10 Remove | nothing |
+//! | 10 Remove | empty |
 //! | 11 FirstLive | segment (8) |
 //!
-//! A log id is term, node id, index; an optional one has a byte in front that says whether it is there. An
-//! optional byte string has its length + 1 in front, or 0.
+//! A log id is encoded as term, node id and index. An optional log id is preceded by a presence byte. An optional byte
+//! string is preceded by its length plus one, or by 0 if it is absent.
 
 use bristlecone_raft_proto::record::LogId;
 
-/// Format of the records behind a Begin.
+/// Format version of the records that follow a `Begin` record.
 pub(super) const FORMAT: u32 = 1;
 
-/// Bytes of a frame without its body.
+/// Length of a record's frame, excluding the body.
 pub(super) const FRAME: usize = 20;
 
-/// Bytes of an entry's record besides the entry.
+/// Length of an entry record, excluding the payload.
 pub(super) const ENTRY_FRAME: usize = FRAME + ID;
 
 const ID: usize = 24;
 
-/// The longest body without its byte strings: that of Marks.
+/// Largest fixed-size part of any record body, which is that of `Checkpoint`.
 const FIXED: usize = 2 * (1 + ID) + 2 * 2;
 
-/// One record; see the table in the module's head.
+/// A log record. The module documentation describes the encoding.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Record<'a> {
-    /// A segment begins; the marks of all groups follow in the same batch.
+    /// Starts a segment. A checkpoint for every group follows in the same batch.
     Begin(Begin),
-    /// The state of a group when its segment begins.
-    Marks(Marks<'a>),
-    /// The entry after the last one.
+    /// A group's metadata at the start of the segment.
+    Checkpoint(Checkpoint<'a>),
+    /// An appended entry.
     Entry(LogId, &'a [u8]),
-    /// An entry that the log has already, at a new place.
+    /// An existing entry that segment GC relocated.
     Moved(LogId, &'a [u8]),
     Vote(&'a [u8]),
     Committed(&'a [u8]),
@@ -62,7 +62,7 @@ pub(super) enum Record<'a> {
     Purge(LogId),
     Reset(LogId),
     Remove,
-    /// Segments before this one are free.
+    /// Frees all segments before the given one.
     FirstLive(u64),
 }
 
@@ -70,13 +70,13 @@ pub(super) enum Record<'a> {
 pub(super) struct Begin {
     pub(super) format: u32,
     pub(super) first_live: u64,
-    /// Offset at which the batches of the segment before end; 0 in the first one.
-    pub(super) before_ends: u64,
+    /// Offset at which the previous segment's batches end; 0 in the first segment.
+    pub(super) previous_end: u64,
     pub(super) groups: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Marks<'a> {
+pub(super) struct Checkpoint<'a> {
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
     pub(super) vote: Option<&'a [u8]>,
@@ -87,7 +87,7 @@ impl<'a> Record<'a> {
     fn kind(&self) -> u8 {
         match self {
             Record::Begin(_) => 1,
-            Record::Marks(_) => 2,
+            Record::Checkpoint(_) => 2,
             Record::Entry(..) => 3,
             Record::Moved(..) => 4,
             Record::Vote(_) => 5,
@@ -100,10 +100,12 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Bytes that its frame and body take at most.
-    pub(super) fn room(&self) -> usize {
+    /// Returns an upper bound on the encoded length.
+    pub(super) fn encoded_len_max(&self) -> usize {
         let strings = match self {
-            Record::Marks(marks) => marks.vote.map_or(0, <[u8]>::len) + marks.committed.map_or(0, <[u8]>::len),
+            Record::Checkpoint(checkpoint) => {
+                checkpoint.vote.map_or(0, <[u8]>::len) + checkpoint.committed.map_or(0, <[u8]>::len)
+            }
             Record::Entry(_, bytes) | Record::Moved(_, bytes) | Record::Vote(bytes) | Record::Committed(bytes) => {
                 bytes.len()
             }
@@ -113,7 +115,7 @@ impl<'a> Record<'a> {
         FRAME + FIXED + strings
     }
 
-    /// The frame with the fixed part of the body, and the part that is a byte string of the caller's.
+    /// Encodes the record into `frame`, except for its trailing byte string, which is returned to avoid a copy.
     pub(super) fn encode(&self, group: u64, frame: &mut Vec<u8>) -> &'a [u8] {
         frame.clear();
         frame.extend_from_slice(&[0; 8]);
@@ -124,14 +126,14 @@ impl<'a> Record<'a> {
             Record::Begin(begin) => {
                 frame.extend_from_slice(&begin.format.to_le_bytes());
                 frame.extend_from_slice(&begin.first_live.to_le_bytes());
-                frame.extend_from_slice(&begin.before_ends.to_le_bytes());
+                frame.extend_from_slice(&begin.previous_end.to_le_bytes());
                 frame.extend_from_slice(&begin.groups.to_le_bytes());
             }
-            Record::Marks(marks) => {
-                put_optional_id(marks.purged, frame);
-                put_optional_id(marks.last, frame);
-                put_optional_bytes(marks.vote, frame);
-                put_optional_bytes(marks.committed, frame);
+            Record::Checkpoint(checkpoint) => {
+                put_optional_id(checkpoint.purged, frame);
+                put_optional_id(checkpoint.last, frame);
+                put_optional_bytes(checkpoint.vote, frame);
+                put_optional_bytes(checkpoint.committed, frame);
             }
             Record::Entry(id, bytes) | Record::Moved(id, bytes) => {
                 put_id(*id, frame);
@@ -143,21 +145,21 @@ impl<'a> Record<'a> {
             Record::Remove => {}
             Record::FirstLive(segment) => frame.extend_from_slice(&segment.to_le_bytes()),
         }
-        let body = u32::try_from(frame.len() - FRAME + tail.len()).expect("entries and marks have limits below 4 GiB");
+        let body = u32::try_from(frame.len() - FRAME + tail.len()).expect("record size limits are below 4 GiB");
         frame.get_mut(4..8).expect("the frame has 20 bytes").copy_from_slice(&body.to_le_bytes());
         let crc = crc32c::crc32c_append(crc32c::crc32c(frame.get(4..).unwrap_or_default()), tail);
         frame.get_mut(..4).expect("the frame has 20 bytes").copy_from_slice(&crc.to_le_bytes());
         tail
     }
 
-    /// Reads the record at the start of `bytes`; also its group and its length with the frame.
+    /// Decodes the record at the start of `bytes`. Returns its group, the record and its encoded length.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<(u64, Self, usize), &'static str> {
         let mut frame = Reader(bytes);
         let (crc, body) = (frame.u32()?, frame.u32()?);
         let len = FRAME.checked_add(usize::try_from(body).map_err(|_| TOO_SHORT)?).ok_or(TOO_SHORT)?;
         let whole = bytes.get(..len).ok_or(TOO_SHORT)?;
         if crc32c::crc32c(whole.get(4..).ok_or(TOO_SHORT)?) != crc {
-            return Err("the checksum of a record is wrong");
+            return Err("record checksum mismatch");
         }
         let group = frame.u64()?;
         let [kind, ..] = *frame.array::<4>()?;
@@ -166,10 +168,10 @@ impl<'a> Record<'a> {
             1 => Record::Begin(Begin {
                 format: body.u32()?,
                 first_live: body.u64()?,
-                before_ends: body.u64()?,
+                previous_end: body.u64()?,
                 groups: body.u32()?,
             }),
-            2 => Record::Marks(Marks {
+            2 => Record::Checkpoint(Checkpoint {
                 purged: body.optional_id()?,
                 last: body.optional_id()?,
                 vote: body.optional_bytes()?,
@@ -184,13 +186,13 @@ impl<'a> Record<'a> {
             9 => Record::Reset(body.id()?),
             10 => Record::Remove,
             11 => Record::FirstLive(body.u64()?),
-            _ => return Err("a record is of an unknown kind"),
+            _ => return Err("unknown record kind"),
         };
-        if body.0.is_empty() { Ok((group, record, len)) } else { Err("a record is longer than its kind") }
+        if body.0.is_empty() { Ok((group, record, len)) } else { Err("record has trailing bytes") }
     }
 }
 
-const TOO_SHORT: &str = "a record is cut short";
+const TOO_SHORT: &str = "record is truncated";
 
 fn put_id(id: LogId, to: &mut Vec<u8>) {
     for field in [id.term, id.node_id, id.index] {
@@ -205,7 +207,7 @@ fn put_optional_id(id: Option<LogId>, to: &mut Vec<u8>) {
 
 fn put_optional_bytes(bytes: Option<&[u8]>, to: &mut Vec<u8>) {
     let count = bytes.map_or(0, |bytes| bytes.len() + 1);
-    to.extend_from_slice(&u16::try_from(count).expect("marks are at most 256 bytes").to_le_bytes());
+    to.extend_from_slice(&u16::try_from(count).expect("votes and commit markers are at most 256 bytes").to_le_bytes());
     to.extend_from_slice(bytes.unwrap_or_default());
 }
 
@@ -258,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_reads_back() {
+    fn every_record_kind_round_trips_and_detects_corruption() {
         let records = [
-            Record::Begin(Begin { format: FORMAT, first_live: 7, before_ends: 512, groups: 2 }),
-            Record::Marks(Marks { purged: None, last: Some(id(9)), vote: Some(b"v"), committed: Some(b"") }),
-            Record::Marks(Marks { purged: Some(id(1)), last: None, vote: None, committed: None }),
+            Record::Begin(Begin { format: FORMAT, first_live: 7, previous_end: 512, groups: 2 }),
+            Record::Checkpoint(Checkpoint { purged: None, last: Some(id(9)), vote: Some(b"v"), committed: Some(b"") }),
+            Record::Checkpoint(Checkpoint { purged: Some(id(1)), last: None, vote: None, committed: None }),
             Record::Entry(id(1), b"some bytes"),
             Record::Moved(id(1), b""),
             Record::Vote(b"vote"),
@@ -279,8 +281,8 @@ mod tests {
             let tail = record.encode(77, &mut bytes).to_vec();
             bytes.extend_from_slice(&tail);
             let len = bytes.len();
-            assert!(len <= record.room());
-            bytes.extend_from_slice(b"whatever follows");
+            assert!(len <= record.encoded_len_max());
+            bytes.extend_from_slice(b"next record");
             assert_eq!(Record::decode(&bytes), Ok((77, record, len)));
             for byte in 0..len {
                 for bit in 0..8 {

@@ -1,20 +1,20 @@
-//! Opens the log: finds its segments, reads them, and leaves the disk so that writing can go on.
+//! Recovery: finds the log's segments, replays them and prepares the files for further writes.
 //!
 //! # Contract
-//! - All segments from the first live one to the last one must be there; each one's end is stated by the
-//!   next one's beginning. Where the last one ends is judged by [`super::scan`].
-//! - The log must reach its high-water mark ([`super::mark`]), and no spare file may hold a later batch.
-//! - Corruption is blamed on the file that has it, or that is missing.
-//! - Nothing is written before all of it is read and found sound.
-//! - The last batch is written again as it is, and synced: it may have been written by a process that died
-//!   before its sync, or whose sync failed and left pages that look clean but never reached the disk.
+//! - Every segment from the first live one to the last must exist. Each segment records where its predecessor ends.
+//!   [`super::scan`] determines where the last one ends.
+//! - The log must extend at least to its high-water mark ([`super::mark`]), and no spare file may hold a later batch.
+//! - A corruption error names the file that is corrupt or missing.
+//! - Nothing is written until the whole log has been read and verified.
+//! - The last batch is rewritten unchanged and synced. The previous process may have crashed before syncing it, or its
+//!   sync may have failed and left pages that look clean but never reached the disk.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use super::Expect;
-use super::batch::{HEAD, Head};
+use super::batch::{HEADER_BYTES, Header};
 use super::error::{Corruption, LogError};
 use super::files::{Files, SegmentFile};
 use super::mark::Position;
@@ -26,38 +26,38 @@ use super::sector::{self, SECTOR, Sector};
 use super::state::State;
 use crate::planted::{self, Bug};
 
-/// Bytes of a spare file that are read at a time.
+/// Bytes per read call when checking a spare file.
 const SPARE_CHUNK: usize = 1 << 20;
 
-/// A log that was read.
+/// The result of recovery.
 pub(super) struct Recovered {
     pub(super) state: State,
-    /// Where it ends.
+    /// The end of the log.
     pub(super) position: Position,
 }
 
-/// A file that says it begins a segment.
+/// A file whose first sector claims to start a segment.
 struct Claim {
     file: Arc<SegmentFile>,
     /// Number of its first batch.
     number: u64,
 }
 
-/// By the number of the segment.
+/// Claims by segment number.
 type Claims = BTreeMap<u64, Claim>;
 
-/// The segment at which the log ends.
-struct Last {
+/// The last segment that contains a complete batch.
+struct LastSegment {
     segment: u64,
     first_live: u64,
     /// Offset and length of its last batch.
     batch: (usize, usize),
-    /// Whether parts of another batch follow it.
+    /// Whether a torn batch follows the last complete one.
     torn: bool,
     scan: Scan,
 }
 
-/// Reads the log in `found`, the files of its directory; those without a live segment become spare ones.
+/// Recovers the log from `found`, the files in its directory. Files that hold no live segment become spares.
 pub(super) fn recover(
     files: &Files,
     found: Vec<Arc<SegmentFile>>,
@@ -65,7 +65,7 @@ pub(super) fn recover(
     expect: Expect,
     options: LogOptions,
 ) -> Result<Recovered, LogError> {
-    let (mut claims, mut spares) = sort(found)?;
+    let (mut claims, mut spares) = classify_files(found)?;
     let (last, torn) = last_segment(&mut claims)?;
     if !planted::has(Bug::LostTailAccepted) {
         if let Some(mark) = mark {
@@ -77,12 +77,12 @@ pub(super) fn recover(
     let mut state = match &last {
         Some(last) => read(&claims, last, options, files, mark)?,
         None if expect == Expect::Nothing => State::new(options),
-        None => return Err(blame(files, None, 0, "all segments are missing".to_owned()).into()),
+        None => return Err(corruption_in(files, None, 0, "all segments are missing".to_owned()).into()),
     };
     if let Some(torn) = &torn
         && torn.number != state.next_number
     {
-        return Err(torn.file.damage(0, "the log ends in a segment that does not follow the others").into());
+        return Err(torn.file.corruption(0, "the last segment does not follow the previous one").into());
     }
 
     let mut position = Position::default();
@@ -90,7 +90,7 @@ pub(super) fn recover(
         if last.torn || torn.is_some() {
             tracing::info!(batch = state.next_number, "discarding a torn batch that was never acknowledged");
         }
-        settle(last).map_err(|error| open_error(&last.scan.file, &error))?;
+        rewrite_last_batch(last).map_err(|error| open_error(&last.scan.file, &error))?;
         (position.batch, position.hash_chain) = (state.synced, last.scan.hash_chain().unwrap_or(0));
         let live = claims.split_off(&last.first_live);
         for (number, claim) in live {
@@ -98,7 +98,7 @@ pub(super) fn recover(
             state.segments.insert(number, claim.file.bytes, Some(claim.file));
         }
         for group in state.groups.values() {
-            group.index.iter().for_each(|(_, place)| state.segments.add(place));
+            group.index.iter().for_each(|(_, location)| state.segments.add(location));
         }
     }
     if let Some(torn) = torn {
@@ -107,17 +107,17 @@ pub(super) fn recover(
     }
     spares.extend(claims.into_values().map(|claim| claim.file));
     for spare in spares {
-        files.give_back(spare);
+        files.add_spare(spare);
     }
     Ok(Recovered { state, position })
 }
 
-/// Checks that the log holds every batch that the mark says was synced.
-fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
+/// Checks that the log contains every batch that the high-water mark records as synced.
+fn check_mark(mark: &Position, last: Option<&LastSegment>, claims: &Claims, files: &Files) -> Result<(), Corruption> {
     let (batch, hash_chain) =
         last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
     let offset = last.filter(|last| last.segment == mark.segment).map_or(0, |last| last.scan.end());
-    let corrupt = |what: String| Err(blame(files, mark.file_of(mark.segment), offset, what));
+    let corrupt = |what: String| Err(corruption_in(files, mark.file_of(mark.segment), offset, what));
     if batch < mark.batch {
         return corrupt(format!(
             "batch {} was synced to this file, but the log ends at batch {batch}: the file was zeroed, truncated, \
@@ -126,38 +126,38 @@ fn check_mark(mark: &Position, last: Option<&Last>, claims: &Claims, files: &Fil
         ));
     }
     if batch == mark.batch && hash_chain != mark.hash_chain {
-        return corrupt(format!("batch {batch} is not the one that was synced"));
+        return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
-    // After a power loss the mark may lag, so a cut behind it is no proof that nothing was lost.
+    // After a power loss the mark may lag, so a file truncated beyond the marked batch may still have lost data.
     match claims.get(&mark.segment).map(|claim| &claim.file) {
         Some(file) if file.bytes < mark.segment_bytes => {
-            Err(file.damage(file.bytes, &format!("the file was truncated: it had {} bytes", mark.segment_bytes)))
+            Err(file.corruption(file.bytes, &format!("the file was truncated: it had {} bytes", mark.segment_bytes)))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// Checks that a file whose first sector is blank is not a later segment that lost that sector. `next` is the batch
-/// after the log's last one, which a crash may have torn.
+/// Checks that a file with a blank first sector is not a later segment that lost that sector. `next` is the number of
+/// the batch after the last complete one. The file may contain parts of that batch, if a crash tore it.
 fn check_spare(file: &SegmentFile, next: u64) -> Result<(), Corruption> {
     let mut chunk = vec![0; usize::try_from(file.bytes).map_or(SPARE_CHUNK, |bytes| bytes.min(SPARE_CHUNK))];
     for offset in (0..file.bytes).step_by(SPARE_CHUNK) {
         let read = file.file.read_at(&mut chunk, offset).map_err(|error| file.unreadable(offset, &error))?;
         if let Some(batch) = sector::newest(chunk.get(..read).unwrap_or_default(), offset, next + 1) {
-            return Err(file.damage(0, &format!("the first sector is blank, but the file holds batch {batch}")));
+            return Err(file.corruption(0, &format!("the first sector is blank, but the file holds batch {batch}")));
         }
     }
     Ok(())
 }
 
-/// Corruption of the segment file with this number; of the directory when the number is unknown.
-fn blame(files: &Files, number: Option<u32>, offset: u64, what: String) -> Corruption {
+/// Builds a corruption error for the segment file with this number, or for the directory if the number is unknown.
+fn corruption_in(files: &Files, number: Option<u32>, offset: u64, what: String) -> Corruption {
     let file = number.map_or_else(|| files.dir().to_owned(), |number| files.path_of(number));
     Corruption { file, offset, what }
 }
 
-/// Which files begin a segment, by its number, and which are blank.
-fn sort(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<SegmentFile>>), Corruption> {
+/// Splits the files into those that start a segment and those that are blank.
+fn classify_files(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<SegmentFile>>), Corruption> {
     let (mut claims, mut blank) = (Claims::new(), Vec::new());
     for file in found {
         let mut first = [0; SECTOR];
@@ -168,22 +168,22 @@ fn sort(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<SegmentFile>>),
                 blank.push(file);
                 continue;
             }
-            Sector::Damaged => return Err(file.damage(0, "the first sector of a segment is damaged")),
+            Sector::Corrupt => return Err(file.corruption(0, "the first sector of the segment is corrupt")),
             Sector::Written { number, .. } => number,
         };
-        let Some(head) = Head::decode(sector::piece(first)).filter(|head| head.begins_segment) else {
-            return Err(file.damage(0, "a segment has no head"));
+        let Some(header) = Header::decode(sector::payload(first)).filter(|header| header.begins_segment) else {
+            return Err(file.corruption(0, "the segment has no valid header"));
         };
         let claim = Claim { file, number };
-        if let Some(twin) = claims.insert(head.segment, claim) {
-            return Err(twin.file.damage(0, &format!("segment {} is there twice", head.segment)));
+        if let Some(duplicate) = claims.insert(header.segment, claim) {
+            return Err(duplicate.file.corruption(0, &format!("segment {} exists twice", header.segment)));
         }
     }
     Ok((claims, blank))
 }
 
-/// Finds where the log ends, and the file whose very first batch was torn, if there is one.
-fn last_segment(claims: &mut Claims) -> Result<(Option<Last>, Option<Claim>), Corruption> {
+/// Finds the end of the log. Also returns the newest file if its very first batch is torn.
+fn last_segment(claims: &mut Claims) -> Result<(Option<LastSegment>, Option<Claim>), Corruption> {
     let mut torn: Option<Claim> = None;
     while let Some(newest) = claims.last_entry() {
         let segment = *newest.key();
@@ -191,23 +191,24 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<Last>, Option<Claim>), Co
         let (mut first_live, mut batch) = (0, (0, 0));
         while let Some(found) = scan.next()? {
             batch = (found.offset, found.extent);
-            first_live = first_live.max(first_live_in(&found.stream).map_err(|what| scan.damage(found.offset, what))?);
+            first_live =
+                first_live.max(first_live_in(&found.stream).map_err(|what| scan.corruption(found.offset, what))?);
         }
         let has_torn_end = scan.ends_here()?;
         if batch != (0, 0) {
-            return Ok((Some(Last { segment, first_live, batch, torn: has_torn_end, scan }), torn));
+            return Ok((Some(LastSegment { segment, first_live, batch, torn: has_torn_end, scan }), torn));
         }
         if let Some(torn) = &torn {
-            return Err(torn.file.damage(0, "more than one segment is torn"));
+            return Err(torn.file.corruption(0, "more than one segment is torn"));
         }
         torn = Some(newest.remove());
     }
     Ok((None, torn))
 }
 
-/// The first live segment as far as the records of a batch say it; 0 when they do not.
+/// Returns the first live segment according to a batch's records, or 0 if they do not specify one.
 fn first_live_in(stream: &[u8]) -> Result<u64, &'static str> {
-    let (mut at, mut first_live) = (HEAD, 0);
+    let (mut at, mut first_live) = (HEADER_BYTES, 0);
     while at < stream.len() {
         let (_, record, len) = Record::decode(stream.get(at..).unwrap_or_default())?;
         match record {
@@ -220,10 +221,10 @@ fn first_live_in(stream: &[u8]) -> Result<u64, &'static str> {
     Ok(first_live)
 }
 
-/// Replays all live segments; the state after them.
+/// Replays all live segments and returns the resulting state.
 fn read(
     claims: &Claims,
-    last: &Last,
+    last: &LastSegment,
     options: LogOptions,
     files: &Files,
     mark: Option<&Position>,
@@ -233,13 +234,18 @@ fn read(
     let mut longest = 0;
     for segment in last.first_live..=last.segment {
         let claim = claims.get(&segment).ok_or_else(|| {
-            blame(files, mark.and_then(|mark| mark.file_of(segment)), 0, format!("segment {segment} is missing"))
+            corruption_in(
+                files,
+                mark.and_then(|mark| mark.file_of(segment)),
+                0,
+                format!("segment {segment} is missing"),
+            )
         })?;
         let (number, hash_chain) = match before.take() {
             Some(before) if before.next_number() < claim.number => {
                 let (end, next) = (before.next_number() - 1, claim.number);
                 let what = format!("the segment ends at batch {end}, but the next one begins with batch {next}");
-                return Err(before.file.damage(before.end(), &what));
+                return Err(before.file.corruption(before.end(), &what));
             }
             Some(before) => (before.next_number(), before.hash_chain()),
             None => (claim.number, None),
@@ -249,9 +255,9 @@ fn read(
         before = Some(scan);
         longest = longest.max(claim.file.bytes);
     }
-    replay.check().map_err(|what| blame(files, None, 0, what))?;
+    replay.check().map_err(|what| corruption_in(files, None, 0, what))?;
 
-    // Whatever fits into a segment that is there must fit into a new one, or it could not be moved.
+    // New segments must be as large as existing ones, or segment GC might be unable to relocate a large entry.
     let segment_bytes = options.segment_bytes.max(longest);
     let mut state = State::new(LogOptions { segment_bytes, ..options });
     let number = last.scan.next_number();
@@ -261,14 +267,14 @@ fn read(
     Ok(state)
 }
 
-/// Makes the last batch durable whatever happened when it was written.
-fn settle(last: &Last) -> io::Result<()> {
+/// Rewrites and syncs the last batch, which makes it durable even if its original sync failed or never ran.
+fn rewrite_last_batch(last: &LastSegment) -> io::Result<()> {
     let (offset, extent) = last.batch;
     last.scan.file.file.write_at(last.scan.bytes(offset, extent), offset as u64)?;
     last.scan.file.file.sync_data()
 }
 
-/// Makes a file whose first batch is torn a blank one, so that no two files begin the same segment.
+/// Zeroes the first sector of a file whose first batch is torn, so that no two files claim the same segment.
 fn wipe(file: &SegmentFile) -> io::Result<()> {
     file.file.write_at(&[0; SECTOR], 0)?;
     file.file.sync_data()

@@ -1,43 +1,43 @@
-//! Makes the state of all groups out of the records of the segments, oldest first.
+//! Rebuilds the state of all groups by replaying segment records, oldest first.
 //!
 //! # Contract
-//! Each record is checked against the state that the records before it made: an entry follows the last one, the
-//! marks at the start of a segment are what the segment before left, and at the end no entry is missing. So a
-//! stream that was put together from parts that do not belong together is refused.
+//! Each record is validated against the state built so far: entries must be consecutive, each segment's checkpoints
+//! must match the state at the end of the previous segment, and no entry may be missing at the end. A log assembled
+//! from mismatched files is therefore rejected.
 
 use std::collections::BTreeMap;
 
-use super::batch::HEAD;
+use super::batch::HEADER_BYTES;
 use super::error::Corruption;
-use super::group::{Group, Place, owned};
-use super::record::{Begin, FORMAT, Marks, Record};
-use super::scan::{Found, Scan};
+use super::group::{Group, Location, owned};
+use super::record::{Begin, Checkpoint, FORMAT, Record};
+use super::scan::{Scan, ScannedBatch};
 use super::{GroupLog, sector};
 
-/// The groups as of what was replayed.
+/// The state built from the records replayed so far.
 #[derive(Default)]
 pub(super) struct Replay {
     pub(super) groups: BTreeMap<u64, Group>,
-    /// Number of groups whose marks the current segment began with; `None` before the first segment.
-    marks: Option<u32>,
-    /// Whether the first segment is read: its marks are taken, those of later ones are compared.
+    /// Number of checkpoints that the current segment declares; `None` before the first segment.
+    group_count: Option<u32>,
+    /// Whether this is the first segment. Its checkpoints initialize the groups; later ones are only verified.
     in_first: bool,
-    /// Where the segment before ends.
-    before_ends: u64,
+    /// End offset of the previous segment.
+    previous_end: u64,
 }
 
 impl Replay {
-    /// Replays a whole segment; `scan` stands where it ends.
+    /// Replays a whole segment and leaves `scan` at its end.
     pub(super) fn segment(&mut self, number: u64, scan: &mut Scan) -> Result<(), Corruption> {
-        self.in_first = self.marks.is_none();
+        self.in_first = self.group_count.is_none();
         while let Some(found) = scan.next()? {
             self.batch(number, scan, &found)?;
         }
-        self.before_ends = scan.end();
+        self.previous_end = scan.end();
         Ok(())
     }
 
-    /// Checks that the groups hold all their entries.
+    /// Checks that no group is missing an entry.
     pub(super) fn check(&self) -> Result<(), String> {
         for (id, group) in &self.groups {
             let GroupLog { purged, last, .. } = group.log;
@@ -47,11 +47,11 @@ impl Replay {
                 Some(bounds) => {
                     Some(bounds.end) != end
                         || purged.is_some_and(|purged| purged.index + 1 != bounds.start)
-                        || group.index.hole().is_some()
+                        || group.index.gap().is_some()
                 }
             };
             if missing {
-                return Err(format!("group {id} has no entry {}", self.first_missing(group)));
+                return Err(format!("group {id} is missing entry {}", self.first_missing(group)));
             }
         }
         Ok(())
@@ -63,69 +63,69 @@ impl Replay {
         if first > start && group.log.purged.is_some() {
             return start;
         }
-        group.index.hole().or(group.index.bounds().map(|bounds| bounds.end)).unwrap_or(start)
+        group.index.gap().or(group.index.bounds().map(|bounds| bounds.end)).unwrap_or(start)
     }
 
-    fn batch(&mut self, segment: u64, scan: &Scan, found: &Found) -> Result<(), Corruption> {
-        let mut at = HEAD;
-        let mut marks = 0;
+    fn batch(&mut self, segment: u64, scan: &Scan, found: &ScannedBatch) -> Result<(), Corruption> {
+        let mut at = HEADER_BYTES;
+        let mut checkpoints = 0;
         while at < found.stream.len() {
             let offset = found.offset + sector::position(at);
-            let damage = |what: &str| scan.damage(offset, what);
+            let corruption = |what: &str| scan.corruption(offset, what);
             let rest = found.stream.get(at..).unwrap_or_default();
-            let (group, record, len) = Record::decode(rest).map_err(damage)?;
+            let (group, record, len) = Record::decode(rest).map_err(corruption)?;
             match record {
                 Record::Begin(begin) => {
-                    self.begin(begin, found.begins_segment && at == HEAD).map_err(|what| damage(&what))?;
+                    self.begin(begin, found.begins_segment && at == HEADER_BYTES).map_err(|what| corruption(&what))?;
                 }
-                Record::Marks(found) => {
-                    marks += 1;
-                    self.marks(group, &found).map_err(|what| damage(&what))?;
+                Record::Checkpoint(found) => {
+                    checkpoints += 1;
+                    self.checkpoint(group, &found).map_err(|what| corruption(&what))?;
                 }
                 other => {
-                    let place = Place::new(segment, offset as u64, len);
-                    self.record(group, &other, place).map_err(|what| damage(&what))?;
+                    let location = Location::new(segment, offset as u64, len);
+                    self.record(group, &other, location).map_err(|what| corruption(&what))?;
                 }
             }
             at += len;
         }
-        if found.begins_segment && self.marks != Some(marks) {
-            return Err(scan.damage(found.offset, "a segment does not begin with the marks of its groups"));
+        if found.begins_segment && self.group_count != Some(checkpoints) {
+            return Err(scan.corruption(found.offset, "the segment does not start with a checkpoint for every group"));
         }
         Ok(())
     }
 
     fn begin(&mut self, begin: Begin, in_place: bool) -> Result<(), String> {
         if !in_place {
-            return Err("a segment begins inside of another".to_owned());
+            return Err("unexpected start record in the middle of a segment".to_owned());
         }
         if begin.format != FORMAT {
-            return Err(format!("format {} is not known to this version", begin.format));
+            return Err(format!("this version does not support log format {}", begin.format));
         }
         if self.in_first {
             self.groups.clear();
-        } else if begin.before_ends != self.before_ends {
-            return Err(format!("the segment before ends at {}, not at {}", self.before_ends, begin.before_ends));
+        } else if begin.previous_end != self.previous_end {
+            return Err(format!("the previous segment ends at {}, expected {}", self.previous_end, begin.previous_end));
         } else if begin.groups as usize != self.groups.len() {
-            return Err(format!("{} groups, not {}", self.groups.len(), begin.groups));
+            return Err(format!("found {} groups, expected {}", self.groups.len(), begin.groups));
         }
-        self.marks = Some(begin.groups);
+        self.group_count = Some(begin.groups);
         Ok(())
     }
 
-    fn marks(&mut self, id: u64, marks: &Marks<'_>) -> Result<(), String> {
+    fn checkpoint(&mut self, id: u64, checkpoint: &Checkpoint<'_>) -> Result<(), String> {
         if self.in_first {
-            self.groups.insert(id, Group::new(marks));
+            self.groups.insert(id, Group::new(checkpoint));
             return Ok(());
         }
         match self.groups.get(&id) {
-            Some(group) if group.marks() == *marks => Ok(()),
-            Some(_) | None => Err(format!("the marks of group {id} are not what the segment before left")),
+            Some(group) if group.checkpoint() == *checkpoint => Ok(()),
+            Some(_) | None => Err(format!("the checkpoint of group {id} does not match the previous segment")),
         }
     }
 
-    fn record(&mut self, id: u64, record: &Record<'_>, place: Place) -> Result<(), String> {
-        let nothing = &mut |_: Place| {};
+    fn record(&mut self, id: u64, record: &Record<'_>, location: Location) -> Result<(), String> {
+        let ignore_removed = &mut |_: Location| {};
         let group = match record {
             Record::FirstLive(_) => return Ok(()),
             Record::Remove => {
@@ -137,24 +137,24 @@ impl Replay {
         match record {
             Record::Entry(entry, _) => {
                 if group.next_index().is_some_and(|next| next != entry.index) {
-                    return Err(format!("entry {} of group {id} does not follow the one before it", entry.index));
+                    return Err(format!("entry {} of group {id} does not follow the previous entry", entry.index));
                 }
-                group.append(*entry, place);
+                group.append(*entry, location);
             }
             Record::Moved(entry, _) => {
                 let known = group.log.purged.is_none_or(|purged| purged.index < entry.index)
                     && group.log.last.is_some_and(|last| entry.index <= last.index);
                 if !known {
-                    return Err(format!("entry {} of group {id} was moved but is not there", entry.index));
+                    return Err(format!("relocated entry {} of group {id} does not exist", entry.index));
                 }
-                group.index.set(entry.index, place);
+                group.index.set(entry.index, location);
             }
             Record::Vote(vote) => group.log.vote = owned(Some(vote)),
             Record::Committed(committed) => group.log.committed = owned(Some(committed)),
-            Record::Truncate(last) => group.truncate(*last, nothing),
-            Record::Purge(purged) => group.purge(*purged, nothing),
-            Record::Reset(purged) => group.reset(*purged, nothing),
-            Record::Begin(_) | Record::Marks(_) | Record::Remove | Record::FirstLive(_) => {}
+            Record::Truncate(last) => group.truncate(*last, ignore_removed),
+            Record::Purge(purged) => group.purge(*purged, ignore_removed),
+            Record::Reset(purged) => group.reset(*purged, ignore_removed),
+            Record::Begin(_) | Record::Checkpoint(_) | Record::Remove | Record::FirstLive(_) => {}
         }
         Ok(())
     }

@@ -1,33 +1,33 @@
-//! Reads a segment batch by batch and tells a torn end from damage.
+//! Reads a segment batch by batch and distinguishes a torn write from corruption.
 //!
 //! # Contract
-//! Batch n + 1 is written only after batch n is synced. So of all batches only the last one can be torn, and what
-//! was not acknowledged can only be in it. A tail that is lost as a whole looks like the end of the log here;
-//! [`super::recover`] detects that with the high-water mark. With `n` the number that is looked for at an offset:
+//! Batch n + 1 is written only after batch n is synced, so only the last batch can be torn or unacknowledged. A tail
+//! that is lost entirely looks like the end of the log here; [`super::recover`] detects that case with the high-water
+//! mark. In the tables, n is the batch number expected at the current offset.
 //!
-//! | the first sector there | verdict |
+//! | first sector | result |
 //! | --- | --- |
-//! | blank, or of a batch before n | the log ends here, unless a later sector is of a batch after n: damage |
-//! | of a batch after n | damage: batch n was synced and is not there |
-//! | damaged | damage: a crash leaves a sector whole |
-//! | of batch n, but no head, another segment or chain | damage |
-//! | of batch n | see its other sectors |
+//! | blank, or from a batch before n | end of the log; corruption if a later sector is from a batch after n |
+//! | from a batch after n | corruption: batch n was synced but is missing |
+//! | bad checksum | corruption: a crash never tears a sector |
+//! | from batch n, with an invalid header or the wrong segment or hash chain | corruption |
+//! | from batch n | depends on the remaining sectors |
 //!
-//! | the other sectors of batch n | verdict |
+//! | remaining sectors | result |
 //! | --- | --- |
-//! | all of batch n and its session | the batch is complete |
-//! | some of an older batch, another session, or blank | torn: the log ends here, unless a later sector is of a batch after n |
-//! | the others whole, some damaged | damage |
-//! | some of a batch after n | damage |
+//! | all from batch n and the same session | complete batch |
+//! | some blank, older or from another session | torn: end of the log, unless a later sector is from a batch after n |
+//! | some with a bad checksum, the rest from batch n | corruption |
+//! | some from a batch after n | corruption |
 
 use std::sync::Arc;
 
-use super::batch::{self, Head};
+use super::batch::{self, Header};
 use super::error::Corruption;
 use super::files::SegmentFile;
 use super::sector::{self, SECTOR, Sector};
 
-/// A segment while it is read.
+/// A cursor over the batches of one segment.
 pub(super) struct Scan {
     pub(super) file: Arc<SegmentFile>,
     bytes: Vec<u8>,
@@ -36,22 +36,22 @@ pub(super) struct Scan {
     at: usize,
     /// Number of the next batch.
     number: u64,
-    /// Chain before the next batch, when it is known.
+    /// Hash chain preceding the next batch, if known.
     hash_chain: Option<u64>,
 }
 
 /// A complete batch.
-pub(super) struct Found {
+pub(super) struct ScannedBatch {
     pub(super) offset: usize,
-    /// The stream, head included.
+    /// The batch's stream, including the header.
     pub(super) stream: Vec<u8>,
-    /// Bytes in the file.
+    /// Bytes that the batch occupies in the file.
     pub(super) extent: usize,
     pub(super) begins_segment: bool,
 }
 
 impl Scan {
-    /// Reads a segment that begins with this batch; `hash_chain` is the one before it, when it is known.
+    /// Loads a segment whose first batch is `number`. `hash_chain` is the chain preceding that batch, if known.
     pub(super) fn open(
         file: &Arc<SegmentFile>,
         segment: u64,
@@ -64,12 +64,12 @@ impl Scan {
         Ok(Self { file: Arc::clone(file), bytes, segment, at: 0, number, hash_chain })
     }
 
-    /// Where the batches that were found end.
+    /// Returns the end offset of the batches read so far.
     pub(super) fn end(&self) -> u64 {
         self.at as u64
     }
 
-    /// Number and chain for what follows.
+    /// Returns the number that the next batch must have.
     pub(super) fn next_number(&self) -> u64 {
         self.number
     }
@@ -78,81 +78,83 @@ impl Scan {
         self.hash_chain
     }
 
-    /// Bytes of the file as they were read.
+    /// Returns raw bytes of the file.
     pub(super) fn bytes(&self, offset: usize, len: usize) -> &[u8] {
         self.bytes.get(offset..offset + len).unwrap_or_default()
     }
 
-    /// The next batch; `None` where the log may end ([`Scan::ends_here`] says whether it does).
-    pub(super) fn next(&mut self) -> Result<Option<Found>, Corruption> {
+    /// Returns the next batch, or `None` at a possible end of the log. Use [`Scan::ends_here`] to confirm the end.
+    pub(super) fn next(&mut self) -> Result<Option<ScannedBatch>, Corruption> {
         let number = self.number;
         let session = match self.inspect(self.at) {
             Sector::Blank => return Ok(None),
-            Sector::Damaged => return Err(self.damage(self.at, "the first sector of a batch is damaged")),
+            Sector::Corrupt => return Err(self.corruption(self.at, "the first sector of a batch is corrupt")),
             Sector::Written { number: other, .. } if other < number => return Ok(None),
             Sector::Written { number: other, .. } if other > number => {
-                return Err(self.damage(self.at, &format!("batch {other} stands where batch {number} belongs")));
+                return Err(self.corruption(self.at, &format!("found batch {other} where batch {number} belongs")));
             }
             Sector::Written { session, .. } => session,
         };
-        let Some(head) = Head::decode(sector::piece(self.sector(self.at))) else {
-            return Err(self.damage(self.at, "a batch has no head"));
+        let Some(header) = Header::decode(sector::payload(self.sector(self.at))) else {
+            return Err(self.corruption(self.at, "the batch has no valid header"));
         };
-        if head.segment != self.segment || head.begins_segment != (self.at == 0) {
-            return Err(self.damage(self.at, &format!("a batch is of segment {}", head.segment)));
+        if header.segment != self.segment || header.begins_segment != (self.at == 0) {
+            return Err(self.corruption(self.at, &format!("found a misplaced batch from segment {}", header.segment)));
         }
-        if self.hash_chain.is_some_and(|hash_chain| hash_chain != head.hash_chain) {
-            return Err(self.damage(self.at, &format!("batch {number} does not follow the one before it")));
+        if self.hash_chain.is_some_and(|hash_chain| hash_chain != header.hash_chain) {
+            return Err(self.corruption(self.at, &format!("batch {number} does not follow the previous batch")));
         }
-        if !self.is_complete(session, sector::count(head.len))? {
+        if !self.is_complete(session, sector::count(header.len))? {
             return Ok(None);
         }
-        let (offset, extent) = (self.at, sector::extent(head.len));
+        let (offset, extent) = (self.at, sector::extent(header.len));
         let sealed = self.bytes(offset, extent);
-        let hash_chain = batch::hash_chain_after(head.hash_chain, sealed);
+        let hash_chain = batch::hash_chain_after(header.hash_chain, sealed);
         let mut stream = Vec::with_capacity(extent);
         for sector in sealed.chunks(SECTOR) {
-            stream.extend_from_slice(sector::piece(sector));
+            stream.extend_from_slice(sector::payload(sector));
         }
-        stream.truncate(head.len);
+        stream.truncate(header.len);
         (self.at, self.number, self.hash_chain) = (offset + extent, number + 1, Some(hash_chain));
-        Ok(Some(Found { offset, stream, extent, begins_segment: head.begins_segment }))
+        Ok(Some(ScannedBatch { offset, stream, extent, begins_segment: header.begins_segment }))
     }
 
-    /// Checks that no batch was written after the next one, so that the log may end here. Returns whether parts of
-    /// the next one are there.
+    /// Confirms that the log ends here by checking that no batch after the expected one exists. Returns whether torn
+    /// parts of the expected batch are present.
     pub(super) fn ends_here(&self) -> Result<bool, Corruption> {
         match sector::newest(self.bytes.get(self.at..).unwrap_or_default(), self.end(), self.number) {
             Some(number) if number > self.number => {
-                let what =
-                    format!("batch {} is damaged: batch {number}, written after it was synced, is there", self.number);
-                Err(self.damage(self.at, &what))
+                let what = format!(
+                    "batch {} is corrupt: it must have been synced, because batch {number} exists",
+                    self.number
+                );
+                Err(self.corruption(self.at, &what))
             }
             torn => Ok(torn.is_some()),
         }
     }
 
-    pub(super) fn damage(&self, at: usize, what: &str) -> Corruption {
-        self.file.damage(at as u64, what)
+    pub(super) fn corruption(&self, at: usize, what: &str) -> Corruption {
+        self.file.corruption(at as u64, what)
     }
 
-    /// Judges the other sectors of the next batch, whose first one is whole.
+    /// Checks the sectors of the next batch, whose first sector is valid. Returns `false` if the batch is torn.
     fn is_complete(&self, session: u32, count: usize) -> Result<bool, Corruption> {
-        let (mut torn, mut damaged) = (false, None);
+        let (mut torn, mut corrupt) = (false, None);
         for at in (self.at..).step_by(SECTOR).take(count) {
             match self.inspect(at) {
                 Sector::Blank => torn = true,
-                Sector::Damaged => damaged = damaged.or(Some(at)),
+                Sector::Corrupt => corrupt = corrupt.or(Some(at)),
                 Sector::Written { session: same, number } if number == self.number && same == session => {}
                 Sector::Written { number, .. } if number > self.number => {
-                    let what = format!("batch {number} stands inside of batch {}", self.number);
-                    return Err(self.damage(at, &what));
+                    let what = format!("found a sector of batch {number} inside batch {}", self.number);
+                    return Err(self.corruption(at, &what));
                 }
                 Sector::Written { .. } => torn = true,
             }
         }
-        match damaged {
-            Some(at) if !torn => Err(self.damage(at, &format!("a sector of batch {} is damaged", self.number))),
+        match corrupt {
+            Some(at) if !torn => Err(self.corruption(at, &format!("a sector of batch {} is corrupt", self.number))),
             _ => Ok(!torn),
         }
     }
@@ -161,7 +163,7 @@ impl Scan {
         sector::inspect(self.sector(at), at as u64)
     }
 
-    /// The sector at an offset; shorter at the end of the file.
+    /// Returns the sector at offset `at`, which may be short at the end of the file.
     fn sector(&self, at: usize) -> &[u8] {
         let rest = self.bytes.get(at..).unwrap_or_default();
         rest.get(..SECTOR).unwrap_or(rest)

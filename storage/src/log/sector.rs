@@ -1,100 +1,102 @@
-//! The unit in which the log is written: a sector that proves by itself what it is.
+//! Self-describing sectors, the unit in which the log is written.
 //!
 //! # Contract
-//! A power cut leaves a sector as it was before a write or as it is after it. So each sector carries its own
-//! checksum and says to which batch it belongs, and what stands on a disk tells its own story: a sector of the
-//! batch that is looked for, one from before (blank, or of an older batch of a recycled file, or left by
-//! an attempt that a crash cut off), or one that is neither, which no crash can make: damage.
+//! A power loss leaves each sector either entirely old or entirely new. Every sector carries a checksum and a batch
+//! number, so recovery can classify it as one of:
+//! - part of the expected batch;
+//! - stale: blank, from an older batch in a reused file, or from a write that a crash interrupted;
+//! - corrupt: anything else, since no crash can produce it.
 //!
-//! Layout of a sector (integers are little-endian):
+//! Sector layout (integers are little-endian):
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! | --- | --- |
-//! | 0..4 | CRC32C of its offset in the file (8 bytes) and of bytes 4..512 |
-//! | 4..8 | session: a random number per opening of the log |
-//! | 8..16 | number of the batch, counted over the whole log, from 1 |
-//! | 16..512 | a piece of the batch, zeros after its end |
+//! | 0..4 | CRC32C of the sector's file offset (8 bytes) and bytes 4..512 |
+//! | 4..8 | session id: a random number chosen each time the log is opened |
+//! | 8..16 | batch number, counted from 1 across the whole log |
+//! | 16..512 | payload: part of the batch, padded with zeros |
 //!
-//! The pieces of one batch make one stream of bytes ([`super::batch`] says what stands in it).
+//! The concatenated payloads form the batch's stream, which [`super::batch`] describes.
 
 pub(super) use crate::vfs::SECTOR;
 
-/// Bytes in front of the piece.
-const HEAD: usize = 16;
+/// Length of the sector header.
+const HEADER_BYTES: usize = 16;
 
-/// Bytes of a batch in one sector.
-pub(super) const PIECE: usize = SECTOR - HEAD;
+/// Payload bytes per sector.
+pub(super) const PAYLOAD_BYTES: usize = SECTOR - HEADER_BYTES;
 
-/// What a sector says of itself.
+/// The classification of a sector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sector {
-    /// Never written since the file was made, or beyond its end.
+    /// All zeros, or past the end of the file.
     Blank,
     Written {
         session: u32,
         number: u64,
     },
-    /// Written, but not what was written.
-    Damaged,
+    /// Not blank, and the checksum does not match.
+    Corrupt,
 }
 
-/// Reads what stands at `offset`, a multiple of [`SECTOR`]; `bytes` is shorter than one at the end of a file.
+/// Classifies the sector read at `offset`, a multiple of [`SECTOR`]. `bytes` may be short at the end of a file.
 pub(super) fn inspect(bytes: &[u8], offset: u64) -> Sector {
-    let Some((head, piece)) = whole(bytes) else { return Sector::Blank };
-    if head.crc == checksum(offset, head.session, head.number, piece) {
-        return Sector::Written { session: head.session, number: head.number };
+    let Some((header, payload)) = split_header(bytes) else { return Sector::Blank };
+    if header.crc == checksum(offset, header.session, header.number, payload) {
+        return Sector::Written { session: header.session, number: header.number };
     }
-    if bytes.iter().all(|byte| *byte == 0) { Sector::Blank } else { Sector::Damaged }
+    if bytes.iter().all(|byte| *byte == 0) { Sector::Blank } else { Sector::Corrupt }
 }
 
-/// The highest batch number of at least `least` among the valid sectors of `bytes`, which were read at `offset`.
+/// Returns the highest batch number `>= least` among the valid sectors in `bytes`, which were read at `offset`.
 pub(super) fn newest(bytes: &[u8], offset: u64, least: u64) -> Option<u64> {
     let sectors = (offset..).step_by(SECTOR).zip(bytes.chunks_exact(SECTOR));
-    // Nearly all sectors are blank or old: skip their checksums.
-    let candidates = sectors.filter(|(_, sector)| whole(sector).is_some_and(|(head, _)| head.number >= least));
+    // Nearly all sectors are blank or stale, so filter by number before computing checksums.
+    let candidates =
+        sectors.filter(|(_, sector)| split_header(sector).is_some_and(|(header, _)| header.number >= least));
     let numbers = candidates.filter_map(|(at, sector)| match inspect(sector, at) {
         Sector::Written { number, .. } => Some(number),
-        Sector::Blank | Sector::Damaged => None,
+        Sector::Blank | Sector::Corrupt => None,
     });
     numbers.max()
 }
 
-/// The piece of a batch in a sector that is whole.
-pub(super) fn piece(bytes: &[u8]) -> &[u8] {
-    bytes.get(HEAD..SECTOR).unwrap_or_default()
+/// Returns the payload of a complete sector.
+pub(super) fn payload(bytes: &[u8]) -> &[u8] {
+    bytes.get(HEADER_BYTES..SECTOR).unwrap_or_default()
 }
 
-/// Sectors that a stream of `len` bytes takes.
+/// Returns the number of sectors needed for a stream of `len` bytes.
 pub(super) fn count(len: usize) -> usize {
-    len.div_ceil(PIECE)
+    len.div_ceil(PAYLOAD_BYTES)
 }
 
-/// Bytes in a file that a stream of `len` bytes takes.
+/// Returns the file space needed for a stream of `len` bytes.
 pub(super) fn extent(len: usize) -> usize {
     count(len) * SECTOR
 }
 
-/// Where byte `at` of a stream stands, counted from the start of its first sector.
+/// Converts an offset in a stream to a file offset relative to the stream's first sector.
 pub(super) fn position(at: usize) -> usize {
-    at / PIECE * SECTOR + HEAD + at % PIECE
+    at / PAYLOAD_BYTES * SECTOR + HEADER_BYTES + at % PAYLOAD_BYTES
 }
 
-/// Bytes that are left in its sector from a position on.
+/// Returns the number of bytes from `position` to the end of its sector.
 pub(super) fn rest(position: usize) -> usize {
     SECTOR - position % SECTOR
 }
 
-/// Bytes of the file, from the start of its sector on, that hold `len` bytes of a stream from `position` on.
+/// Returns the total size of the sectors that contain `len` stream bytes starting at file offset `position`.
 pub(super) fn span(position: usize, len: usize) -> usize {
     let first = rest(position).min(len);
     SECTOR + extent(len - first)
 }
 
-/// Adds bytes to a stream that stands in `sectors`, opening sectors as they are needed.
+/// Appends stream bytes to `sectors`, reserving space for a header at the start of each sector.
 pub(super) fn put(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
     while !bytes.is_empty() {
         if sectors.len().is_multiple_of(SECTOR) {
-            sectors.extend_from_slice(&[0; HEAD]);
+            sectors.extend_from_slice(&[0; HEADER_BYTES]);
         }
         let (now, later) = bytes.split_at(bytes.len().min(rest(sectors.len())));
         sectors.extend_from_slice(now);
@@ -102,23 +104,23 @@ pub(super) fn put(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
     }
 }
 
-/// Fills the last sector up and puts the heads in; the first sector goes to `offset`.
+/// Pads the last sector and fills in all sector headers. `offset` is the file offset of the first sector.
 pub(super) fn seal(sectors: &mut Vec<u8>, offset: u64, session: u32, number: u64) {
     sectors.resize(sectors.len().next_multiple_of(SECTOR), 0);
     let mut offset = offset;
     for sector in sectors.chunks_exact_mut(SECTOR) {
-        let (head, piece) = sector.split_at_mut(HEAD);
-        let crc = checksum(offset, session, number, piece);
+        let (header, payload) = sector.split_at_mut(HEADER_BYTES);
+        let crc = checksum(offset, session, number, payload);
         let fields = [crc.to_le_bytes(), session.to_le_bytes()];
-        head.get_mut(..8).expect("a head has 16 bytes").copy_from_slice(fields.as_flattened());
-        head.get_mut(8..).expect("a head has 16 bytes").copy_from_slice(&number.to_le_bytes());
+        header.get_mut(..8).expect("a header has 16 bytes").copy_from_slice(fields.as_flattened());
+        header.get_mut(8..).expect("a header has 16 bytes").copy_from_slice(&number.to_le_bytes());
         offset += SECTOR as u64;
     }
 }
 
-/// Takes `len` bytes of a stream from `position` on out of `sectors`, which were read from `offset` on (the
-/// sector of the position is the first), after checking each sector. The error is the offset of a bad one.
-pub(super) fn take(sectors: &[u8], offset: u64, position: u64, len: usize) -> Result<Vec<u8>, u64> {
+/// Extracts `len` stream bytes starting at file offset `position`. `sectors` were read at `offset`, and the first of
+/// them contains `position`. Verifies each sector, and fails with the offset of the first invalid one.
+pub(super) fn extract(sectors: &[u8], offset: u64, position: u64, len: usize) -> Result<Vec<u8>, u64> {
     let mut taken = Vec::with_capacity(len);
     let mut skip = usize::try_from(position - offset).map_err(|_| offset)?;
     let mut at = offset;
@@ -130,35 +132,35 @@ pub(super) fn take(sectors: &[u8], offset: u64, position: u64, len: usize) -> Re
         }
         let found = sector.get(skip..).ok_or(at)?;
         taken.extend_from_slice(found.get(..found.len().min(len - taken.len())).ok_or(at)?);
-        (rest, skip, at) = (after, HEAD, at + SECTOR as u64);
+        (rest, skip, at) = (after, HEADER_BYTES, at + SECTOR as u64);
     }
     Ok(taken)
 }
 
-struct Head {
+struct Header {
     crc: u32,
     session: u32,
     number: u64,
 }
 
-fn whole(bytes: &[u8]) -> Option<(Head, &[u8])> {
+fn split_header(bytes: &[u8]) -> Option<(Header, &[u8])> {
     let (crc, after) = bytes.get(..SECTOR)?.split_first_chunk::<4>()?;
     let (session, after) = after.split_first_chunk::<4>()?;
-    let (number, piece) = after.split_first_chunk::<8>()?;
-    let head = Head {
+    let (number, payload) = after.split_first_chunk::<8>()?;
+    let header = Header {
         crc: u32::from_le_bytes(*crc),
         session: u32::from_le_bytes(*session),
         number: u64::from_le_bytes(*number),
     };
-    Some((head, piece))
+    Some((header, payload))
 }
 
-fn checksum(offset: u64, session: u32, number: u64, piece: &[u8]) -> u32 {
-    let mut head = [0; 20];
-    let (place, fields) = head.split_at_mut(8);
-    place.copy_from_slice(&offset.to_le_bytes());
+fn checksum(offset: u64, session: u32, number: u64, payload: &[u8]) -> u32 {
+    let mut header = [0; 20];
+    let (dest, fields) = header.split_at_mut(8);
+    dest.copy_from_slice(&offset.to_le_bytes());
     let (first, second) = fields.split_at_mut(4);
     first.copy_from_slice(&session.to_le_bytes());
     second.copy_from_slice(&number.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c(&head), piece)
+    crc32c::crc32c_append(crc32c::crc32c(&header), payload)
 }

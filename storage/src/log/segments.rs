@@ -1,15 +1,14 @@
-//! The segments in use: which files they are and how much in each still counts.
+//! Tracks the segments in use: their files and how many live entries each contains.
 //!
 //! # Contract
-//! Segments are numbered without holes and become free from the oldest on. One is free when no entry in
-//! it counts any more: the marks of groups that stand in it count no more either, for each later segment
-//! begins with the marks of all groups.
+//! Segments are numbered consecutively and freed oldest first. A segment can be freed once it has no live entries.
+//! Its group metadata is not needed either, because every later segment starts with a checkpoint of all groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::files::SegmentFile;
-use super::group::Place;
+use super::group::Location;
 
 #[derive(Debug, Default)]
 pub(super) struct Segments {
@@ -26,7 +25,7 @@ struct Segment {
 }
 
 impl Segments {
-    /// Takes a segment into use.
+    /// Registers a segment as in use.
     pub(super) fn insert(&mut self, number: u64, bytes: u64, file: Option<Arc<SegmentFile>>) {
         self.used.insert(number, Segment { file, bytes, live_entries: 0 });
     }
@@ -53,34 +52,34 @@ impl Segments {
         self.live_bytes
     }
 
-    /// An entry counts from now on.
-    pub(super) fn add(&mut self, place: Place) {
-        if let Some(segment) = self.used.get_mut(&place.segment) {
+    /// Counts a new live entry.
+    pub(super) fn add(&mut self, location: Location) {
+        if let Some(segment) = self.used.get_mut(&location.segment) {
             segment.live_entries += 1;
-            self.live_bytes += u64::from(place.spot.len);
+            self.live_bytes += u64::from(location.span.len);
         }
     }
 
-    /// An entry counts no more.
-    pub(super) fn release(&mut self, place: Place) {
-        if let Some(segment) = self.used.get_mut(&place.segment) {
+    /// Stops counting an entry as live.
+    pub(super) fn release(&mut self, location: Location) {
+        if let Some(segment) = self.used.get_mut(&location.segment) {
             segment.live_entries -= 1;
-            self.live_bytes -= u64::from(place.spot.len);
+            self.live_bytes -= u64::from(location.span.len);
         }
     }
 
-    /// Takes the oldest segment out of use when nothing in it counts and it is older than `before`.
+    /// Frees the oldest segment and returns its file, if it has no live entries and is older than segment `before`.
     pub(super) fn free_first(&mut self, before: u64) -> Option<Arc<SegmentFile>> {
         let oldest = self.used.first_entry().filter(|oldest| *oldest.key() < before)?;
         if oldest.get().live_entries > 0 {
             return None;
         }
-        // A segment before a synced one has a file.
+        // A segment that precedes a synced one always has a file.
         oldest.remove().file
     }
 
-    /// Whether so little of the space in use counts that the oldest segment should be emptied: the
-    /// log takes at most twice what counts, and four segments.
+    /// Returns whether the oldest segment should be compacted. That is the case when the segments in use exceed twice
+    /// the live bytes plus four segments.
     pub(super) fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();

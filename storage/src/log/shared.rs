@@ -1,4 +1,4 @@
-//! What the handles, the writer and the keeper of a log share, and how they wake each other.
+//! State and wake-up signals shared by the log's handles, its writer and segment GC.
 
 use std::sync::Arc;
 
@@ -22,23 +22,23 @@ pub(super) struct Shared {
     pub(super) mark: Mark,
     pub(super) options: LogOptions,
     pub(super) hooks: Mutex<Vec<Hook>>,
-    /// Whether a thread writes, or a task.
+    /// Whether the writer is a thread rather than a task.
     threads: bool,
-    for_thread: Condvar,
-    for_task: Notify,
-    /// Wakes those who wait in `Log::wait_for_capacity`.
-    pub(super) room: Notify,
-    keeper: Mutex<Keeper>,
-    for_keeper: Condvar,
+    thread_wakeup: Condvar,
+    task_wakeup: Notify,
+    /// Wakes callers of `Log::wait_for_capacity`.
+    pub(super) capacity_freed: Notify,
+    gc: Mutex<GcSignal>,
+    gc_wakeup: Condvar,
     pub(super) ended: Notify,
-    /// Since when the disk has the batch that it is busy with.
+    /// When the writer started on its current batch.
     pub(super) busy_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
-struct Keeper {
-    wanted: bool,
-    over: bool,
+struct GcSignal {
+    requested: bool,
+    stopped: bool,
 }
 
 impl Shared {
@@ -50,12 +50,12 @@ impl Shared {
             mark,
             hooks: Mutex::default(),
             threads,
-            for_thread: Condvar::new(),
-            for_task: Notify::new(),
-            room: Notify::new(),
-            // The first spare segment is made at once.
-            keeper: Mutex::new(Keeper { wanted: true, over: false }),
-            for_keeper: Condvar::new(),
+            thread_wakeup: Condvar::new(),
+            task_wakeup: Notify::new(),
+            capacity_freed: Notify::new(),
+            // Request a GC pass right away to create the first spare segment.
+            gc: Mutex::new(GcSignal { requested: true, stopped: false }),
+            gc_wakeup: Condvar::new(),
             ended: Notify::new(),
             busy_since: Mutex::default(),
         }
@@ -63,13 +63,13 @@ impl Shared {
 
     pub(super) fn wake_writer(&self) {
         if self.threads {
-            self.for_thread.notify_one();
+            self.thread_wakeup.notify_one();
         } else {
-            self.for_task.notify_one();
+            self.task_wakeup.notify_one();
         }
     }
 
-    /// The next batch, for the thread; `None` when the log is closed and empty, or stopped.
+    /// Blocks until a batch is ready. Returns `None` once the log has stopped, or is closing and fully written.
     pub(super) fn wait_for_batch(&self) -> Option<Batch> {
         let mut state = self.state.lock();
         loop {
@@ -79,11 +79,11 @@ impl Shared {
             if !matches!(state.phase, Phase::Open) {
                 return None;
             }
-            self.for_thread.wait(&mut state);
+            self.thread_wakeup.wait(&mut state);
         }
     }
 
-    /// As [`Shared::wait_for_batch`], for the task.
+    /// The async version of [`Shared::wait_for_batch`].
     pub(super) async fn next_batch(&self) -> Option<Batch> {
         loop {
             {
@@ -95,56 +95,55 @@ impl Shared {
                     return None;
                 }
             }
-            self.for_task.notified().await;
+            self.task_wakeup.notified().await;
         }
     }
 
-    /// A batch is synced, or failed: calls its callbacks. Whether the log goes on, and if so whether the
-    /// segment files want a look.
+    /// Completes a batch and runs its callbacks. Returns whether a GC pass is needed, or `None` if the log has stopped.
     pub(super) fn finish(&self, batch: Batch, result: Result<(), LogError>) -> Option<bool> {
         if let Err(error) = result {
-            self.stop(&error, batch.dones);
+            self.stop(&error, batch.callbacks);
             return None;
         }
         let finished = {
             let mut state = self.state.lock();
             if let Phase::Stopped(error) = state.phase.clone() {
                 drop(state);
-                batch.dones.into_iter().for_each(|done| done(Err(error.clone())));
+                batch.callbacks.into_iter().for_each(|done| done(Err(error.clone())));
                 return None;
             }
             state.finish(batch)
         };
         for file in finished.freed {
-            self.files.give_back(file);
+            self.files.add_spare(file);
         }
-        for done in finished.dones {
+        for done in finished.callbacks {
             done(Ok(()));
         }
-        self.room.notify_waiters();
-        Some(finished.keep)
+        self.capacity_freed.notify_waiters();
+        Some(finished.needs_gc)
     }
 
-    /// Ends the log with an error: hooks first, then the callbacks `first`, then all others that wait.
+    /// Stops the log with an error. Runs the hooks, then the callbacks in `first`, then all other pending callbacks.
     pub(super) fn stop(&self, error: &LogError, first: Vec<super::Done>) {
         let waiting = {
             let mut state = self.state.lock();
-            // Under the lock: whoever finds the log stopped is answered at once, and would be ahead of them.
+            // Run the hooks under the lock. Otherwise a new call could see the error before they finish.
             for hook in std::mem::take(&mut *self.hooks.lock()) {
                 hook(error);
             }
             if let Phase::Stopped(_) = state.phase { Vec::new() } else { state.stop(error.clone()) }
         };
-        tracing::error!(%error, "the log stopped");
+        tracing::error!(%error, "stopped the log after an unrecoverable error");
         for done in first.into_iter().chain(waiting) {
             done(Err(error.clone()));
         }
-        self.room.notify_waiters();
+        self.capacity_freed.notify_waiters();
         self.wake_writer();
-        self.end_keeper();
+        self.stop_gc();
     }
 
-    /// Ends the log when what waits is written.
+    /// Asks the writer to exit once all pending operations are written.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         if let Phase::Open = state.phase {
@@ -154,48 +153,48 @@ impl Shared {
         self.wake_writer();
     }
 
-    // ------------------------------------------------------------ the keeper
+    // ------------------------------------------------------------ segment GC
 
-    pub(super) fn wake_keeper(&self) {
-        self.keeper.lock().wanted = true;
-        self.for_keeper.notify_one();
+    pub(super) fn wake_gc(&self) {
+        self.gc.lock().requested = true;
+        self.gc_wakeup.notify_one();
     }
 
-    pub(super) fn end_keeper(&self) {
-        self.keeper.lock().over = true;
-        self.for_keeper.notify_one();
+    pub(super) fn stop_gc(&self) {
+        self.gc.lock().stopped = true;
+        self.gc_wakeup.notify_one();
     }
 
-    /// Waits until the keeper is wanted, at most until `deadline`; whether it is. `None` when the log has ended.
-    pub(super) fn wait_for_keeping(&self, deadline: std::time::Instant) -> Option<bool> {
-        let mut keeper = self.keeper.lock();
-        self.for_keeper.wait_while_until(&mut keeper, |keeper| !keeper.wanted && !keeper.over, deadline);
-        let wanted = std::mem::take(&mut keeper.wanted);
-        (!keeper.over).then_some(wanted)
+    /// Waits for a GC request or until `deadline`. Returns whether GC was requested, or `None` if the log has ended.
+    pub(super) fn wait_for_gc_request(&self, deadline: std::time::Instant) -> Option<bool> {
+        let mut gc = self.gc.lock();
+        self.gc_wakeup.wait_while_until(&mut gc, |gc| !gc.requested && !gc.stopped, deadline);
+        let requested = std::mem::take(&mut gc.requested);
+        (!gc.stopped).then_some(requested)
     }
 
-    /// For the writer: says that it has ended, however it ends.
+    /// Returns a guard that signals the writer's exit when dropped, even after a panic or abort.
     pub(super) fn ended_guard(self: &Arc<Self>) -> impl Drop + use<> {
-        Ended(Arc::clone(self))
+        WriterExitGuard(Arc::clone(self))
     }
 }
 
-struct Ended(Arc<Shared>);
+struct WriterExitGuard(Arc<Shared>);
 
-impl Drop for Ended {
+impl Drop for WriterExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.stop(&LogError::Poisoned("its writer panicked".into()), Vec::new());
+            self.0.stop(&LogError::Poisoned("the writer panicked".into()), Vec::new());
         }
-        // A task that was aborted is a crash: what waits is dropped, not called.
+        // Aborting the task simulates a crash, so pending callbacks are dropped without being called.
         let dropped = {
             let mut state = self.0.state.lock();
             state.ended = true;
             if let Phase::Stopped(_) = state.phase { Vec::new() } else { state.stop(LogError::Closed) }
         };
         drop(dropped);
-        self.0.end_keeper();
+        self.0.stop_gc();
         self.0.ended.notify_waiters();
-        self.0.room.notify_waiters();
+        self.0.capacity_freed.notify_waiters();
     }
 }

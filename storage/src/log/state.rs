@@ -1,11 +1,10 @@
-//! The log in memory: what each group holds, and the batches that wait for the disk.
+//! The log's in-memory state: the groups and the batches that are waiting to be written.
 //!
 //! # Contract
-//! - An operation is put into the stream and made in memory in one step under the log's lock, so the order of
-//!   the stream is the order of the calls, and memory is what a replay of the whole stream gives.
-//! - [`State::next`] gives batches in their order; the writer has at most one of them.
-//! - What a segment's space is needed for ends only when the record that ends it is synced: a segment
-//!   that is free is handed on after the batch with its `FirstLive` is durable.
+//! - Each operation appends its record and updates memory in one step under the log's lock. Records are therefore in
+//!   call order, and the in-memory state always equals the result of replaying them.
+//! - [`State::next`] returns batches in order. The writer holds at most one at a time.
+//! - The file of a freed segment is reused only after the batch with its `FirstLive` record is durable.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -16,17 +15,17 @@ use bytes::Bytes;
 
 use super::batch::{Batch, Move};
 use super::files::SegmentFile;
-use super::group::{Group, Place};
-use super::options::{LogOptions, MARK_BYTES_MAX};
+use super::group::{Group, Location};
+use super::options::{LogOptions, MARKER_BYTES_MAX};
 use super::record::{Begin, FORMAT, Record};
 use super::segments::Segments;
 use super::{Done, LogEntry, LogError, sector};
 
-/// Whether the log takes operations.
+/// Whether the log accepts operations.
 #[derive(Debug, Clone)]
 pub(super) enum Phase {
     Open,
-    /// What waits is still written.
+    /// New operations are rejected, but pending ones are still written.
     Closing,
     Stopped(LogError),
 }
@@ -35,17 +34,17 @@ pub(super) struct State {
     pub(super) options: LogOptions,
     pub(super) groups: BTreeMap<u64, Group>,
     pub(super) segments: Segments,
-    /// Files of free segments, each with the batch that must be synced before they are reused.
+    /// Files of freed segments, each with the batch that must be synced before the file is reused.
     freeing: VecDeque<(u64, Arc<SegmentFile>)>,
-    /// Where the next batch goes: segment, its length and the offset in it.
+    /// The newest segment, its size, and the offset in it at which the next batch starts.
     pub(super) head: u64,
     pub(super) head_bytes: u64,
     pub(super) end: u64,
     pub(super) next_number: u64,
-    filling: Batch,
+    open_batch: Batch,
     ready: VecDeque<Batch>,
-    kept: Option<Batch>,
-    /// Whether the writer has a batch.
+    recycled: Option<Batch>,
+    /// Whether the writer currently holds a batch.
     pub(super) writing: bool,
     /// Number and segment of the last synced batch.
     pub(super) synced: u64,
@@ -54,19 +53,19 @@ pub(super) struct State {
     pub(super) tail_bytes: usize,
     pub(super) queued_bytes: usize,
     pub(super) syncs: u64,
-    /// Entries under way to the head of the log.
+    /// Number of entry relocations in flight.
     moving: usize,
-    /// Whether the writer is gone.
+    /// Whether the writer has exited.
     pub(super) ended: bool,
 }
 
-/// What is to be done, outside of the lock, after a batch is synced.
+/// Work to do outside the lock after a batch is synced.
 #[derive(Default)]
 pub(super) struct Finished {
-    pub(super) dones: Vec<Done>,
+    pub(super) callbacks: Vec<Done>,
     pub(super) freed: Vec<Arc<SegmentFile>>,
-    /// Whether the segment files want a look.
-    pub(super) keep: bool,
+    /// Whether to run a segment GC pass.
+    pub(super) needs_gc: bool,
 }
 
 impl State {
@@ -80,9 +79,9 @@ impl State {
             head_bytes: 0,
             end: 0,
             next_number: 1,
-            filling: Batch::default(),
+            open_batch: Batch::default(),
             ready: VecDeque::new(),
-            kept: None,
+            recycled: None,
             writing: false,
             synced: 0,
             synced_segment: 0,
@@ -102,20 +101,24 @@ impl State {
         let mut next = self.groups.get(&group).and_then(Group::next_index);
         for LogEntry { id, bytes } in &entries {
             if next.is_some_and(|next| next != id.index) {
-                return Err(refused(format!("group {group}: entry {} where {} belongs", id.index, next.unwrap_or(0))));
+                return Err(rejected(format!("group {group}: got entry {}, expected {}", id.index, next.unwrap_or(0))));
             }
             if bytes.len() > self.options.entry_bytes_max() {
-                return Err(refused(format!("group {group}: entry {} has {} bytes", id.index, bytes.len())));
+                return Err(rejected(format!(
+                    "group {group}: entry {} is too large ({} bytes)",
+                    id.index,
+                    bytes.len()
+                )));
             }
             next = Some(id.index + 1);
         }
         for entry in entries {
-            let place = self.put(group, &Record::Entry(entry.id, &entry.bytes));
-            let batch = self.filling.number;
-            self.segments.add(place);
+            let location = self.put(group, &Record::Entry(entry.id, &entry.bytes));
+            let batch = self.open_batch.number;
+            self.segments.add(location);
             self.change(group, |group, _| {
-                group.append(entry.id, place);
-                group.keep(entry, batch);
+                group.append(entry.id, location);
+                group.cache(entry, batch);
             });
         }
         Ok(())
@@ -123,7 +126,7 @@ impl State {
 
     pub(super) fn save_vote(&mut self, group: u64, vote: Bytes) -> Result<(), LogError> {
         self.admit(group)?;
-        mark_fits(&vote)?;
+        check_marker_len(&vote)?;
         self.put(group, &Record::Vote(&vote));
         self.change(group, |group, _| group.log.vote = Some(vote));
         Ok(())
@@ -131,7 +134,7 @@ impl State {
 
     pub(super) fn save_committed(&mut self, group: u64, committed: Bytes) -> Result<(), LogError> {
         self.admit(group)?;
-        mark_fits(&committed)?;
+        check_marker_len(&committed)?;
         self.put(group, &Record::Committed(&committed));
         self.change(group, |group, _| group.log.committed = Some(committed));
         Ok(())
@@ -145,10 +148,10 @@ impl State {
             return Ok(());
         }
         if index < log.purged.map(|purged| purged.index) {
-            return Err(refused(format!("group {group}: truncated below what is purged")));
+            return Err(rejected(format!("group {group}: cannot truncate before the last purged entry")));
         }
         self.put(group, &Record::Truncate(last));
-        self.change(group, |group, dead| group.truncate(last, dead));
+        self.change(group, |group, on_removed| group.truncate(last, on_removed));
         Ok(())
     }
 
@@ -159,21 +162,21 @@ impl State {
             return Ok(());
         }
         self.put(group, &Record::Purge(id));
-        self.change(group, |group, dead| group.purge(id, dead));
+        self.change(group, |group, on_removed| group.purge(id, on_removed));
         Ok(())
     }
 
     pub(super) fn reset(&mut self, group: u64, id: LogId) -> Result<(), LogError> {
         self.admit(group)?;
         self.put(group, &Record::Reset(id));
-        self.change(group, |group, dead| group.reset(id, dead));
+        self.change(group, |group, on_removed| group.reset(id, on_removed));
         Ok(())
     }
 
     pub(super) fn remove_group(&mut self, group: u64) {
         if self.groups.contains_key(&group) {
             self.put(group, &Record::Remove);
-            self.change(group, |group, dead| group.remove(dead));
+            self.change(group, |group, on_removed| group.remove(on_removed));
             self.groups.remove(&group);
         }
     }
@@ -181,128 +184,128 @@ impl State {
     pub(super) fn release(&mut self, group: u64, up_to: u64) {
         let synced = self.synced;
         if self.groups.contains_key(&group) {
-            self.change(group, |group, _| group.forget(up_to, synced));
+            self.change(group, |group, _| group.evict(up_to, synced));
         }
     }
 
-    /// Puts an entry, as read back from `from`, to the head of the log, if it still stands there.
-    pub(super) fn move_entry(&mut self, group: u64, entry: &LogEntry, from: Place) {
+    /// Copies an entry that was read at `from` to the head of the log, unless it has since been removed or replaced.
+    pub(super) fn move_entry(&mut self, group: u64, entry: &LogEntry, from: Location) {
         let index = entry.id.index;
         if self.groups.get(&group).and_then(|group| group.index.get(index)) == Some(from) {
             let to = self.put(group, &Record::Moved(entry.id, &entry.bytes));
-            self.filling.moves.push(Move { group, index, from, to });
-            self.filling.urgent = true;
+            self.open_batch.moves.push(Move { group, index, from, to });
+            self.open_batch.urgent = true;
             self.moving += 1;
         }
     }
 
-    /// Adds a callback that is called when all that was put so far is synced.
+    /// Registers a callback to run once all records so far are synced.
     pub(super) fn wait(&mut self, done: Done) {
-        self.filling.dones.push(done);
-        self.filling.urgent = true;
+        self.open_batch.callbacks.push(done);
+        self.open_batch.urgent = true;
     }
 
-    /// Whether anything is put into the stream at all, and the group may be (it is there or there is room).
+    /// Checks that the group exists or can be added without exceeding the group limit.
     fn admit(&self, group: u64) -> Result<(), LogError> {
         if self.groups.contains_key(&group) || self.groups.len() < self.options.groups_max() {
             return Ok(());
         }
-        Err(refused(format!("group {group}: the log has its {} groups", self.groups.len())))
+        Err(rejected(format!("group {group}: the log has reached its limit of {} groups", self.groups.len())))
     }
 
-    /// Changes a group and keeps the books.
-    fn change(&mut self, group: u64, change: impl FnOnce(&mut Group, &mut dyn FnMut(Place))) {
+    /// Applies a change to a group and updates the live-byte and cache accounting.
+    fn change(&mut self, group: u64, change: impl FnOnce(&mut Group, &mut dyn FnMut(Location))) {
         let segments = &mut self.segments;
         let group = self.groups.entry(group).or_default();
         let before = group.tail_bytes();
-        change(group, &mut |place| segments.release(place));
+        change(group, &mut |location| segments.release(location));
         self.tail_bytes = self.tail_bytes - before + group.tail_bytes();
     }
 
-    // ------------------------------------------------------------ the stream
+    // ------------------------------------------------------------ batching
 
     /// Begins the first segment.
     pub(super) fn begin(&mut self) {
-        self.make_room(0);
+        self.reserve(0);
     }
 
-    /// Puts a record at the end of the stream.
-    fn put(&mut self, group: u64, record: &Record<'_>) -> Place {
-        self.make_room(record.room());
-        let before = self.filling.queued;
-        let place = self.filling.put(group, record);
-        self.queued_bytes += self.filling.queued - before;
-        place
+    /// Appends a record to the open batch.
+    fn put(&mut self, group: u64, record: &Record<'_>) -> Location {
+        self.reserve(record.encoded_len_max());
+        let before = self.open_batch.queued;
+        let location = self.open_batch.put(group, record);
+        self.queued_bytes += self.open_batch.queued - before;
+        location
     }
 
-    /// Sees to it that the batch that is filled takes `room` more bytes.
-    fn make_room(&mut self, room: usize) {
-        if !self.filling.is_empty() {
-            let len = self.filling.len_with(room);
-            let end = self.filling.offset + sector::extent(len) as u64;
+    /// Ensures that the open batch can hold `additional` more bytes, starting a new batch or segment if necessary.
+    fn reserve(&mut self, additional: usize) {
+        if !self.open_batch.is_empty() {
+            let len = self.open_batch.len_with(additional);
+            let end = self.open_batch.offset + sector::extent(len) as u64;
             if len <= self.options.batch_bytes_max() && end <= self.head_bytes {
                 return;
             }
-            let full = self.take_filling();
+            let full = self.take_open_batch();
             self.ready.push_back(full);
         }
         let number = self.next_number;
         self.next_number += 1;
-        let end = self.end + sector::extent(self.filling.len_with(room)) as u64;
+        let end = self.end + sector::extent(self.open_batch.len_with(additional)) as u64;
         if self.head != 0 && end <= self.head_bytes {
-            self.filling.start(number, self.head, self.end, false);
+            self.open_batch.start(number, self.head, self.end, false);
         } else {
             self.begin_segment(number);
         }
     }
 
-    /// Opens the next segment with the marks of all groups, so that no older one is needed for them.
+    /// Starts the next segment with a checkpoint of every group, so that older segments are not needed for metadata.
     fn begin_segment(&mut self, number: u64) {
-        let before_ends = mem::take(&mut self.end);
+        let previous_end = mem::take(&mut self.end);
         self.head += 1;
         self.head_bytes = self.options.segment_bytes;
         self.segments.insert(self.head, self.head_bytes, None);
-        self.filling.start(number, self.head, 0, true);
-        let groups = u32::try_from(self.groups.len()).expect("groups_max is smaller");
+        self.open_batch.start(number, self.head, 0, true);
+        let groups = u32::try_from(self.groups.len()).expect("groups_max fits in a u32");
         let first_live = self.segments.first().unwrap_or(self.head);
-        let before = self.filling.queued;
-        self.filling.put(0, &Record::Begin(Begin { format: FORMAT, first_live, before_ends, groups }));
+        let before = self.open_batch.queued;
+        self.open_batch.put(0, &Record::Begin(Begin { format: FORMAT, first_live, previous_end, groups }));
         for (id, group) in &self.groups {
-            self.filling.put(*id, &Record::Marks(group.marks()));
+            self.open_batch.put(*id, &Record::Checkpoint(group.checkpoint()));
         }
-        self.queued_bytes += self.filling.queued - before;
+        self.queued_bytes += self.open_batch.queued - before;
     }
 
-    fn take_filling(&mut self) -> Batch {
-        let batch = mem::replace(&mut self.filling, self.kept.take().unwrap_or_default());
+    fn take_open_batch(&mut self) -> Batch {
+        let batch = mem::replace(&mut self.open_batch, self.recycled.take().unwrap_or_default());
         if !batch.is_empty() {
             self.end = batch.offset + batch.extent() as u64;
         }
         batch
     }
 
-    /// The next batch to write, when somebody waits for it. An empty one has callbacks only.
+    /// Takes the next batch that is due to be written. An empty batch carries only callbacks.
     pub(super) fn next(&mut self) -> Option<Batch> {
         let batch = match self.phase {
             Phase::Stopped(_) => None,
             Phase::Open | Phase::Closing if !self.ready.is_empty() => self.ready.pop_front(),
-            Phase::Open if !self.filling.urgent => None,
-            Phase::Closing if !self.filling.urgent && self.filling.is_empty() => None,
-            Phase::Open | Phase::Closing => Some(self.take_filling()),
+            Phase::Open if !self.open_batch.urgent => None,
+            Phase::Closing if !self.open_batch.urgent && self.open_batch.is_empty() => None,
+            Phase::Open | Phase::Closing => Some(self.take_open_batch()),
         };
         self.writing = batch.is_some();
         batch
     }
 
-    /// Whether the writer has something to do.
+    /// Returns whether a batch is due to be written.
     pub(super) fn has_work(&self) -> bool {
-        self.filling.urgent || !self.ready.is_empty()
+        self.open_batch.urgent || !self.ready.is_empty()
     }
 
-    /// A batch is synced: makes its moves, sees what became free, and drops what memory has too much of.
+    /// Handles a synced batch: applies its relocations, frees empty segments and evicts excess cached entries.
     pub(super) fn finish(&mut self, mut batch: Batch) -> Finished {
         self.writing = false;
-        let mut finished = Finished { dones: mem::take(&mut batch.dones), ..Finished::default() };
+        let mut finished = Finished { callbacks: mem::take(&mut batch.callbacks), ..Finished::default() };
         if !batch.is_empty() {
             self.synced = batch.number;
             self.synced_segment = batch.segment;
@@ -313,9 +316,9 @@ impl State {
             }
             self.free(&mut finished.freed);
             self.trim_tail();
-            finished.keep = batch.begins_segment || !finished.freed.is_empty() || self.segments.is_sparse();
+            finished.needs_gc = batch.begins_segment || !finished.freed.is_empty() || self.segments.is_sparse();
         }
-        self.kept = Some(batch.recycle());
+        self.recycled = Some(batch.recycle());
         finished
     }
 
@@ -329,38 +332,38 @@ impl State {
         }
     }
 
-    /// Hands on the files whose last use is over, and takes segments out of use in which nothing counts.
+    /// Adds the files that are now safe to reuse to `freed`, and retires segments that have no live entries.
     fn free(&mut self, freed: &mut Vec<Arc<SegmentFile>>) {
-        let over = self.freeing.partition_point(|(batch, _)| *batch <= self.synced);
-        freed.extend(self.freeing.drain(..over).map(|(_, file)| file));
+        let ready_count = self.freeing.partition_point(|(batch, _)| *batch <= self.synced);
+        freed.extend(self.freeing.drain(..ready_count).map(|(_, file)| file));
         let mut files = Vec::new();
         while let Some(file) = self.segments.free_first(self.synced_segment) {
             files.push(file);
         }
         if !files.is_empty() {
-            // Rides along: nobody waits for the space.
+            // Freeing space is not urgent, so this record waits for the next sync.
             self.put(0, &Record::FirstLive(self.segments.first().unwrap_or(self.head)));
-            let batch = self.filling.number;
+            let batch = self.open_batch.number;
             self.freeing.extend(files.into_iter().map(|file| (batch, file)));
         }
     }
 
-    /// Brings the bytes in memory under their limit, as far as they are synced: the largest first.
+    /// Evicts synced entries, starting with the largest group cache, until the total is within its limit.
     fn trim_tail(&mut self) {
         let synced = self.synced;
         while self.tail_bytes > self.options.tail_bytes {
             let largest = self.groups.iter().max_by_key(|(_, group)| group.tail_bytes());
             let Some(largest) = largest.map(|(id, _)| *id) else { return };
             let before = self.tail_bytes;
-            self.change(largest, |group, _| group.forget_half(synced));
+            self.change(largest, |group, _| group.evict_half(synced));
             if self.tail_bytes == before {
                 return;
             }
         }
     }
 
-    /// Entries of the oldest segment, up to `bytes` of them, when they should be moved now.
-    pub(super) fn to_move(&self, bytes: usize) -> Vec<(u64, u64, Place)> {
+    /// Returns about `bytes` of entries to relocate from the oldest segment, or none if relocation is not due.
+    pub(super) fn relocation_candidates(&self, bytes: usize) -> Vec<(u64, u64, Location)> {
         if self.moving > 0 || !self.segments.is_sparse() {
             return Vec::new();
         }
@@ -371,38 +374,42 @@ impl State {
         let entries = self
             .groups
             .iter()
-            .flat_map(|(id, group)| group.index.in_segment(oldest).map(|(index, place)| (*id, index, place)));
+            .flat_map(|(id, group)| group.index.in_segment(oldest).map(|(index, location)| (*id, index, location)));
         entries
-            .take_while(|(_, _, place)| {
+            .take_while(|(_, _, location)| {
                 let more = taken < bytes;
-                taken += place.spot.len as usize;
+                taken += location.span.len as usize;
                 more
             })
             .collect()
     }
 
-    /// Bytes that the last segment still takes.
+    /// Returns the free space in the newest segment, in bytes.
     pub(super) fn prepared_bytes(&self) -> u64 {
-        let end = if self.filling.is_empty() { self.end } else { self.filling.offset + self.filling.extent() as u64 };
+        let end = if self.open_batch.is_empty() {
+            self.end
+        } else {
+            self.open_batch.offset + self.open_batch.extent() as u64
+        };
         self.head_bytes.saturating_sub(end)
     }
 
-    /// Ends the log: every callback that waits gets the error, in order.
+    /// Marks the log as stopped and returns all pending callbacks in order.
     pub(super) fn stop(&mut self, error: LogError) -> Vec<Done> {
         self.phase = Phase::Stopped(error);
         self.writing = false;
-        let waiting = self.ready.drain(..).chain([mem::take(&mut self.filling)]);
-        waiting.flat_map(|mut batch| mem::take(&mut batch.dones)).collect()
+        let waiting = self.ready.drain(..).chain([mem::take(&mut self.open_batch)]);
+        waiting.flat_map(|mut batch| mem::take(&mut batch.callbacks)).collect()
     }
 }
 
-fn mark_fits(mark: &Bytes) -> Result<(), LogError> {
-    if mark.len() <= MARK_BYTES_MAX {
+fn check_marker_len(marker: &Bytes) -> Result<(), LogError> {
+    if marker.len() <= MARKER_BYTES_MAX {
         return Ok(());
     }
-    Err(refused(format!("a vote or committed mark of {} bytes", mark.len())))
+    Err(rejected(format!("vote or commit marker is too large ({} bytes)", marker.len())))
 }
 
-fn refused(why: String) -> LogError {
-    LogError::Refused(why.into())
+fn rejected(why: String) -> LogError {
+    LogError::Rejected(why.into())
 }

@@ -1,9 +1,9 @@
-//! Takes batches to the disk: on a thread of its own, or as a task where there are no threads.
+//! Writes batches to disk, on a dedicated thread or, in single-threaded mode, as a task.
 //!
 //! # Contract
-//! One batch at a time: one write, one sync, the high-water mark (not synced), then its callbacks. The first error
-//! stops the log; nothing is written after it. The same functions write and sync in both drivers; the task awaits
-//! between the two, so that a simulation can end it there.
+//! Batches are processed one at a time: write, sync, update the high-water mark (without syncing it), run the
+//! callbacks. The first error stops the log, and nothing is written after it. Both modes share the write and sync
+//! code. The task yields between the two steps, so that a simulation can crash the node there.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +28,7 @@ pub(super) struct Writer {
     session: u32,
     /// Position after the last batch that was written.
     position: Position,
-    /// The segment that was written last.
+    /// The most recently written segment.
     current: Option<(u64, Arc<SegmentFile>)>,
 }
 
@@ -41,9 +41,9 @@ pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, position:
     }
     thread::Builder::new().name("log-writer".to_owned()).spawn(move || writer.run_on_thread())?;
     let shared = Arc::clone(shared);
-    thread::Builder::new().name("log-keeper".to_owned()).spawn(move || {
+    thread::Builder::new().name("log-gc".to_owned()).spawn(move || {
         if catch_unwind(AssertUnwindSafe(|| gc::run(&shared))).is_err() {
-            shared.stop(&LogError::Poisoned("its segment GC thread panicked".into()), Vec::new());
+            shared.stop(&LogError::Poisoned("the segment GC thread panicked".into()), Vec::new());
         }
     })?;
     Ok(())
@@ -57,7 +57,7 @@ impl Writer {
             let result = self.write(&mut batch).and_then(|()| self.sync(&batch));
             match shared.finish(batch, result) {
                 None => return,
-                Some(true) => shared.wake_keeper(),
+                Some(true) => shared.wake_gc(),
                 Some(false) => {}
             }
         }
@@ -70,22 +70,22 @@ impl Writer {
         while let Some(mut batch) = shared.next_batch().await {
             let mut result = self.write(&mut batch);
             if result.is_ok() {
-                self.sync_time().await;
+                self.simulate_sync_delay().await;
                 result = self.sync(&batch);
             }
-            let kept = match shared.finish(batch, result) {
+            let gc_result = match shared.finish(batch, result) {
                 None => return,
-                Some(true) => gc::keep(&shared),
+                Some(true) => gc::run_once(&shared),
                 Some(false) => Ok(()),
             };
-            if let Err(error) = kept {
+            if let Err(error) = gc_result {
                 return shared.stop(&error, Vec::new());
             }
         }
         self.close();
     }
 
-    /// Leaves an exact mark behind after a clean shutdown.
+    /// Syncs the high-water mark on a clean shutdown, so that it is exact.
     fn close(&self) {
         let is_clean = matches!(self.shared.state.lock().phase, Phase::Closing);
         if is_clean && let Err(error) = sync_mark(&self.shared) {
@@ -104,7 +104,7 @@ impl Writer {
         }
         self.position.batch = batch.number;
         self.position.hash_chain = batch.seal(self.session, self.position.hash_chain);
-        file.file.write_at(batch.sealed(), batch.offset).map_err(|error| stopped("write", &file.path, &error))
+        file.file.write_at(batch.sealed(), batch.offset).map_err(|error| io_failure("write", &file.path, &error))
     }
 
     fn sync(&self, batch: &Batch) -> Result<(), LogError> {
@@ -112,7 +112,7 @@ impl Writer {
             Some(_) if planted::has(Bug::AckBeforeSync) => Ok(()),
             Some((_, file)) if !batch.is_empty() => match file.file.sync_data() {
                 Err(_) if planted::has(Bug::SyncErrorIgnored) => Ok(()),
-                synced => synced.map_err(|error| stopped("sync", &file.path, &error)),
+                synced => synced.map_err(|error| io_failure("sync", &file.path, &error)),
             },
             _ => Ok(()),
         };
@@ -126,11 +126,11 @@ impl Writer {
             return Ok(());
         }
         let mark = &self.shared.mark;
-        mark.write(&self.position, batch.begins_segment).map_err(|error| stopped("write", &mark.path, &error))
+        mark.write(&self.position, batch.begins_segment).map_err(|error| io_failure("write", &mark.path, &error))
     }
 
-    /// Lets other tasks run while the disk would be busy.
-    async fn sync_time(&self) {
+    /// Waits for the simulated duration of a sync, letting other tasks run.
+    async fn simulate_sync_delay(&self) {
         let delay = self.current.as_ref().map(|(_, file)| file.file.sync_delay()).unwrap_or_default();
         if delay.is_zero() {
             tokio::task::yield_now().await;
@@ -139,7 +139,7 @@ impl Writer {
         }
     }
 
-    /// The file of a batch's segment; a new segment gets one here.
+    /// Returns the file for a batch's segment, assigning one if the segment is new.
     fn file(&mut self, batch: &Batch) -> Result<Arc<SegmentFile>, LogError> {
         if let Some((segment, file)) = &self.current
             && *segment == batch.segment
@@ -157,7 +157,7 @@ impl Writer {
 
     fn new_file(&self, segment: u64) -> Result<Arc<SegmentFile>, LogError> {
         let bytes = self.shared.options.segment_bytes;
-        let file = self.shared.files.take(bytes).map_err(|error| no_segment(&self.shared, &error))?;
+        let file = self.shared.files.take(bytes).map_err(|error| segment_file_error(&self.shared, &error))?;
         self.shared.state.lock().segments.set_file(segment, Arc::clone(&file));
         Ok(file)
     }
@@ -165,19 +165,19 @@ impl Writer {
 
 /// Makes the high-water mark durable.
 pub(super) fn sync_mark(shared: &Shared) -> Result<(), LogError> {
-    shared.mark.sync().map_err(|error| stopped("sync", &shared.mark.path, &error))
+    shared.mark.sync().map_err(|error| io_failure("sync", &shared.mark.path, &error))
 }
 
-fn stopped(what: &str, path: &Path, error: &io::Error) -> LogError {
-    by_kind(format!("{what} of {}: {error}", path.display()), error)
+fn io_failure(what: &str, path: &Path, error: &io::Error) -> LogError {
+    classify(format!("failed to {what} {}: {error}", path.display()), error)
 }
 
-/// A segment file could not be made.
-pub(super) fn no_segment(shared: &Shared, error: &io::Error) -> LogError {
-    by_kind(format!("a new segment in {}: {error}", shared.files.dir().display()), error)
+/// Converts an error from creating or deleting a segment file.
+pub(super) fn segment_file_error(shared: &Shared, error: &io::Error) -> LogError {
+    classify(format!("failed to prepare a segment in {}: {error}", shared.files.dir().display()), error)
 }
 
-fn by_kind(what: String, error: &io::Error) -> LogError {
+fn classify(what: String, error: &io::Error) -> LogError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => LogError::Full(what.into()),
         _ => LogError::Poisoned(what.into()),

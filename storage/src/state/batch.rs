@@ -1,21 +1,16 @@
-//! A mutation batch, in the form in which it is decided, stored in the log, sent and applied.
+//! A batch of mutations. The same encoding is used to build, log, replicate and apply it.
 //!
 //! # Contract
-//! The encoding is a sequence of operations and nothing else, so that batches are joined by joining
-//! their bytes. Integers are LEB128 without superfluous bytes:
+//! The encoding is a plain sequence of operations with no header, so concatenating two batches yields a valid batch.
+//! Lengths are minimally encoded LEB128:
 //! ```text
 //! 01 put           length key  length value
 //! 02 delete        length key
 //! 03 single delete length key
-//! 04 delete range  length first-key  length end-key     first-key < end-key, the end exclusive
+//! 04 delete range  length first-key  length end-key     first-key < end-key; the end is exclusive
 //! 05 add           length key  8 bytes: an i64, little endian
 //! ```
-//! A [`Batch`] that exists is well-formed: bytes from outside become one through [`Batch::decode`] only.
-//!
-//! # Used by
-//! The shard actor builds them, `raft` stores and sends them, [`StateStore::write`] applies them.
-//!
-//! [`StateStore::write`]: super::StateStore::write
+//! Every [`Batch`] is well-formed, because external bytes can only become one through [`Batch::decode`].
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,64 +19,90 @@ use thiserror::Error;
 use super::keys::{Key, Slot};
 use super::range::KeyRange;
 
-/// Bytes of one key.
+/// Maximum length of a key.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
-/// Bytes of one encoded batch.
+/// Maximum length of an encoded batch.
 pub const BATCH_BYTES_MAX: usize = 64 << 20;
 
-/// An immutable, well-formed batch; a copy shares the bytes.
+/// An immutable, well-formed batch. Clones share the underlying bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     bytes: Bytes,
     ops: usize,
 }
 
-/// One operation.
+/// One operation in a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op<'a> {
+    /// Inserts or overwrites a row.
     Put {
+        /// The row's key.
         key: &'a [u8],
+        /// The new value.
         value: &'a [u8],
     },
+    /// Deletes a row.
     Delete {
+        /// The row's key.
         key: &'a [u8],
     },
-    /// Removes a row of a kind that is put once and removed once, always by this operation: such a pair
-    /// leaves nothing behind where `Delete` leaves a tombstone. A key that was put over, or was ever
-    /// removed by `Delete`, must not meet it: an old value might come back when files are merged. (Range
-    /// deletions and snapshots in between do no harm.) The model refuses what breaks the rule.
+    /// Deletes a row that was put exactly once. Unlike `Delete`, this leaves no tombstone after compaction.
+    ///
+    /// Never use it on a key that was overwritten or previously removed with `Delete`, because compaction could then
+    /// resurrect an old value. Intervening range deletions and snapshots are safe. The model store rejects misuse.
     SingleDelete {
+        /// The row's key.
         key: &'a [u8],
     },
-    /// Removes all rows from `start` up to and without `end`. Every later read has to look at it until
-    /// it is compacted away: meant for whole shards and big runs, not for a handful of rows.
+    /// Deletes all rows in `start..end`. The range tombstone slows every read until it is compacted away, so use
+    /// this for whole shards and large runs rather than for a few rows.
     DeleteRange {
+        /// The first key, inclusive.
         start: &'a [u8],
+        /// The end key, exclusive.
         end: &'a [u8],
     },
-    /// Adds to a row that is a number (an i64, little endian; one that is not there is 0): counters that
-    /// many transitions change need not be read first. The row stays when the sum is 0.
+    /// Adds to a counter without reading it first. The value is a little-endian `i64`, and a missing row counts as
+    /// 0. The row remains when the sum reaches 0.
     Add {
+        /// The counter's key.
         key: &'a [u8],
+        /// The amount to add, which may be negative.
         amount: i64,
     },
 }
 
-/// Why bytes are not a batch, or a batch may not be made.
+/// The reason why a batch could not be decoded or built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Malformed {
-    #[error("operation at byte {at} is cut off or of no known kind")]
-    Operation { at: usize },
-    #[error("a key of {bytes} bytes: it must have 1 to {KEY_BYTES_MAX}")]
-    KeyLength { bytes: usize },
-    #[error("a range that holds no key")]
+    /// An operation cannot be decoded.
+    #[error("the operation at byte {at} is truncated or has an unknown kind")]
+    Operation {
+        /// Byte offset of the operation.
+        at: usize,
+    },
+    /// A key is empty or longer than [`KEY_BYTES_MAX`].
+    #[error("a key has {bytes} bytes, but must have 1 to {KEY_BYTES_MAX}")]
+    KeyLength {
+        /// Length of the key.
+        bytes: usize,
+    },
+    /// The start of a range deletion is not before its end.
+    #[error("a key range is empty")]
     EmptyRange,
-    #[error("a batch of {bytes} bytes: it may have {BATCH_BYTES_MAX}")]
-    TooLong { bytes: usize },
+    /// The batch is longer than [`BATCH_BYTES_MAX`].
+    #[error("the batch has {bytes} bytes, but the limit is {BATCH_BYTES_MAX}")]
+    TooLong {
+        /// Encoded length of the batch.
+        bytes: usize,
+    },
 }
 
 impl Batch {
-    /// Checks bytes from the log or the network; the batch shares them.
+    /// Validates bytes from the log or the network and wraps them without copying.
+    ///
+    /// # Errors
+    /// Returns [`Malformed`] if an operation is invalid or a size limit is exceeded.
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         if bytes.len() > BATCH_BYTES_MAX {
             return Err(Malformed::TooLong { bytes: bytes.len() });
@@ -97,33 +118,35 @@ impl Batch {
         Ok(Self { bytes, ops })
     }
 
-    /// The encoding, to be stored or sent.
+    /// Returns the encoded batch.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Number of operations.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops
     }
 
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops == 0
     }
 
+    /// Returns an iterator over the operations, in order.
     pub fn iter(&self) -> Ops<'_> {
         Ops { rest: &self.bytes }
     }
 
-    /// A part of this batch that [`Batch::iter`] gave, as bytes that share its memory.
+    /// Converts a slice obtained from [`Batch::iter`] into `Bytes` without copying.
     ///
     /// # Panics
-    /// When the part is of another batch.
+    /// Panics if `part` does not point into this batch.
     pub fn share(&self, part: &[u8]) -> Bytes {
         self.bytes.slice_ref(part)
     }
 
-    /// Whether every key that the batch touches lies in one of the ranges.
+    /// Returns whether every operation is contained in one of `ranges`.
     pub fn is_within(&self, ranges: &[KeyRange]) -> bool {
         self.iter().all(|op| ranges.iter().any(|range| op.is_within(range)))
     }
@@ -139,7 +162,7 @@ impl<'a> IntoIterator for &'a Batch {
 }
 
 impl Op<'_> {
-    /// Whether it touches keys of this range only.
+    /// Returns whether the operation affects only keys in `range`.
     pub fn is_within(&self, range: &KeyRange) -> bool {
         match self {
             Op::Put { key, .. } | Op::Delete { key } | Op::SingleDelete { key } | Op::Add { key, .. } => {
@@ -150,7 +173,7 @@ impl Op<'_> {
     }
 }
 
-/// The operations of a batch, in order; nothing is copied.
+/// A zero-copy iterator over the operations of a batch.
 #[derive(Debug, Clone)]
 pub struct Ops<'a> {
     rest: &'a [u8],
@@ -164,14 +187,14 @@ impl<'a> Iterator for Ops<'a> {
     }
 }
 
-/// A batch in the making.
+/// Builds a [`Batch`]. Invalid keys and ranges are reported by [`BatchBuilder::finish`].
 #[derive(Debug, Clone, Default)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
     ops: usize,
     key: Vec<u8>,
-    /// The first operation that could not be taken; `finish` reports it.
-    refused: Option<Malformed>,
+    /// The first validation error, which `finish` returns.
+    error: Option<Malformed>,
 }
 
 /// A point that a [`BatchBuilder`] can be rolled back to.
@@ -179,103 +202,114 @@ pub struct BatchBuilder {
 pub struct Savepoint {
     bytes: usize,
     ops: usize,
-    refused: Option<Malformed>,
+    error: Option<Malformed>,
 }
 
 impl BatchBuilder {
+    /// Creates an empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Returns a savepoint for [`BatchBuilder::roll_back`].
     pub fn savepoint(&self) -> Savepoint {
-        Savepoint { bytes: self.bytes.len(), ops: self.ops, refused: self.refused }
+        Savepoint { bytes: self.bytes.len(), ops: self.ops, error: self.error }
     }
 
-    /// Removes the operations added since `savepoint`, along with any limit that they broke.
+    /// Removes the operations added since `savepoint`, along with any validation error that they caused.
     pub fn roll_back(&mut self, savepoint: Savepoint) {
         self.bytes.truncate(savepoint.bytes);
         // The removed operations may have been huge.
         self.bytes.shrink_to_fit();
         self.ops = savepoint.ops;
-        self.refused = savepoint.refused;
+        self.error = savepoint.error;
     }
 
-    /// The first key or range added so far that breaks a limit.
+    /// Returns the error for the first invalid key or range added so far.
     pub fn malformed(&self) -> Option<Malformed> {
-        self.refused
+        self.error
     }
 
+    /// Adds an [`Op::Put`].
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.head(PUT, key);
+        self.push_op(PUT, key);
         put_varint(&mut self.bytes, value.len());
         self.bytes.extend_from_slice(value);
     }
 
+    /// Adds an [`Op::Delete`].
     pub fn delete(&mut self, key: &[u8]) {
-        self.head(DELETE, key);
+        self.push_op(DELETE, key);
     }
 
-    /// See [`Op::SingleDelete`] for what it demands.
+    /// Adds an [`Op::SingleDelete`]; see there for its restrictions.
     pub fn single_delete(&mut self, key: &[u8]) {
-        self.head(SINGLE_DELETE, key);
+        self.push_op(SINGLE_DELETE, key);
     }
 
+    /// Adds an [`Op::DeleteRange`]. The range must not be empty.
     pub fn delete_range(&mut self, range: &KeyRange) {
         if range.is_empty() {
-            self.refuse(Malformed::EmptyRange);
+            self.record_error(Malformed::EmptyRange);
         }
         self.check_key(&range.end);
-        self.head(DELETE_RANGE, &range.start);
+        self.push_op(DELETE_RANGE, &range.start);
         put_varint(&mut self.bytes, range.end.len());
         self.bytes.extend_from_slice(&range.end);
     }
 
-    /// Puts a row, encoding the message in place.
+    /// Adds an [`Op::Put`] for a typed key, encoding `message` directly into the batch.
     pub fn put_row(&mut self, slot: Slot, key: &Key<'_>, message: &impl Message) {
-        self.head_of_row(PUT, slot, key);
+        self.push_row_op(PUT, slot, key);
         put_varint(&mut self.bytes, message.encoded_len());
         message.encode_raw(&mut self.bytes);
     }
 
+    /// Adds an [`Op::Delete`] for a typed key.
     pub fn delete_row(&mut self, slot: Slot, key: &Key<'_>) {
-        self.head_of_row(DELETE, slot, key);
+        self.push_row_op(DELETE, slot, key);
     }
 
-    /// See [`Op::Add`].
+    /// Adds an [`Op::Add`].
     pub fn add(&mut self, key: &[u8], amount: i64) {
-        self.head(ADD, key);
+        self.push_op(ADD, key);
         self.bytes.extend_from_slice(&amount.to_le_bytes());
     }
 
+    /// Adds an [`Op::Add`] for a typed key.
     pub fn add_to_row(&mut self, slot: Slot, key: &Key<'_>, amount: i64) {
-        self.head_of_row(ADD, slot, key);
+        self.push_row_op(ADD, slot, key);
         self.bytes.extend_from_slice(&amount.to_le_bytes());
     }
 
-    /// Adds the operations of another batch after those that are here.
+    /// Appends all operations of `batch`.
     pub fn append(&mut self, batch: &Batch) {
         self.bytes.extend_from_slice(&batch.bytes);
         self.ops += batch.ops;
     }
 
-    /// Encoded bytes so far.
+    /// Returns the encoded length so far, in bytes.
     pub fn bytes_len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Number of operations so far.
+    /// Returns the number of operations so far.
     pub fn len(&self) -> usize {
         self.ops
     }
 
+    /// Returns whether no operations have been added.
     pub fn is_empty(&self) -> bool {
         self.ops == 0
     }
 
-    /// The batch; `Malformed` when a key, a range or the whole breaks a limit.
+    /// Returns the finished batch.
+    ///
+    /// # Errors
+    /// Returns [`Malformed`] if a key or range is invalid or the batch is too long.
     pub fn finish(self) -> Result<Batch, Malformed> {
-        if let Some(refused) = self.refused {
-            return Err(refused);
+        if let Some(error) = self.error {
+            return Err(error);
         }
         if self.bytes.len() > BATCH_BYTES_MAX {
             return Err(Malformed::TooLong { bytes: self.bytes.len() });
@@ -283,7 +317,7 @@ impl BatchBuilder {
         Ok(Batch { bytes: Bytes::from(self.bytes), ops: self.ops })
     }
 
-    fn head(&mut self, kind: u8, key: &[u8]) {
+    fn push_op(&mut self, kind: u8, key: &[u8]) {
         self.check_key(key);
         self.ops += 1;
         self.bytes.push(kind);
@@ -291,22 +325,22 @@ impl BatchBuilder {
         self.bytes.extend_from_slice(key);
     }
 
-    fn head_of_row(&mut self, kind: u8, slot: Slot, key: &Key<'_>) {
+    fn push_row_op(&mut self, kind: u8, slot: Slot, key: &Key<'_>) {
         let mut encoded = std::mem::take(&mut self.key);
         encoded.clear();
         key.encode_to(slot, &mut encoded);
-        self.head(kind, &encoded);
+        self.push_op(kind, &encoded);
         self.key = encoded;
     }
 
     fn check_key(&mut self, key: &[u8]) {
         if let Err(malformed) = check_key(key) {
-            self.refuse(malformed);
+            self.record_error(malformed);
         }
     }
 
-    fn refuse(&mut self, malformed: Malformed) {
-        self.refused.get_or_insert(malformed);
+    fn record_error(&mut self, malformed: Malformed) {
+        self.error.get_or_insert(malformed);
     }
 }
 
@@ -352,7 +386,7 @@ fn take_op<'a>(rest: &mut &'a [u8]) -> Option<Op<'a>> {
     }
 }
 
-/// The sum of a number that is stored and what is added to it; `None` when what is stored is no number.
+/// Adds `amounts` to a stored counter, wrapping on overflow. Returns `None` if the stored value is not 8 bytes long.
 pub(super) fn sum(stored: Option<&[u8]>, amounts: impl IntoIterator<Item = i64>) -> Option<i64> {
     let stored = stored.map_or(Some([0; 8]), |bytes| bytes.try_into().ok())?;
     Some(amounts.into_iter().fold(i64::from_le_bytes(stored), i64::wrapping_add))
@@ -365,7 +399,7 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(bytes)
 }
 
-/// At most four bytes, which is more than [`BATCH_BYTES_MAX`] needs.
+/// Decodes a varint of at most four bytes, which is enough for [`BATCH_BYTES_MAX`].
 fn take_varint(rest: &mut &[u8]) -> Option<usize> {
     let mut value = 0usize;
     for shift in [0, 7, 14, 21] {

@@ -1,12 +1,8 @@
-//! What every state store has to do, as tests over a store that a factory makes.
+//! Conformance tests that every state store implementation must pass.
 //!
 //! # Contract
-//! [`run`] is called for each kind of store. It compares everything that can be read with a reference, a
-//! sorted map that remembers all its earlier states: after a crash the rows must be those of one of
-//! them, not older than the last flush.
-//!
-//! # Used by
-//! The tests of `rocks.rs` and of `model.rs`.
+//! Each implementation calls [`run`]. The random tests compare all reads with a reference model, a sorted map that
+//! remembers its earlier states. After a crash the rows must equal one of those states, no older than the last flush.
 
 mod random;
 
@@ -18,43 +14,43 @@ use bytes::Bytes;
 
 use super::{Batch, BatchBuilder, Direction, Error, KeyRange, Limit, Read, SnapshotFile, StateStore, keys, state_hash};
 
-/// A store, and what can be done to it from outside.
+/// A store under test, with hooks for injecting faults.
 pub(super) trait Subject {
     fn store(&self) -> &dyn StateStore;
 
-    /// Kills it and opens what is left; false when this kind of store leaves nothing.
+    /// Crashes and reopens the store. Returns `false` if this implementation persists nothing.
     fn crash(&mut self) -> bool;
 
-    /// A directory for a snapshot that was not used yet; `None` when this kind of store takes none.
+    /// Returns a fresh directory for a snapshot, or `None` if this implementation does not support snapshots.
     fn scratch(&mut self) -> Option<PathBuf>;
 
     /// Flips one bit of a snapshot file.
-    fn damage(&self, file: &SnapshotFile, bit: u64);
+    fn flip_bit(&self, file: &SnapshotFile, bit: u64);
 
-    /// Makes the next flush fail; false when nothing can.
+    /// Makes the next flush fail. Returns `false` if that is not possible.
     fn break_disk(&mut self) -> bool;
 }
 
-/// Holds a kind of store to the contract. `cases` random sequences of operations are tried.
+/// Runs all conformance tests, including `cases` random operation sequences, on stores created by `make`.
 pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     for check in [
         writes_are_read_back,
-        scans_keep_to_their_range,
-        a_probe_never_denies_an_entity_that_has_rows,
-        cursors_stay_within_their_bounds_and_as_they_were,
-        pages_keep_to_their_limits,
-        views_stay_as_they_were,
-        a_write_is_whole_and_in_order,
-        numbers_add_up,
-        only_what_was_flushed_survives,
-        persisted_rows_are_the_flushed_ones,
-        a_snapshot_replaces_everything_in_its_span,
+        scans_respect_their_range,
+        probe_has_no_false_negatives,
+        cursors_are_bounded_and_isolated,
+        pages_respect_their_limits,
+        views_are_isolated,
+        writes_apply_in_order,
+        counters_accumulate,
+        only_flushed_writes_survive_a_crash,
+        persisted_returns_flushed_rows,
+        snapshot_replaces_its_whole_span,
         spans_partition_the_ranges,
-        an_ingest_is_durable_with_all_before_it,
-        damaged_snapshots_are_refused,
-        wrong_use_is_refused,
-        a_removed_range_is_reclaimed_and_its_neighbours_stay,
-        a_store_that_failed_does_nothing_more,
+        ingest_persists_itself_and_earlier_writes,
+        rejects_corrupt_snapshots,
+        rejects_invalid_calls,
+        reclaim_preserves_adjacent_ranges,
+        poisoned_store_rejects_all_calls,
         equal_rows_have_equal_hashes,
     ] {
         check(&mut *make());
@@ -120,15 +116,15 @@ fn writes_are_read_back(subject: &mut dyn Subject) {
     let large = "x".repeat(300_000);
     write(store, &[("a", "3"), ("large", &large)]);
     store.write(&[batch(|batch| batch.delete(b"b"))]).expect("the write succeeds");
-    store.write(&[]).expect("nothing to write is nothing");
-    store.write(&[Batch::default()]).expect("an empty batch is nothing");
+    store.write(&[]).expect("writing no batches succeeds");
+    store.write(&[Batch::default()]).expect("writing an empty batch succeeds");
     assert_eq!(all_rows(store), map(&[("a", "3"), ("empty", ""), ("large", &large)]));
     store.flush().expect("the flush succeeds");
     assert_eq!(all_rows(store), map(&[("a", "3"), ("empty", ""), ("large", &large)]));
-    store.verify().expect("nothing is damaged");
+    store.verify().expect("nothing is corrupt");
 }
 
-fn scans_keep_to_their_range(subject: &mut dyn Subject) {
+fn scans_respect_their_range(subject: &mut dyn Subject) {
     let store = subject.store();
     write(store, &[("a", "1"), ("b", "2"), ("c", "3")]);
     store.flush().expect("the flush succeeds");
@@ -150,30 +146,32 @@ fn scans_keep_to_their_range(subject: &mut dyn Subject) {
     assert_eq!(scan(&KeyRange::one(&b"b"[..]), Direction::Forward, 9), ["b"]);
 }
 
-fn a_probe_never_denies_an_entity_that_has_rows(subject: &mut dyn Subject) {
+fn probe_has_no_false_negatives(subject: &mut dyn Subject) {
     let store = subject.store();
     let entity = |number: u16| keys::entity_rows(number % 3, "n", &format!("w{number}"));
-    // Every other chain has a row: in one of three files, or in memory.
+    // Every other entity has a row, either in one of three files or in the memtable.
     for part in 0..4 {
-        store.flush().expect("it is flushed");
+        store.flush().expect("the flush succeeds");
         let mut rows = BatchBuilder::new();
         for number in (2 * part..2_000).step_by(8) {
             rows.put(&[&entity(number).start[..], b"row"].concat(), &[7; 100]);
         }
-        store.write(&[rows.finish().expect("it is well formed")]).expect("it is written");
+        store.write(&[rows.finish().expect("the batch is well-formed")]).expect("the write succeeds");
     }
-    // Before and after the rows were read into memory.
+    // Probe twice: with a cold cache and with a warm one.
     for _ in 0..2 {
         let mut is_empty = store.probe();
         let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&entity(*number))).collect();
         assert!(empty.iter().all(|number| number % 2 == 1), "{empty:?}");
-        assert!(empty.len() > 900, "it is sure of only {} of 1,000", empty.len());
-        assert!(!is_empty(&KeyRange::new(entity(3).start, entity(2).end)), "of several owners");
-        store.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(())).expect("it is read");
+        assert!(empty.len() > 900, "only {} of 1,000 missing entities were ruled out", empty.len());
+        assert!(!is_empty(&KeyRange::new(entity(3).start, entity(2).end)), "the range spans several owners");
+        store
+            .scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()))
+            .expect("the scan succeeds");
     }
 }
 
-fn cursors_stay_within_their_bounds_and_as_they_were(subject: &mut dyn Subject) {
+fn cursors_are_bounded_and_isolated(subject: &mut dyn Subject) {
     let store = subject.store();
     write(store, &[("a", "1"), ("b", "2"), ("c", "3")]);
     store.flush().expect("the flush succeeds");
@@ -192,22 +190,22 @@ fn cursors_stay_within_their_bounds_and_as_they_were(subject: &mut dyn Subject) 
             visited.expect("the scan succeeds");
             shown.replace('\0', "0").trim_end().to_owned()
         };
-        assert_eq!(scan(&range("a", "z"), Direction::Forward, 9), "b=2 b0=4 c=3 d=5", "no more than its bounds");
+        assert_eq!(scan(&range("a", "z"), Direction::Forward, 9), "b=2 b0=4 c=3 d=5", "limited to the bounds");
         assert_eq!(scan(&range("a", "z"), Direction::Reverse, 9), "d=5 c=3 b0=4 b=2");
-        assert_eq!(scan(&range("b", "d"), Direction::Reverse, 9), "c=3 b0=4 b=2", "without the range's end");
-        assert_eq!(scan(&range("c", "cc"), Direction::Reverse, 9), "c=3", "the end is no row");
-        assert_eq!(scan(&range("b", "d"), Direction::Forward, 1), "b=2", "back again, until the visitor breaks");
+        assert_eq!(scan(&range("b", "d"), Direction::Reverse, 9), "c=3 b0=4 b=2", "the end is exclusive");
+        assert_eq!(scan(&range("c", "cc"), Direction::Reverse, 9), "c=3", "the end key does not exist");
+        assert_eq!(scan(&range("b", "d"), Direction::Forward, 1), "b=2", "stops when the visitor breaks");
         assert_eq!(scan(&range("b\0", "d"), Direction::Forward, 9), "b0=4 c=3");
         assert_eq!(scan(&range("d", "b"), Direction::Forward, 9), "");
-        assert_eq!(scan(&range("e", "f"), Direction::Forward, 9), "", "outside");
+        assert_eq!(scan(&range("e", "f"), Direction::Forward, 9), "", "outside the bounds");
         write(store, &[("c", "3")]);
     };
     check(store);
-    store.write(&[batch(|batch| batch.delete(b"c\0"))]).expect("it is written");
+    store.write(&[batch(|batch| batch.delete(b"c\0"))]).expect("the write succeeds");
     check(&*store.view());
 }
 
-fn pages_keep_to_their_limits(subject: &mut dyn Subject) {
+fn pages_respect_their_limits(subject: &mut dyn Subject) {
     let store = subject.store();
     write(store, &[("a", "11"), ("b", "22"), ("c", "33")]);
     let page = |rows, bytes, direction| {
@@ -222,7 +220,7 @@ fn pages_keep_to_their_limits(subject: &mut dyn Subject) {
     assert_eq!(page(0, 9, Direction::Forward), (vec![], true));
 }
 
-fn views_stay_as_they_were(subject: &mut dyn Subject) {
+fn views_are_isolated(subject: &mut dyn Subject) {
     let store = subject.store();
     write(store, &[("a", "1"), ("b", "2")]);
     let view = store.view();
@@ -237,7 +235,7 @@ fn views_stay_as_they_were(subject: &mut dyn Subject) {
     assert_eq!(all_rows(&*store.view()), all_rows(store));
 }
 
-fn a_write_is_whole_and_in_order(subject: &mut dyn Subject) {
+fn writes_apply_in_order(subject: &mut dyn Subject) {
     let store = subject.store();
     let first = batch(|batch| {
         batch.put(b"a", b"1");
@@ -255,8 +253,8 @@ fn a_write_is_whole_and_in_order(subject: &mut dyn Subject) {
     assert_eq!(all_rows(store), map(&[("a", "2"), ("b", "3")]));
 }
 
-/// Numbers add up over batches, flushes and whatever merges them; what is gone begins at nothing.
-fn numbers_add_up(subject: &mut dyn Subject) {
+/// Counters accumulate across batches and flushes, and restart from zero after a deletion.
+fn counters_accumulate(subject: &mut dyn Subject) {
     let number = |store: &dyn StateStore, key: &[u8]| {
         store
             .get(key)
@@ -284,10 +282,10 @@ fn numbers_add_up(subject: &mut dyn Subject) {
     subject.store().flush().expect("the flush succeeds");
     assert_eq!(all_rows(subject.store()).get(&b"n"[..]).map(Bytes::len), Some(8));
     assert_eq!(number(subject.store(), b"n"), Some(0));
-    subject.store().verify().expect("what adds is no damage");
+    subject.store().verify().expect("counters pass verification");
 }
 
-fn only_what_was_flushed_survives(subject: &mut dyn Subject) {
+fn only_flushed_writes_survive_a_crash(subject: &mut dyn Subject) {
     write(subject.store(), &[("a", "1"), ("b", "1")]);
     subject.store().flush().expect("the flush succeeds");
     write(subject.store(), &[("a", "2"), ("c", "2")]);
@@ -301,10 +299,10 @@ fn only_what_was_flushed_survives(subject: &mut dyn Subject) {
     subject.store().flush().expect("the flush succeeds");
     assert!(subject.crash());
     assert_eq!(all_rows(subject.store()), map(&[("a", "1"), ("b", "1"), ("d", "3")]));
-    subject.store().verify().expect("nothing is damaged");
+    subject.store().verify().expect("nothing is corrupt");
 }
 
-fn persisted_rows_are_the_flushed_ones(subject: &mut dyn Subject) {
+fn persisted_returns_flushed_rows(subject: &mut dyn Subject) {
     let store = subject.store();
     let persisted = |key: &str| {
         let row = store.persisted(key.as_bytes()).expect("the read succeeds");
@@ -323,7 +321,7 @@ fn persisted_rows_are_the_flushed_ones(subject: &mut dyn Subject) {
     assert_eq!(persisted("a"), None);
 }
 
-fn a_snapshot_replaces_everything_in_its_span(subject: &mut dyn Subject) {
+fn snapshot_replaces_its_whole_span(subject: &mut dyn Subject) {
     let Some(directory) = subject.scratch() else { return };
     let store = subject.store();
     write(store, &[("b1", "1"), ("b2", "1"), ("b3", "1"), ("g7", "state 1"), ("a", "low"), ("c", "high")]);
@@ -332,7 +330,7 @@ fn a_snapshot_replaces_everything_in_its_span(subject: &mut dyn Subject) {
     drop(view);
     assert!(files.iter().all(|file| file.path.starts_with(&directory) && file.bytes > 0));
 
-    // Rows that the snapshot lacks: flushed, not flushed, and at both ends of its span.
+    // Add rows that the snapshot lacks: flushed, unflushed, and at both ends of its span.
     write(store, &[("b", "new"), ("b2", "2"), ("b4", "2"), ("g7x", "new")]);
     store.flush().expect("the flush succeeds");
     write(store, &[("b2", "3"), ("b9", "3"), ("a", "low 2"), ("g7", "state 2"), ("g8", "other")]);
@@ -351,7 +349,7 @@ fn a_snapshot_replaces_everything_in_its_span(subject: &mut dyn Subject) {
         ("n", "extra"),
     ]);
     assert_eq!(all_rows(store), expected);
-    assert_eq!(all_rows(&*view), before, "a view from before does not see the ingest");
+    assert_eq!(all_rows(&*view), before, "an earlier view does not see the ingest");
     drop(view);
     assert!(store.ingest(&files, &Batch::default()).is_err(), "the files are gone");
     write(store, &[("b4", "5")]);
@@ -363,7 +361,7 @@ fn a_snapshot_replaces_everything_in_its_span(subject: &mut dyn Subject) {
 fn spans_partition_the_ranges(subject: &mut dyn Subject) {
     let (Some(directory), Some(empty)) = (subject.scratch(), subject.scratch()) else { return };
     let store = subject.store();
-    // Values that do not compress, so that several files are needed.
+    // Use incompressible values so that the snapshot needs several files.
     let value = |number: u32| {
         let bytes =
             (0..600).map(|at| crc32c::crc32c(&[number.to_le_bytes(), u32::to_le_bytes(at)].concat()).to_le_bytes());
@@ -376,7 +374,7 @@ fn spans_partition_the_ranges(subject: &mut dyn Subject) {
     let before = all_rows(store);
     let whole = range("k", "l");
     let files = store.view().export(std::slice::from_ref(&whole), &directory).expect("the export succeeds");
-    assert!(files.len() > 2, "the rows need more than {} files", files.len());
+    assert!(files.len() > 2, "expected more than {} files", files.len());
     let strays = (0..2000).map(|number| batch(|batch| batch.put(format!("k{number:04}x").as_bytes(), b"stray")));
     store.write(&strays.collect::<Vec<_>>()).expect("the write succeeds");
     store.ingest(&files, &Batch::default()).expect("the ingest succeeds");
@@ -384,17 +382,17 @@ fn spans_partition_the_ranges(subject: &mut dyn Subject) {
 
     let files = store.view().export(&[range("l", "m"), range("o", "p")], &empty).expect("the export succeeds");
     write(store, &[("l", "stray"), ("lz", "stray"), ("m", "not in it"), ("o", "stray")]);
-    store.ingest(&files, &Batch::default()).expect("an empty range is a snapshot too");
+    store.ingest(&files, &Batch::default()).expect("a snapshot without rows can be ingested");
     assert_eq!(rows_in(store, &range("l", "z")), map(&[("m", "not in it")]));
 }
 
-fn an_ingest_is_durable_with_all_before_it(subject: &mut dyn Subject) {
+fn ingest_persists_itself_and_earlier_writes(subject: &mut dyn Subject) {
     let Some(directory) = subject.scratch() else { return };
     write(subject.store(), &[("b1", "1")]);
     let files = subject.store().view().export(&[range("b", "c")], &directory).expect("the export succeeds");
     write(subject.store(), &[("b1", "2")]);
     subject.store().flush().expect("the flush succeeds");
-    // Nothing that waits for a flush lies where the snapshot goes.
+    // The unflushed write does not overlap the snapshot, so only the ingest's own flush makes it durable.
     write(subject.store(), &[("other", "before")]);
     subject.store().ingest(&files, &put("b2", "on top")).expect("the ingest succeeds");
     write(subject.store(), &[("other", "after")]);
@@ -408,47 +406,49 @@ fn an_ingest_is_durable_with_all_before_it(subject: &mut dyn Subject) {
     assert_eq!(get(subject.store(), "x"), Some("alone".into()));
 }
 
-fn damaged_snapshots_are_refused(subject: &mut dyn Subject) {
+fn rejects_corrupt_snapshots(subject: &mut dyn Subject) {
     let Some(first) = subject.scratch() else { return };
     write(subject.store(), &[("a", "1"), ("b1", "1"), ("b2", "some longer value")]);
     let files = subject.store().view().export(&[range("b", "c")], &first).expect("the export succeeds");
     write(subject.store(), &[("b1", "2")]);
     let before = all_rows(subject.store());
     for bit in (0..files[0].bytes * 8).step_by(61) {
-        subject.damage(&files[0], bit);
-        let refused = subject.store().ingest(&files, &Batch::default());
-        let Err(Error::Corrupt { file, .. }) = refused else { panic!("bit {bit} was not noticed: {refused:?}") };
+        subject.flip_bit(&files[0], bit);
+        let rejected = subject.store().ingest(&files, &Batch::default());
+        let Err(Error::Corrupt { file, .. }) = rejected else {
+            panic!("flipped bit {bit} was not detected: {rejected:?}")
+        };
         assert_eq!(file, files[0].path.display().to_string());
-        subject.damage(&files[0], bit);
+        subject.flip_bit(&files[0], bit);
     }
     let missing = SnapshotFile { path: first.join("missing"), ..files[0].clone() };
     assert!(matches!(subject.store().ingest(&[missing], &Batch::default()), Err(Error::Corrupt { .. })));
     assert_eq!(all_rows(subject.store()), before);
-    subject.store().ingest(&files, &Batch::default()).expect("the file is whole again");
+    subject.store().ingest(&files, &Batch::default()).expect("the file is intact again");
     assert_eq!(all_rows(subject.store()), map(&[("a", "1"), ("b1", "1"), ("b2", "some longer value")]));
 }
 
-fn wrong_use_is_refused(subject: &mut dyn Subject) {
+fn rejects_invalid_calls(subject: &mut dyn Subject) {
     let scratch = subject.scratch();
     let store = subject.store();
     write(store, &[("a", "1")]);
-    let refused = |result: super::Result<()>| assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
-    refused(store.ingest(&[], &batch(|batch| batch.delete(b"a"))));
-    refused(store.ingest(&[], &batch(|batch| [b"k", b"k"].iter().for_each(|key| batch.put(*key, b"v")))));
-    refused(store.reclaim(&range("b", "a")));
+    let rejected = |result: super::Result<()>| assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
+    rejected(store.ingest(&[], &batch(|batch| batch.delete(b"a"))));
+    rejected(store.ingest(&[], &batch(|batch| [b"k", b"k"].iter().for_each(|key| batch.put(*key, b"v")))));
+    rejected(store.reclaim(&range("b", "a")));
     if let Some(directory) = scratch {
         let view = store.view();
         for ranges in [&[range("b", "c"), range("a", "b")][..], &[range("a", "c"), range("b", "d")], &[range("a", "a")]]
         {
-            refused(view.export(ranges, &directory).map(drop));
+            rejected(view.export(ranges, &directory).map(drop));
         }
         assert_eq!(view.export(&[], &directory), Ok(vec![]));
     }
     assert_eq!(all_rows(store), map(&[("a", "1")]));
-    store.flush().expect("the store goes on");
+    store.flush().expect("the store is still usable");
 }
 
-fn a_removed_range_is_reclaimed_and_its_neighbours_stay(subject: &mut dyn Subject) {
+fn reclaim_preserves_adjacent_ranges(subject: &mut dyn Subject) {
     let value = "v".repeat(500);
     for round in 0..4 {
         let rows = ('a'..='e').flat_map(|first| (0..50).map(move |number| format!("{first}{number:02}")));
@@ -463,7 +463,7 @@ fn a_removed_range_is_reclaimed_and_its_neighbours_stay(subject: &mut dyn Subjec
         batch.put(b"record", b"removed");
         batch.delete_range(&range("c", "d"));
     });
-    assert!(matches!(store.reclaim(&range("c", "d")), Err(Error::Invalid(_))), "its rows are still there");
+    assert!(matches!(store.reclaim(&range("c", "d")), Err(Error::Invalid(_))), "the range still contains rows");
     store.write(&[removed]).expect("the write succeeds");
     store.reclaim(&range("c", "d")).expect("the range is empty");
     assert_eq!(rows_in(store, &range("c", "d")), Map::new());
@@ -478,7 +478,7 @@ fn a_removed_range_is_reclaimed_and_its_neighbours_stay(subject: &mut dyn Subjec
     }
 }
 
-fn a_store_that_failed_does_nothing_more(subject: &mut dyn Subject) {
+fn poisoned_store_rejects_all_calls(subject: &mut dyn Subject) {
     write(subject.store(), &[("a", "1")]);
     if !subject.break_disk() {
         return;
@@ -508,7 +508,7 @@ fn equal_rows_have_equal_hashes(subject: &mut dyn Subject) {
     write(store, &[("a", "1"), ("b", "2")]);
     let first = hash(&KeyRange::all());
     assert_ne!(first, nothing);
-    assert_eq!(first, 0x1888_2485_0e79_1874, "all kinds of stores and all versions agree");
+    assert_eq!(first, 0x1888_2485_0e79_1874, "the hash is stable across implementations and versions");
     store.flush().expect("the flush succeeds");
     assert_eq!(hash(&KeyRange::all()), first);
     for other in [("a", "2"), ("b", ""), ("c", "3")] {

@@ -1,30 +1,38 @@
-//! What can go wrong with the state store, by what the caller can do about it.
+//! State store errors, grouped by what the caller can do about them.
 
 use thiserror::Error;
 
+/// The result of a state store operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Every kind but `Invalid` and `Unsupported` ends the use of the store, or of the file named. An export whose
-/// files cannot be written ends nothing but itself.
+/// An error from the state store.
+///
+/// Except for `Invalid` and `Unsupported`, an error means that the store, or the file named in the error, can no
+/// longer be used. A failure to write snapshot files affects only that export.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Error {
-    /// The disk is full. The store is poisoned: make room, then open it anew.
+    /// The disk is full and the store is poisoned. Free some space, then reopen it.
     #[error("no space left for the state store: {0}")]
     Full(String),
-    /// A checksum or a structure is wrong. Nothing of it was served; what can be done is to drop the
-    /// store and fetch the rows of its groups from other replicas. Reads of other rows go on.
+    /// A checksum or data structure is invalid. No corrupt data was returned, and other rows remain readable. To
+    /// recover, discard the store and fetch its groups from other replicas.
     #[error("{file} is corrupt: {detail}")]
-    Corrupt { file: String, detail: String },
-    /// An operation of the file system failed. The store is poisoned.
+    Corrupt {
+        /// The corrupt file.
+        file: String,
+        /// Description of the problem.
+        detail: String,
+    },
+    /// A file system operation failed and the store is poisoned.
     #[error("I/O error in the state store: {0}")]
     Io(String),
-    /// The store was stopped by an earlier error, which is named; it does nothing more.
+    /// The store stopped after the given earlier error and rejects all operations.
     #[error("the state store has stopped: {0}")]
     Poisoned(String),
-    /// The caller broke the contract of the call; nothing was done.
+    /// The call violated its contract and had no effect.
     #[error("invalid use of the state store: {0}")]
     Invalid(String),
-    /// This kind of store cannot do it; nothing was done.
+    /// This implementation does not support the operation. The call had no effect.
     #[error("not supported by this state store: {0}")]
     Unsupported(&'static str),
 }

@@ -1,4 +1,4 @@
-//! A hash over rows, by which replicas are compared.
+//! A hash over rows, used to compare replicas.
 
 use std::ops::ControlFlow;
 
@@ -8,12 +8,16 @@ use super::error::Result;
 use super::range::KeyRange;
 use super::store::{Direction, Read};
 
-/// Hash of all rows of a range, the same whatever kind of store holds them. Reads every row: use a view,
-/// off the paths that anybody waits for.
+/// Hashes all rows in `range`. The result does not depend on the store implementation.
+///
+/// This reads every row, so pass a view and keep it off latency-sensitive paths.
+///
+/// # Errors
+/// Fails if [`Read::scan`] fails.
 pub fn state_hash(rows: &dyn Read, range: &KeyRange) -> Result<u64> {
     let mut hash = Xxh3Default::new();
     rows.scan(range, Direction::Forward, &mut |key, value| {
-        // With the lengths in it, no two sequences of rows feed the same bytes.
+        // Length prefixes keep different row sequences from producing the same input.
         hash.update(&(key.len() as u64).to_le_bytes());
         hash.update(key);
         hash.update(&(value.len() as u64).to_le_bytes());

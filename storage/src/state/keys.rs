@@ -1,15 +1,13 @@
-//! The closed registry of tables, and the byte layout of every key.
+//! The registry of all tables and the byte layout of every key.
 //!
 //! # Contract
-//! A key is: slot (u16, big endian), table (u8), and what [`Key`] lists for the table, encoded as
-//! `keys/code.rs` says. Keys sort as `(slot, Key)` does, which a property test holds. So a shard (a range
-//! of slots) is one contiguous range of keys, and splits where it stands.
+//! A key consists of the slot (`u16`, big-endian), the table tag (`u8`), and the fields that [`Key`] lists for that
+//! table, encoded as described in `keys/encoding.rs`. Encoded keys sort in the same order as `(slot, Key)`, which a
+//! property test checks. A shard (a range of slots) is therefore one contiguous key range and can be split in place.
 //!
-//! The number of a table, of a row kind or of an attribute is never used for another thing, not even
-//! when it is no longer written: a removed one stays here as a comment.
+//! The tag of a table, row kind or attribute is never reused. A retired tag stays in this file as a comment.
 //!
-//! # Used by
-//! Whoever reads or writes rows. Values are the messages of `record.proto` named beside each table.
+//! The documentation of each table names the protobuf message stored as its value.
 
 mod encoding;
 mod ranges;
@@ -25,18 +23,19 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub use encoding::{Double, Id, Part, Text};
 pub use ranges::*;
 
+/// A partition of the key space, and the first two bytes of every key.
 pub type Slot = u16;
 
-/// Slots of workflow data are those below; the number never changes.
+/// Number of slots for workflow data, numbered from 0. This value never changes.
 pub const SLOTS: Slot = 1024;
-/// The meta group's rows.
+/// Pseudo-slot for the meta group's rows.
 pub const META_SLOT: Slot = 0xFFFD;
-/// What each group keeps about itself.
+/// Pseudo-slot for each Raft group's own state.
 pub const GROUP_SLOT: Slot = 0xFFFE;
-/// What belongs to the node alone and to no group.
+/// Pseudo-slot for node-local rows, which belong to no group.
 pub const NODE_SLOT: Slot = 0xFFFF;
 
-/// The slot of everything that a business id (a workflow id, …) of a namespace owns.
+/// Returns the slot that holds all rows for a business id, such as a workflow id, in a namespace.
 pub fn slot_of(namespace_id: &str, business_id: &str) -> Slot {
     let hash = xxh3_64_with_seed(business_id.as_bytes(), xxh3_64_with_seed(namespace_id.as_bytes(), 0));
     // The top ten bits: 0 to 1,023.
@@ -44,209 +43,242 @@ pub fn slot_of(namespace_id: &str, business_id: &str) -> Slot {
 }
 
 tagged! {
-    /// What stands after the slot.
+    /// The part of a key that follows the slot. Each variant is a table.
     pub enum Key<'a> {
         // ------------------------------------------------ workflow slots
-        /// Everything of a chain that is no run's and that only the chain itself reads.
+        /// An entity's rows that do not belong to a run and that only the entity itself reads.
         0x01 => Entity { namespace: Id<'a>, workflow: Text<'a>, row: EntityRow<'a> },
-        /// A run, without its history: one short scan loads it.
+        /// A run's state without its history, grouped so that one short scan loads it.
         0x10 => Run { run: Id<'a>, row: RunRow<'a> },
-        /// `temporal.api.history.v1.History`: a batch of events.
+        /// A batch of history events (`temporal.api.history.v1.History`).
         0x11 => History { run: Id<'a>, first_event: i64 },
-        /// `Task`, in the order in which it is to be handed out. `kind` is `node.TaskKind`, `version` is
-        /// empty for the default, `scheduled` is in Unix nanoseconds.
+        /// A backlog task (`Task`), sorted in dispatch order. `kind` is a `node.TaskKind`, `version` is empty for the
+        /// default version, and `scheduled` is in Unix nanoseconds.
         0x20 => Task {
             namespace: Id<'a>, kind: u8, queue: Text<'a>, version: Text<'a>,
             priority: u8, scheduled: i64, run: Id<'a>, event: i64,
         },
-        /// How many tasks wait.
+        /// A counter of the tasks in a backlog.
         0x21 => TaskCount { namespace: Id<'a>, kind: u8, queue: Text<'a>, version: Text<'a> },
-        /// When a chain has to be woken (Unix nanoseconds); no value.
+        /// An entity's next wake-up time, in Unix nanoseconds. The value is empty.
         0x22 => Deadline { due: i64, namespace: Id<'a>, workflow: Text<'a> },
-        /// `entity.Send`.
+        /// An undelivered message to another entity (`entity.Send`).
         0x23 => Outbox { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
         /// Index of quarantined entities; the value is the reason, as text.
         0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
-        /// `Visibility`.
+        /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
-        /// Listings: by attribute and value, then open runs, then closed ones, the latest first.
+        /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.
         /// `close` is [`OPEN`] or Unix nanoseconds, `start` is in Unix nanoseconds.
         0x31 => Index {
             namespace: Id<'a>, attribute: Attribute<'a>, value: IndexValue<'a>,
             close: Reverse<i64>, start: Reverse<i64>, run: Id<'a>,
         },
-        /// How many runs there are of a kind. `status` is `enums.WorkflowExecutionStatus`.
+        /// A counter of runs by division, status and workflow type. `status` is an `enums.WorkflowExecutionStatus`.
         0x32 => RunCount { namespace: Id<'a>, division: Option<Text<'a>>, status: u8, workflow_type: Text<'a> },
-        /// A namespace that is closed to a shard; stands in the first slot of the shard.
+        /// Marks a namespace as closed to a shard. Stored in the shard's first slot.
         0x40 => Fence { namespace: Id<'a> },
 
         // ------------------------------------------------ META_SLOT
-        /// `Cluster`.
+        /// The cluster record (`Cluster`).
         0x60 => Cluster,
-        /// `Member`.
+        /// A cluster member (`Member`).
         0x61 => Member { node: u64 },
-        /// `Shard`.
+        /// A shard's metadata (`Shard`).
         0x62 => Shard { group: u64 },
-        /// `Namespace`.
+        /// A namespace (`Namespace`).
         0x63 => Namespace { namespace: Id<'a> },
-        /// The namespace's id, as text.
+        /// Maps a namespace name to its id, stored as text.
         0x64 => NamespaceName { name: Text<'a> },
-        /// The node id (u64, big endian) that was given to a request to join.
+        /// Maps a join request to the node id that it was assigned (`u64`, big-endian).
         0x65 => NodeRequest { request: Text<'a> },
-        /// `temporal.api.nexus.v1.Endpoint`, in which a target's namespace is named by its id.
+        /// A Nexus endpoint (`temporal.api.nexus.v1.Endpoint`). The target namespace is stored as an id.
         0x66 => NexusEndpoint { endpoint: Id<'a> },
 
-        /// `temporal.api.taskqueue.v1.TaskQueueConfig`, what operators set. `kind` is `node.TaskKind`. (From the
-        /// end of the meta group's range, 0x60 to 0x6F.)
+        /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
+        /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.
         0x6F => QueueConfig { namespace: Id<'a>, kind: u8, queue: Text<'a> },
 
         // ------------------------------------------------ GROUP_SLOT
+        /// A Raft group's own state.
         0x70 => Group { group: u64, row: GroupRow },
 
         // ------------------------------------------------ NODE_SLOT
+        /// A node-local value.
         0x78 => Node { name: Text<'a> },
     }
 }
 
 tagged! {
+    /// The kinds of row in the [`Key::Entity`] table.
     pub enum EntityRow<'a> {
-        /// `Entity`.
+        /// The entity record (`Entity`).
         0x01 => Record,
-        /// `Receipt` of the outbox row of another chain.
+        /// A `Receipt` for a message from another entity's outbox.
         0x02 => Receipt { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
-        /// `Schedule`.
+        /// A `Schedule` message.
         0x20 => Schedule,
-        /// `ScheduleHead`.
+        /// A `ScheduleHead` message.
         0x21 => ScheduleHead,
-        /// `ScheduleResult`.
+        /// A `ScheduleResult` message.
         0x22 => ScheduleResult,
     }
 }
 
 tagged! {
+    /// The kinds of row in the [`Key::Run`] table.
     pub enum RunRow<'a> {
-        /// `Head`.
+        /// The run's `Head` message.
         0x01 => Head,
-        /// `Fields`.
+        /// The run's `Fields` message.
         0x02 => Fields,
-        /// `Activity`, by scheduled event id.
+        /// A pending activity (`Activity`), by scheduled event id.
         0x10 => Activity { event: i64 },
-        /// `Timer`, by started event id.
+        /// A pending timer (`Timer`), by started event id.
         0x11 => Timer { event: i64 },
-        /// `Child`, by initiated event id.
+        /// A pending child workflow (`Child`), by initiated event id.
         0x12 => Child { event: i64 },
-        /// `External`, by initiated event id.
+        /// A pending signal to another workflow (`External`), by initiated event id.
         0x13 => ExternalSignal { event: i64 },
-        /// `External`, by initiated event id.
+        /// A pending cancellation of another workflow (`External`), by initiated event id.
         0x14 => ExternalCancel { event: i64 },
-        /// `temporal.api.history.v1.HistoryEvent` without an id yet, by arrival number.
+        /// A buffered event that has no id yet (`temporal.api.history.v1.HistoryEvent`), in arrival order.
         0x15 => Buffered { arrival: i64 },
-        /// No value: the run has taken a signal with this request id.
+        /// Records that the run accepted a signal with this request id. The value is empty.
         0x16 => SignalRequest { request: Text<'a> },
-        /// `Update`, by update id.
+        /// A workflow update (`Update`), by update id.
         0x17 => Update { update: Text<'a> },
     }
 }
 
 tagged! {
-    /// Rows that go with a group's snapshot, whatever its slots are.
+    /// The kinds of row in the [`Key::Group`] table. They are part of the group's snapshot regardless of its slots.
     pub enum GroupRow {
-        /// `GroupState`.
+        /// The group's applied state (`GroupState`).
         0x01 => State,
-        /// `Extent`.
+        /// The slots that the group holds on this node (`Extent`).
         0x02 => Extent,
     }
 }
 
 tagged! {
-    /// What an index is about.
+    /// The search attribute that an index entry is for.
     pub enum Attribute<'a> {
-        /// Every run of the namespace; its value is `Absent`.
+        /// Indexes every run in the namespace, with the value `Absent`.
         0x00 => All,
+        /// The workflow id.
         0x01 => WorkflowId,
+        /// The run id.
         0x02 => RunId,
+        /// The workflow type.
         0x03 => WorkflowType,
+        /// The task queue name.
         0x04 => TaskQueue,
+        /// The execution status.
         0x05 => ExecutionStatus,
+        /// The start time.
         0x06 => StartTime,
+        /// The execution time.
         0x07 => ExecutionTime,
+        /// The close time.
         0x08 => CloseTime,
+        /// The number of history events.
         0x09 => HistoryLength,
+        /// The history size in bytes.
         0x0A => HistorySizeBytes,
+        /// The number of state transitions.
         0x0B => StateTransitionCount,
+        /// The execution duration.
         0x0C => ExecutionDuration,
+        /// The parent's workflow id.
         0x0D => ParentWorkflowId,
+        /// The parent's run id.
         0x0E => ParentRunId,
+        /// The root workflow's id.
         0x0F => RootWorkflowId,
+        /// The root workflow's run id.
         0x10 => RootRunId,
-        /// Closed runs by status, in the order of their starts: `close` is [`OPEN`].
+        /// Indexes closed runs by status. `close` is always [`OPEN`], so entries sort by start time.
         0x11 => StatusByStart,
-        /// Predefined and user-defined attributes.
+        /// A predefined or custom search attribute.
         0xF0 => Named { name: Text<'a> },
     }
 }
 
 tagged! {
+    /// The attribute value in an index entry.
     pub enum IndexValue<'a> {
         /// The run has no value for the attribute.
         0x00 => Absent,
+        /// A boolean.
         0x01 => Bool { value: bool },
+        /// An integer.
         0x02 => Int { value: i64 },
+        /// A floating-point number.
         0x03 => Double { value: Double },
-        /// Unix nanoseconds.
+        /// A timestamp in Unix nanoseconds.
         0x04 => Datetime { value: i64 },
+        /// A string that is matched exactly.
         0x05 => Keyword { value: Text<'a> },
-        /// One word of a text.
+        /// One word of a `Text` attribute.
         0x06 => Word { value: Text<'a> },
     }
 }
 
-/// The closing time of a run that is open: it sorts before all closed ones.
+/// The close time stored for open runs, chosen so that they sort before all closed runs.
 pub const OPEN: Reverse<i64> = Reverse(i64::MAX);
 
-/// Bytes that are no key of this registry.
+/// The error for bytes that are not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("not a key of any table")]
+#[error("the key does not belong to any known table")]
 pub struct UnknownKey;
 
 impl<'a> Key<'a> {
+    /// Returns the encoded key, prefixed with `slot`.
     pub fn encode(&self, slot: Slot) -> Vec<u8> {
         let mut key = Vec::with_capacity(64);
         self.encode_to(slot, &mut key);
         key
     }
 
-    /// Adds the key to what the buffer holds.
+    /// Appends the encoded key, prefixed with `slot`, to `buffer`.
     pub fn encode_to(&self, slot: Slot, buffer: &mut Vec<u8>) {
         buffer.extend_from_slice(&slot.to_be_bytes());
         self.write(buffer);
     }
 
+    /// Decodes a key into its slot and fields.
+    ///
+    /// # Errors
+    /// Returns [`UnknownKey`] if a tag is unknown, a field is malformed, or there are trailing bytes.
     pub fn parse(key: &'a [u8]) -> Result<(Slot, Self), UnknownKey> {
         let (slot, mut rest) = key.split_first_chunk().ok_or(UnknownKey)?;
         let parsed = Self::take(&mut rest).filter(|_| rest.is_empty()).ok_or(UnknownKey)?;
         Ok((Slot::from_be_bytes(*slot), parsed))
     }
 
+    /// Builds a [`Key::Run`].
     pub fn run(run_id: &'a str, row: RunRow<'a>) -> Self {
         Self::Run { run: Id::new(run_id), row }
     }
 
+    /// Builds a [`Key::Entity`].
     pub fn entity(namespace_id: &'a str, workflow_id: &'a str, row: EntityRow<'a>) -> Self {
         Self::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row }
     }
 
+    /// Builds the [`Key::History`] for the event batch that starts with `first_event`.
     pub fn history(run_id: &'a str, first_event: i64) -> Self {
         Self::History { run: Id::new(run_id), first_event }
     }
 }
 
-/// The key of a group's applied state (`GroupState`).
+/// Returns the key of a group's applied state (`GroupState`).
 pub fn group_state(group: u64) -> Vec<u8> {
     Key::Group { group, row: GroupRow::State }.encode(GROUP_SLOT)
 }
 
-/// The key of a group's extent on this node (`Extent`).
+/// Returns the key of a group's extent on this node (`Extent`).
 pub fn group_extent(group: u64) -> Vec<u8> {
     Key::Group { group, row: GroupRow::Extent }.encode(GROUP_SLOT)
 }

@@ -1,19 +1,13 @@
-//! The replicated rows of all groups of one node: tables, keys, mutation batches, snapshots.
+//! The state store, which holds the replicated rows of all Raft groups on a node: tables, keys, batches and snapshots.
 //!
 //! # Contract
-//! Rows live in one ordered key space without a log of its own. After a crash they are as of the last
-//! flush, with each group's applied id among them ([`keys::GroupRow::State`]); the Raft log replays the
-//! rest. That is sound because rows and applied id are written in one batch, and because nothing
-//! becomes durable outside of the order of writes. [`StateStore`] says what each call promises.
+//! All rows share one ordered key space with no write-ahead log. After a crash the store reverts to its last flush,
+//! which includes each group's applied log id ([`keys::GroupRow::State`]), and the Raft log replays the rest. This is
+//! safe because the rows and the applied id are written in one batch, and writes become durable in order.
+//! [`StateStore`] documents the guarantees of each call.
 //!
-//! Two stores implement it: [`RocksStore`], on disk or in memory, and [`ModelStore`], whose flushes,
-//! crashes and faults a simulation decides. One conformance suite (`conformance.rs`) holds them together.
-//!
-//! # Depends on
-//! `vfs` (the files of the model's snapshots), RocksDB (in `rocks.rs` alone).
-//!
-//! # Used by
-//! `raft` (apply, snapshots, purging) and `src/shard` (reads, and the batches that it decides).
+//! There are two implementations: [`RocksStore`], on disk or in memory, and `ModelStore`, whose flushes, crashes and
+//! faults the simulation controls. Both must pass the same conformance suite (`conformance.rs`).
 
 pub mod batch;
 #[cfg(test)]

@@ -1,16 +1,11 @@
-//! The state store of a simulation: rows in memory, and a disk whose flushes, crashes and faults are decided.
+//! An in-memory state store whose flushes, crashes and faults the simulation controls.
 //!
 //! # Contract
-//! The same as [`StateStore`], and: nothing of a write is durable before a flush, which the simulation
-//! may do of any part of what waits ([`ModelStore::flush_some`]); [`ModelStore::crash`] gives the store
-//! as it would be opened after a crash and stops this one. The same calls have the same results and
-//! leave the same rows, always. A misused `SingleDelete` is refused, which RocksDB does not notice.
-//!
-//! # Depends on
-//! `vfs`, for snapshot files.
-//!
-//! # Used by
-//! The simulation, and tests of what stands above.
+//! In addition to the contract of [`StateStore`]:
+//! - A write is not durable until it is flushed. [`ModelStore::flush_some`] flushes any prefix of the pending writes.
+//! - [`ModelStore::crash`] stops the store and returns a new one that contains only the durable rows.
+//! - The store is deterministic: the same calls always produce the same results and rows.
+//! - A misused `SingleDelete` is rejected, whereas RocksDB does not detect it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -23,16 +18,17 @@ use parking_lot::RwLock;
 use super::batch::{Batch, BatchBuilder, Op};
 use super::error::{Error, Result};
 use super::range::KeyRange;
-use super::snapshot::{self, Sink, damaged};
+use super::snapshot::{self, Sink, corrupt_file};
 use super::store::{Cursor, Direction, Limit, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
 use crate::planted::{self, Bug};
 use crate::vfs::{Open, Vfs};
 
+/// Size limits of a [`ModelStore`].
 #[derive(Debug, Clone, Copy)]
 pub struct ModelOptions {
-    /// Bytes of batches that may wait for a flush; then the store flushes by itself.
+    /// Bytes of unflushed batches above which the store flushes automatically.
     pub unflushed_bytes_max: usize,
-    /// Bytes after which a snapshot goes on in another file.
+    /// Target size of a snapshot file.
     pub snapshot_file_bytes: u64,
 }
 
@@ -42,6 +38,7 @@ impl Default for ModelOptions {
     }
 }
 
+/// An in-memory [`StateStore`] for simulations and tests.
 #[derive(Debug)]
 pub struct ModelStore {
     files: Arc<dyn Vfs>,
@@ -53,7 +50,7 @@ pub struct ModelStore {
 struct State {
     visible: Tables,
     durable: Tables,
-    /// What leads from `durable` to `visible`.
+    /// The writes that are in `visible` but not yet in `durable`.
     unflushed: Vec<Vec<Batch>>,
     unflushed_bytes: usize,
     full: bool,
@@ -63,10 +60,10 @@ struct State {
 
 #[derive(Debug, Default, Clone)]
 struct Tables {
-    /// Copied by a write while a view holds it, so views should be short.
+    /// Copied on write while a view holds it, so views should be short-lived.
     rows: Arc<Rows>,
-    /// Keys that a `Delete` met since a range deletion did: no `SingleDelete` is allowed there. Grows
-    /// with the distinct keys of a simulation.
+    /// Keys removed by `Delete` and not covered by a later range deletion. `SingleDelete` is not allowed on them.
+    /// Grows with the number of distinct keys in a simulation.
     deleted: BTreeSet<Bytes>,
 }
 
@@ -75,27 +72,27 @@ type Rows = BTreeMap<Bytes, Row>;
 #[derive(Debug, Clone)]
 struct Row {
     value: Bytes,
-    /// Over key and value.
+    /// Checksum of the key and value.
     crc: u32,
     /// Puts since the row was last removed.
     puts: u32,
 }
 
 impl ModelStore {
-    /// An empty store. The file system holds its snapshots only.
+    /// Creates an empty store. `files` is used only for snapshots.
     pub fn new(files: Arc<dyn Vfs>, options: ModelOptions) -> Self {
         Self { files, options, state: RwLock::default() }
     }
 
-    /// The store as it is when it is opened after a crash now. This one does nothing more.
+    /// Simulates a crash: poisons this store and returns a reopened one that contains only the durable rows.
     pub fn crash(&self) -> Self {
         let mut state = self.state.write();
-        state.poisoned = Some("it crashed".into());
+        state.poisoned = Some("simulated crash".into());
         drop(state);
         self.durable_copy()
     }
 
-    /// Another store with the rows that are durable now, like a copy of this one's files.
+    /// Returns a new store that contains the currently durable rows, like a copy of this store's files.
     pub fn durable_copy(&self) -> Self {
         let state = self.state.read();
         let durable = state.durable.clone();
@@ -103,12 +100,15 @@ impl ModelStore {
         Self { files: self.files.clone(), options: self.options, state: RwLock::new(reopened) }
     }
 
-    /// As [`ModelStore::durable_copy`], on another machine, whose file system is `files`.
+    /// Like [`ModelStore::durable_copy`], but the copy uses the file system of another machine.
     pub fn durable_copy_on(&self, files: Arc<dyn Vfs>) -> Self {
         Self { files, ..self.durable_copy() }
     }
 
-    /// Makes the first of the writes that wait for a flush durable, as a store does by itself.
+    /// Makes the oldest `writes` pending writes durable, as a background flush would.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Poisoned`] if the store has stopped, or [`Error::Full`] if the disk is full.
     pub fn flush_some(&self, writes: usize) -> Result<()> {
         let mut state = self.state.write();
         state.check_running()?;
@@ -116,22 +116,22 @@ impl ModelStore {
         state.flush(writes)
     }
 
-    /// How many writes wait for a flush.
+    /// Returns the number of writes that have not been flushed.
     pub fn unflushed_writes(&self) -> usize {
         self.state.read().unflushed.len()
     }
 
-    /// Whether the disk is full: whatever needs it fails and, unless it is an export, stops the store.
+    /// Simulates a full disk. Operations that need space then fail and, except for exports, poison the store.
     pub fn set_full(&self, full: bool) {
         self.state.write().full = full;
     }
 
-    /// Whether writes would have to wait: [`StateStore::try_write`] takes none.
+    /// Simulates a write stall, during which [`StateStore::try_write`] returns `false`.
     pub fn set_stalled(&self, stalled: bool) {
         self.state.write().stalled = stalled;
     }
 
-    /// Flips a bit of a row's value on the disk, and in memory; false when there is no such bit.
+    /// Flips one bit in both the visible and the durable value of a row. Returns `false` if the bit does not exist.
     pub fn flip_bit(&self, key: &[u8], bit: usize) -> bool {
         let mut state = self.state.write();
         let flipped = flip(state.visible.row(key), bit);
@@ -167,16 +167,16 @@ impl Tables {
                 }
                 Op::SingleDelete { key } => {
                     let puts = rows.remove(key).map_or(0, |row| row.puts);
-                    // What a planted bug does to rows is for a promise to find: RocksDB would not stop the node.
+                    // With a planted bug, leave detection to the invariants: RocksDB would not stop the node here.
                     if (puts != 1 || self.deleted.contains(key)) && !planted::any() {
-                        let text = format!("single delete after {puts} puts, or a plain delete, of {key:02x?}");
+                        let text = format!("single delete of {key:02x?} after {puts} puts or a plain delete");
                         return Err(Error::Invalid(text));
                     }
                 }
                 Op::Add { key, amount } => {
                     let row = rows.get(key);
                     let Some(sum) = super::batch::sum(row.map(|row| &row.value[..]), [amount]) else {
-                        return Err(Error::Invalid(format!("a number is added to what is none, at {key:02x?}")));
+                        return Err(Error::Invalid(format!("cannot add to {key:02x?}: the row is not a counter")));
                     };
                     let puts = row.map_or(0, |row| row.puts);
                     let row = Row::new(key, &sum.to_le_bytes(), puts.saturating_add(1));
@@ -269,7 +269,7 @@ impl StateStore for ModelStore {
         let mut batches = Vec::with_capacity(files.len() + 1);
         for file in files {
             let rows = load(&*self.files, file)?;
-            batches.push(if planted::has(Bug::IngestOverOld) { puts_alone(&rows)? } else { rows });
+            batches.push(if planted::has(Bug::IngestOverOld) { puts_only(&rows)? } else { rows });
         }
         batches.push(extra.clone());
         let mut state = self.state.write();
@@ -288,10 +288,10 @@ impl StateStore for ModelStore {
 
     fn reclaim(&self, range: &KeyRange) -> Result<()> {
         if range.is_empty() {
-            return Err(Error::Invalid("an empty range".into()));
+            return Err(Error::Invalid("cannot reclaim an empty range".into()));
         }
         if !self.page(range, Direction::Forward, Limit { rows: 1, bytes: 1 })?.rows.is_empty() {
-            return Err(Error::Invalid("a range with rows in it cannot be reclaimed".into()));
+            return Err(Error::Invalid("cannot reclaim a range that contains rows".into()));
         }
         self.flush()
     }
@@ -415,8 +415,8 @@ impl View for ModelView<'_> {
     }
 }
 
-/// A file's rows without the range that they replace.
-fn puts_alone(file: &Batch) -> Result<Batch> {
+/// Returns a snapshot file's rows without its range deletion.
+fn puts_only(file: &Batch) -> Result<Batch> {
     let mut rows = BatchBuilder::new();
     for op in file {
         if let Op::Put { key, value } = op {
@@ -426,7 +426,7 @@ fn puts_alone(file: &Batch) -> Result<Batch> {
     rows.finish().map_err(|error| Error::Invalid(error.to_string()))
 }
 
-/// A snapshot file of the model is a batch: first the range that it replaces, then its rows.
+/// Writes each snapshot file as a batch: a range deletion of the file's span, followed by its rows.
 struct ModelSink<'s> {
     files: &'s dyn Vfs,
     directory: &'s Path,
@@ -469,7 +469,10 @@ impl Row {
         if crc32c::crc32c_append(crc32c::crc32c(key), &self.value) == self.crc {
             return Ok(self.value.clone());
         }
-        Err(Error::Corrupt { file: "the simulated disk".into(), detail: format!("checksum of row {key:02x?}") })
+        Err(Error::Corrupt {
+            file: "the simulated disk".into(),
+            detail: format!("checksum mismatch in row {key:02x?}"),
+        })
     }
 }
 
@@ -501,11 +504,11 @@ fn load(files: &dyn Vfs, file: &SnapshotFile) -> Result<Batch> {
         crate::vfs::read_exact_at(&*open, &mut bytes, 0)?;
         Ok(bytes)
     };
-    let bytes = read().map_err(|error| damaged(file, error.to_string()))?;
+    let bytes = read().map_err(|error| corrupt_file(file, error.to_string()))?;
     if bytes.len() as u64 != file.bytes || crc32c::crc32c(&bytes) != file.crc {
-        return Err(damaged(file, "length or checksum of the file"));
+        return Err(corrupt_file(file, "length or checksum mismatch"));
     }
-    Batch::decode(bytes.into()).map_err(|error| damaged(file, error.to_string()))
+    Batch::decode(bytes.into()).map_err(|error| corrupt_file(file, error.to_string()))
 }
 
 #[cfg(test)]

@@ -1,64 +1,70 @@
-//! A range of keys.
+//! Half-open key ranges.
 
 use bytes::Bytes;
 
-/// Keys from `start` up to and without `end`.
+/// The keys in `start..end`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
+    /// The first key, inclusive.
     pub start: Bytes,
+    /// The end key, exclusive.
     pub end: Bytes,
 }
 
 impl KeyRange {
+    /// Creates the range `start..end`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: end.into() }
     }
 
-    /// All keys that begin with these bytes, of which one at least must not be 0xFF.
+    /// Returns the range of all keys with this prefix, which must contain a byte other than 0xFF.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
         let end = after_prefix(&start);
         Self { start, end }
     }
 
-    /// This key alone.
+    /// Returns the range that contains only `key`.
     pub fn one(key: impl Into<Bytes>) -> Self {
         let start = key.into();
         let end = Bytes::from([&start[..], &[0]].concat());
         Self { start, end }
     }
 
-    /// Every key that the registry can build.
+    /// Returns a range that contains every valid key.
     pub fn all() -> Self {
         Self { start: Bytes::from_static(&[0]), end: Bytes::from_static(&[0xFF, 0xFF, 0xFF]) }
     }
 
+    /// Returns whether the range contains no keys.
     pub fn is_empty(&self) -> bool {
         self.start >= self.end
     }
 
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && key < &self.end[..]
     }
 
-    /// The keys that both have.
+    /// Returns the intersection of the two ranges.
     pub fn within(&self, other: &Self) -> Self {
         let start = (&self.start).max(&other.start).clone();
         let end = (&self.end).min(&other.end).max(&start).clone();
         Self { start, end }
     }
 
-    /// Whether every key of the other range is a key of this one.
+    /// Returns whether this range contains every key in `other`.
     pub fn covers(&self, other: &Self) -> bool {
         other.is_empty() || (self.start <= other.start && other.end <= self.end)
     }
 
+    /// Returns whether the two ranges have a key in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         !self.is_empty() && !other.is_empty() && self.start < other.end && other.start < self.end
     }
 }
 
-/// The smallest key beyond all that begin with `prefix`.
+/// Returns the smallest key that is greater than all keys with this prefix.
 fn after_prefix(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != 0xFF) else {
         return KeyRange::all().end;
@@ -75,7 +81,7 @@ mod tests {
     use super::KeyRange;
 
     #[test]
-    fn a_prefix_ends_where_the_next_one_begins() {
+    fn prefix_range_ends_at_the_next_prefix() {
         assert_eq!(KeyRange::prefix(&b"ab"[..]), KeyRange::new(&b"ab"[..], &b"ac"[..]));
         assert_eq!(KeyRange::prefix(&[1, 0xFF, 0xFF][..]).end, [2][..]);
         assert!(KeyRange::prefix(&b"ab"[..]).contains(b"ab\xff\xff\xff"));
@@ -84,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_is_a_range_that_holds_nothing_else() {
+    fn single_key_range_contains_only_that_key() {
         let one = KeyRange::one(&b"k"[..]);
         assert!(one.contains(b"k"));
         assert!(!one.contains(b"k\0"));
@@ -92,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_only_touch_do_not_overlap() {
+    fn adjacent_ranges_do_not_overlap() {
         let (low, high) = (KeyRange::new(&b"a"[..], &b"b"[..]), KeyRange::new(&b"b"[..], &b"c"[..]));
         assert!(!low.overlaps(&high));
         assert!(low.overlaps(&KeyRange::new(&b"aa"[..], &b"z"[..])));

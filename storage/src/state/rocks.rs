@@ -1,16 +1,17 @@
-//! The state store on RocksDB, on disk or in memory; outside of this module nothing names RocksDB.
+//! The RocksDB implementation of the state store, on disk or in memory. No other module uses RocksDB directly.
 //!
 //! # Contract
-//! One column family, no write-ahead log: a crash leaves the rows as of a point in the order of writes,
-//! because a batch lies in one memtable as a whole, memtables reach the disk in order (so never
-//! `unordered_write`), and an ingest follows a flush with all writes held up in between.
+//! The store uses one column family and no write-ahead log. A crash leaves a prefix of the writes, because:
+//! - a batch is never split across memtables;
+//! - memtables are flushed in order (so `unordered_write` must stay off);
+//! - an ingest is preceded by a flush, with all writes blocked in between.
 //!
-//! The in-memory variant is the same engine over RocksDB's own in-memory file system: same behaviour,
-//! rows compressed as on disk, open in milliseconds. It keeps nothing when it is dropped, and takes part
-//! in no snapshots: it is for a development server, which is a cluster of one.
+//! The in-memory variant runs the same engine on RocksDB's in-memory file system. It behaves the same, compresses rows
+//! as on disk, and opens in milliseconds. It loses all data when dropped and does not support snapshots, so it is only
+//! suitable for a single-node development server.
 //!
-//! Any error but a damaged block met by a read, or a snapshot that cannot be written, stops the store. RocksDB's own
-//! repair of background errors is switched off: what failed once is not tried again.
+//! Every error poisons the store, except for a corrupt block found by a read and a failure to write a snapshot.
+//! RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
 mod integrity;
 mod sst;
@@ -46,20 +47,21 @@ use throttle::CompactionThrottle;
 pub use integrity::is_store_file;
 pub use tuning::RocksOptions;
 
+/// A [`StateStore`] backed by RocksDB.
 pub struct RocksStore {
     _throttle: CompactionThrottle,
     db: Arc<DB>,
-    /// How snapshot files are written.
+    /// Options for writing snapshot files.
     sst: Options,
     cache: Cache,
     reads: ReadOptions,
     persisted_reads: ReadOptions,
-    /// Held shared by writes, alone by what must come between two of them.
+    /// Writes hold this lock in shared mode. Ingest and reclaim hold it exclusively to block writes.
     order: RwLock<()>,
-    /// Why the store does nothing more.
+    /// The error that stopped the store.
     poisoned: OnceLock<String>,
     options: RocksOptions,
-    /// `None`: in memory.
+    /// `None` for an in-memory store.
     directory: Option<PathBuf>,
     manifest_mark: ManifestMark,
 }
@@ -71,15 +73,19 @@ enum Mode {
 }
 
 impl RocksStore {
-    /// Opens the store of a directory, which is made if need be, and which one process may open at a time.
-    /// [`Error::Corrupt`] names a file that is corrupt, missing or older than the others.
+    /// Opens the store in `directory`, creating it if needed. Only one process may have the store open.
+    ///
+    /// # Errors
+    /// - [`Error::Corrupt`]: the named file is corrupt, missing or older than the others.
+    /// - [`Error::Io`]: the store is locked or inaccessible, or RocksDB would mistake a foreign file for its own.
+    /// - [`Error::Full`]: the disk is full.
     pub fn open(directory: &Path, options: RocksOptions) -> Result<Self> {
-        // RocksDB makes the names in its directory durable, not the directory's own.
+        // RocksDB syncs its own directory but not the parent, so create the directory durably here.
         RealVfs.create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
         integrity::check_foreign_files(directory)?;
         integrity::check(directory)?;
-        let store =
-            Self::open_in(directory, Mode::ReadWrite, options).map_err(|error| integrity::blame(directory, error))?;
+        let store = Self::open_in(directory, Mode::ReadWrite, options)
+            .map_err(|error| integrity::attribute_error(directory, error))?;
         store.manifest_mark.advance(directory);
         Ok(store)
     }
@@ -90,10 +96,13 @@ impl RocksStore {
     /// As for [`RocksStore::open`], or the directory holds no store.
     pub fn open_read_only(directory: &Path, options: RocksOptions) -> Result<Self> {
         integrity::check(directory)?;
-        Self::open_in(directory, Mode::ReadOnly, options).map_err(|error| integrity::blame(directory, error))
+        Self::open_in(directory, Mode::ReadOnly, options).map_err(|error| integrity::attribute_error(directory, error))
     }
 
-    /// An empty store that keeps its files in memory.
+    /// Creates an empty store that keeps its files in memory.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Io`] if RocksDB or its background threads cannot be started.
     pub fn in_memory(options: RocksOptions) -> Result<Self> {
         let env = Env::mem_env().map_err(classify)?;
         Self::open_in(Path::new("/state"), Mode::InMemory(env), options)
@@ -140,7 +149,7 @@ impl RocksStore {
     }
 
     fn poison(&self, error: Error) -> Error {
-        // The first reason stays.
+        // Keep the first error if there are several.
         let _ = self.poisoned.set(error.to_string());
         error
     }
@@ -164,7 +173,7 @@ impl RocksStore {
 
     fn multi_get_with(&self, keys: &[&[u8]], options: &ReadOptions) -> Result<Vec<Option<Bytes>>> {
         self.check_running()?;
-        let family = self.db.cf_handle(FAMILY).expect("the store was opened with it");
+        let family = self.db.cf_handle(FAMILY).expect("the column family was opened with the store");
         let sorted = keys.is_sorted();
         let values = self.db.batched_multi_get_cf_opt(family, keys.iter().copied(), sorted, options);
         let mut rows = Vec::with_capacity(keys.len());
@@ -244,22 +253,22 @@ impl RocksStore {
         self.db.write_opt(joined, &options)
     }
 
-    fn reclaim_alone(&self, range: &KeyRange, tombstone: Batch) -> Result<()> {
-        let _alone = self.order.write();
+    fn reclaim_exclusive(&self, range: &KeyRange, tombstone: Batch) -> Result<()> {
+        let _exclusive = self.order.write();
         let mut empty = true;
         self.scan(range, Direction::Forward, &mut |_, _| {
             empty = false;
             ControlFlow::Break(())
         })?;
         if !empty {
-            return Err(Error::Invalid("a range with rows in it cannot be reclaimed".into()));
+            return Err(Error::Invalid("cannot reclaim a range that contains rows".into()));
         }
         if let Some(last) = last_key_before(&range.end) {
-            // The end that RocksDB takes is inclusive: a file that ends with the first key of the next
-            // range must stay.
+            // RocksDB treats the end key as inclusive, but a file that ends with the first key of the next range must
+            // not be deleted.
             self.db.delete_file_in_range(&range.start[..], &last[..]).map_err(|error| self.write_failed(error))?;
         }
-        // A tombstone may have gone with its file while rows under it stand in a file that stayed.
+        // Rewrite the tombstone: its file may have been deleted while rows that it covered remain in another file.
         self.write_now(&[tombstone])
     }
 }
@@ -309,7 +318,7 @@ impl StateStore for RocksStore {
                 self.db.raw_iterator_opt(options)
             });
             rows.seek(&range.start);
-            // What is not in memory ends the iteration with a status of its own.
+            // A cache miss also invalidates the iterator, but with a non-OK status.
             !rows.valid() && rows.status().is_ok()
         })
     }
@@ -346,7 +355,7 @@ impl StateStore for RocksStore {
         let puts = snapshot::puts_in_order(extra)?;
         let mut paths: Vec<PathBuf> = files.iter().map(|file| file.path.clone()).collect();
         if self.directory.is_none() && !files.is_empty() {
-            return Err(Error::Unsupported("snapshots of a store in memory"));
+            return Err(Error::Unsupported("snapshots of an in-memory store"));
         }
         files.iter().try_for_each(sst::check_file)?;
         let directory = files.first().and_then(|file| file.path.parent());
@@ -356,9 +365,9 @@ impl StateStore for RocksStore {
         let mut how = IngestExternalFileOptions::default();
         how.set_move_files(true);
         how.set_snapshot_consistency(true);
-        // So that little is left to flush while all writes wait.
+        // Flush before taking the lock, so that little is left to flush while writes are blocked.
         self.flush_now()?;
-        let _alone = self.order.write();
+        let _exclusive = self.order.write();
         if files.is_empty() {
             self.write_now(std::slice::from_ref(extra))?;
             return self.flush_now();
@@ -372,9 +381,9 @@ impl StateStore for RocksStore {
         let mut tombstone = BatchBuilder::new();
         tombstone.delete_range(range);
         let tombstone = tombstone.finish().map_err(|error| Error::Invalid(error.to_string()))?;
-        // What removed the rows is durable before their files go.
+        // Make the range deletion durable before deleting any files.
         self.flush_now()?;
-        self.reclaim_alone(range, tombstone)?;
+        self.reclaim_exclusive(range, tombstone)?;
         self.flush_now()
     }
 
@@ -383,9 +392,9 @@ impl StateStore for RocksStore {
         let Some(directory) = &self.directory else {
             return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()));
         };
-        // Files that a compaction replaces meanwhile must stay to be read. While all of a large store is read they
-        // would fill the disk: so it is read in parts, and they go after each.
-        let parts = u16::try_from(self.usage()?.disk / VERIFIED_BYTES).unwrap_or(PARTS_MAX).min(PARTS_MAX);
+        // Files that compaction replaces during the scan must stay readable. Keeping them for a scan of a large store
+        // could fill the disk, so scan in parts and allow deletions between parts.
+        let parts = u16::try_from(self.usage()?.disk / VERIFY_PART_BYTES).unwrap_or(PARTS_MAX).min(PARTS_MAX);
         let slots = keys::SLOTS.div_ceil(parts + 1);
         let all = KeyRange::all();
         let mut start = all.start;
@@ -395,7 +404,7 @@ impl StateStore for RocksStore {
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, &part);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
-            verified.map_err(|error| integrity::blame(directory, classify(error)))?;
+            verified.map_err(|error| integrity::attribute_error(directory, classify(error)))?;
         }
         Ok(())
     }
@@ -415,7 +424,7 @@ impl StateStore for RocksStore {
 struct RocksView<'s> {
     store: &'s RocksStore,
     snapshot: Snapshot<'s>,
-    /// With the snapshot set.
+    /// Read options that select `snapshot`.
     reads: ReadOptions,
 }
 
@@ -451,7 +460,7 @@ impl View for RocksView<'_> {
     fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
         self.store.check_running()?;
         if self.store.directory.is_none() {
-            return Err(Error::Unsupported("snapshots of a store in memory"));
+            return Err(Error::Unsupported("snapshots of an in-memory store"));
         }
         std::fs::create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
         let scan = |range: &KeyRange, visit: &mut Visitor<'_>| {
@@ -465,23 +474,23 @@ impl View for RocksView<'_> {
     }
 }
 
-/// RocksDB's name of the one column family.
+/// Name of the only column family.
 const FAMILY: &str = "default";
-/// Sequence number and count at the head of RocksDB's own batches.
+/// Length of the sequence number and count that start a RocksDB `WriteBatch`.
 const BATCH_HEADER_BYTES: usize = 12;
 const BULK_READ_BYTES: usize = 1 << 20;
 
-/// Errors of the operating system that say nothing about a file's content.
+/// Operating system errors that do not indicate corruption.
 const ACCESS_ERRORS: [&str; 4] =
     ["Permission denied", "Operation not permitted", "Read-only file system", "Too many open files"];
 
-/// Bytes that are verified in one go, as long as these are not too many parts.
-const VERIFIED_BYTES: u64 = 4 << 30;
+/// Target size of each part of a verification, unless that would need more than `PARTS_MAX` parts.
+const VERIFY_PART_BYTES: u64 = 4 << 30;
 const PARTS_MAX: u16 = 255;
-/// Files that a verification keeps open beside those of the store: RocksDB's minimum, since each is read only once.
+/// Additional open files during a verification. This is RocksDB's minimum, which suffices as each is read only once.
 const VERIFY_OPEN_FILES: i32 = 20;
 
-/// Reads a part of the rows in the files of a directory as another process would: past every cache of the open store.
+/// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.
 fn verify_files(directory: &Path, part: &KeyRange) -> std::result::Result<(), rocksdb::Error> {
     let cache = Cache::new_lru_cache(BULK_READ_BYTES);
     let db = DB::open_for_read_only(&tuning::bulk(&cache, VERIFY_OPEN_FILES), directory, false)?;
@@ -497,8 +506,8 @@ fn verify_files(directory: &Path, part: &KeyRange) -> std::result::Result<(), ro
     walk(&mut rows, Direction::Forward, &mut |_, _| ControlFlow::Continue(()))
 }
 
-/// Has an iterator stay within the range. For the rows of one run or chain it asks the filters of files first, so that it
-/// reads only those that have some of them.
+/// Limits an iterator to `range`. A forward scan of one run or entity uses the prefix bloom filters to skip files
+/// that contain none of its rows.
 fn bound(options: &mut ReadOptions, range: &KeyRange, direction: Direction) {
     options.set_iterate_lower_bound(&range.start[..]);
     options.set_iterate_upper_bound(&range.end[..]);
@@ -513,7 +522,7 @@ fn has_one_owner(range: &KeyRange) -> bool {
     keys::owner(&range.start).is_some_and(|owner| KeyRange::prefix(owner.to_vec()).covers(range))
 }
 
-/// Shows the rows from where the iterator stands.
+/// Visits rows, starting at the iterator's current position.
 fn walk(
     rows: &mut DBRawIterator<'_>,
     direction: Direction,
@@ -531,7 +540,7 @@ fn walk(
     rows.status()
 }
 
-/// One iterator for many scans: making one takes longer than a scan of a few rows.
+/// Reuses one iterator for many scans, because creating an iterator costs more than scanning a few rows.
 struct RocksCursor<'s> {
     store: &'s RocksStore,
     rows: DBRawIterator<'s>,
@@ -549,7 +558,7 @@ impl Cursor for RocksCursor<'_> {
             Direction::Forward => self.rows.seek(&range.start),
             Direction::Reverse => {
                 self.rows.seek_for_prev(&range.end);
-                // It stands on the end itself when there is such a row.
+                // `seek_for_prev` is inclusive, but the end of the range is not.
                 if self.rows.key() == Some(&range.end[..]) {
                     self.rows.prev();
                 }
@@ -562,7 +571,7 @@ impl Cursor for RocksCursor<'_> {
     }
 }
 
-/// A key that is before `end` and after every key of the registry that is.
+/// Returns a key that sorts before `end` and after every valid key that precedes `end`.
 fn last_key_before(end: &[u8]) -> Option<Vec<u8>> {
     let last = end.iter().rposition(|byte| *byte != 0)?;
     let mut key = end.get(..=last)?.to_vec();
@@ -591,7 +600,7 @@ fn classify(error: rocksdb::Error) -> Error {
     }
 }
 
-/// The file that a message of RocksDB names.
+/// Extracts the file name from a RocksDB error message.
 fn file_in(text: &str) -> Option<&str> {
     let mut words = text.split([' ', ',', ';', ':', '(', ')']);
     let data = |word: &&str| word.ends_with(".sst") || word.ends_with(".blob");

@@ -1,4 +1,4 @@
-//! How rows are cut into snapshot files, whatever the files look like inside.
+//! Splits rows into snapshot files, independently of the file format.
 
 use std::ops::ControlFlow;
 
@@ -9,24 +9,24 @@ use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::store::{SnapshotFile, Visitor};
 
-/// Default of the stores' options: bytes after which a snapshot goes on in another file. Large, because all writes of a
-/// node wait while each file of a snapshot is linked and synced.
+/// Default target size of a snapshot file. It is large because all writes on a node are blocked while each file of a
+/// snapshot is linked and synced.
 pub const FILE_BYTES: u64 = 256 << 20;
 
-/// Files of a kind, written one after the other.
+/// Writes a sequence of snapshot files in one format.
 pub(super) trait Sink {
-    /// Whether to go on in another file.
+    /// Returns whether the current file has reached its target size.
     fn is_full(&self) -> bool;
 
-    /// Keys come in order.
+    /// Adds a row to the current file. Keys must be in ascending order.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// Ends the file: it replaces this span, which holds all keys that were put into it.
+    /// Finishes the current file. Ingesting it replaces all of `span`, which must contain every key that was added.
     fn end(&mut self, span: &KeyRange) -> Result<SnapshotFile>;
 }
 
-/// Writes the rows of the ranges, which `scan` shows in order. The spans of the files partition each
-/// range; none spans two.
+/// Writes the rows in `ranges` to `sink`, reading them in order with `scan`. The files' spans partition each range, and
+/// no file covers more than one range.
 pub(super) fn export(
     scan: &dyn Fn(&KeyRange, &mut Visitor<'_>) -> Result<()>,
     ranges: &[KeyRange],
@@ -59,33 +59,33 @@ pub(super) fn export(
     Ok(files)
 }
 
-/// The rows of a batch that goes on top of a snapshot, sorted by key.
+/// Validates the extra batch of an ingest and returns its rows sorted by key.
 pub(super) fn puts_in_order(extra: &Batch) -> Result<Vec<(&[u8], &[u8])>> {
     let mut puts = Vec::with_capacity(extra.len());
     for op in extra {
         match op {
             Op::Put { key, value } => puts.push((key, value)),
             Op::Delete { .. } | Op::SingleDelete { .. } | Op::DeleteRange { .. } | Op::Add { .. } => {
-                return Err(Error::Invalid("a batch on top of a snapshot takes puts only".into()));
+                return Err(Error::Invalid("the extra batch of an ingest may contain only puts".into()));
             }
         }
     }
     puts.sort_unstable_by_key(|(key, _)| *key);
     if puts.windows(2).any(|pair| matches!(pair, [a, b] if a.0 == b.0)) {
-        return Err(Error::Invalid("a batch on top of a snapshot puts a key twice".into()));
+        return Err(Error::Invalid("the extra batch of an ingest contains a duplicate key".into()));
     }
     Ok(puts)
 }
 
-/// What is wrong with a file that was to be ingested.
-pub(super) fn damaged(file: &SnapshotFile, detail: impl Into<String>) -> Error {
+/// Builds the error for a corrupt snapshot file.
+pub(super) fn corrupt_file(file: &SnapshotFile, detail: impl Into<String>) -> Error {
     Error::Corrupt { file: file.path.display().to_string(), detail: detail.into() }
 }
 
 fn check_ranges(ranges: &[KeyRange]) -> Result<()> {
     let sorted = ranges.windows(2).all(|pair| matches!(pair, [a, b] if a.end <= b.start));
     if !sorted || ranges.iter().any(KeyRange::is_empty) {
-        return Err(Error::Invalid("ranges of a snapshot must be sorted, disjoint and not empty".into()));
+        return Err(Error::Invalid("snapshot ranges must be sorted, disjoint and non-empty".into()));
     }
     Ok(())
 }

@@ -1,19 +1,15 @@
-//! The seam: what the rest of the node may ask of the rows that it keeps.
+//! The traits through which the rest of the node accesses the state store.
 //!
 //! # Contract
-//! Crash table of [`StateStore`] (a crash may come at any moment):
-//! ```text
-//! dies                           | what is left                              | what recovers it
-//! after `write`                  | the rows as of a point of the order of     | the group replays its log from
-//!                                | writes at or after the last `flush`        | the applied id among the rows
-//! during `write`                 | all batches of the call or none            | likewise
-//! during or after `ingest`       | everything before it, and it whole or not  | the snapshot is installed anew
-//!                                | at all                                     |
-//! during `reclaim`               | rows of a removed range may reappear       | nobody reads outside of extents;
-//!                                |                                           | an ingest clears its span
-//! ```
-//! Calls may block on the disk. Any number of threads may call; writes have one order, which is the
-//! order in which they become visible and the order in which they become durable.
+//! Calls may block on the disk and may come from any number of threads. Writes are totally ordered, and become both
+//! visible and durable in that order. A [`StateStore`] may crash at any time:
+//!
+//! | crash | state on disk | recovery |
+//! | --- | --- | --- |
+//! | after `write` | a prefix of the writes that includes the last `flush` | replay the log from the applied id |
+//! | during `write` | all of the call's batches or none | same as above |
+//! | during or after `ingest` | all earlier writes, and the whole snapshot or none of it | install the snapshot again |
+//! | during `reclaim` | deleted rows may reappear | rows outside extents are never read; an ingest clears its span |
 
 use std::fmt::Debug;
 use std::ops::ControlFlow;
@@ -25,21 +21,39 @@ use super::batch::Batch;
 use super::error::Result;
 use super::range::KeyRange;
 
-/// Reads of rows.
+/// Read access to rows.
 pub trait Read: Debug + Send {
+    /// Returns the value of `key`, or `None` if the row does not exist.
+    ///
+    /// # Errors
+    /// - [`Corrupt`](super::Error::Corrupt): the data is corrupt. Other rows remain readable.
+    /// - [`Io`](super::Error::Io): the read failed, and the store is now poisoned.
+    /// - [`Poisoned`](super::Error::Poisoned): the store stopped after an earlier error.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// One answer for each key, in the order of the keys; cheapest when they are sorted.
+    /// Returns the values of `keys`, in the same order. Fastest if the keys are sorted.
+    ///
+    /// # Errors
+    /// As for [`Read::get`].
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>>;
 
-    /// Shows the rows of the range in order until the visitor breaks. The rows are those of one moment.
+    /// Visits the rows in `range` in order until the visitor breaks. The scan sees a consistent point in time.
+    ///
+    /// # Errors
+    /// As for [`Read::get`]. Some rows may already have been visited.
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// For many scans within `bounds`, all of one moment, each cheaper than a [`Read::scan`]. It keeps old versions of
-    /// rows alive: hold it for seconds.
+    /// Returns a cursor for repeated scans within `bounds`. They all see the same point in time, and each is cheaper
+    /// than a [`Read::scan`]. A cursor pins old row versions, so hold it for no more than a few seconds.
+    ///
+    /// # Errors
+    /// Fails with [`Poisoned`](super::Error::Poisoned) if the store has stopped.
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>>;
 
-    /// Collects rows of the range in order, up to a limit.
+    /// Collects the rows in `range` in order, up to `limit`.
+    ///
+    /// # Errors
+    /// As for [`Read::get`].
     fn page(&self, range: &KeyRange, direction: Direction, limit: Limit) -> Result<Page> {
         let mut page = Page::default();
         let mut bytes = 0;
@@ -56,102 +70,151 @@ pub trait Read: Debug + Send {
     }
 }
 
-/// Scans of a part of the rows as they were when it was made.
+/// A reusable iterator over a key range, which sees the rows as of its creation.
 pub trait Cursor {
-    /// Shows the rows of the range in order until the visitor breaks; rows outside of the cursor's bounds are not shown.
+    /// Visits the rows in `range` in order until the visitor breaks. Rows outside the cursor's bounds are skipped.
+    ///
+    /// # Errors
+    /// As for [`Read::scan`].
     fn scan(&mut self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()>;
 }
 
-/// Whether the rows of one [`owner`](super::keys::owner) are surely none, told from memory alone: `false` when that takes
-/// the disk, or when a read fails (which the next one tells).
+/// Returns `true` if the range of one [`owner`](super::keys::owner) is definitely empty, without reading the disk.
+/// Returns `false` if it has rows, if the check would need disk I/O, or on an error, which the next read reports.
 pub type Probe<'s> = Box<dyn FnMut(&KeyRange) -> bool + 's>;
 
-/// Takes a key and its value; both are gone when it returns.
+/// A callback that receives each key and value of a scan. The slices are valid only during the call.
 pub type Visitor<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
 
+/// The order of a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
+    /// Ascending key order.
     Forward,
+    /// Descending key order.
     Reverse,
 }
 
-/// How much a page may hold. The row that reaches `bytes` (keys and values) is the last.
+/// The size limit of a [`Page`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
+    /// Maximum number of rows.
     pub rows: usize,
+    /// Soft limit on the total length of keys and values. The row that reaches it is the last one included.
     pub bytes: usize,
 }
 
+/// The result of [`Read::page`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
+    /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The range holds further rows.
+    /// Whether the range contains more rows.
     pub more: bool,
 }
 
-/// The rows as they were at one moment. It keeps old versions of rows alive: hold it for seconds.
+/// A point-in-time view of the rows. It pins old row versions, so hold it for no more than a few seconds.
 pub trait View: Read {
-    /// Writes the rows of these ranges as snapshot files into a directory, which is made if need be.
+    /// Writes the rows in `ranges` as snapshot files into `directory`, creating it if needed.
     ///
-    /// The spans of the files partition the ranges, and a file replaces everything in its span when it
-    /// is ingested. Ranges must be sorted, disjoint and not empty. An error leaves files behind; that they
-    /// cannot be written does not stop the store.
+    /// The files' spans partition the ranges, and ingesting a file replaces everything in its span.
+    ///
+    /// # Errors
+    /// - [`Invalid`](super::Error::Invalid): the ranges are not sorted, disjoint and non-empty.
+    /// - [`Unsupported`](super::Error::Unsupported): the store is an in-memory RocksDB store.
+    /// - [`Io`](super::Error::Io), [`Full`](super::Error::Full): a file could not be written. This does not poison the
+    ///   store, but partial files may remain.
+    /// - Any error of [`Read::scan`].
     fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>>;
 }
 
-/// A file of a snapshot. Lengths in bytes, checksum CRC-32C of the whole file.
+/// One file of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFile {
+    /// Location of the file.
     pub path: PathBuf,
+    /// Length of the file.
     pub bytes: u64,
+    /// CRC-32C of the whole file.
     pub crc: u32,
 }
 
-/// The rows of all groups of one node.
+/// The store for the rows of all Raft groups on a node.
 pub trait StateStore: Read + Sync + 'static {
-    /// The rows as they are now.
+    /// Returns a point-in-time view of the current rows.
     fn view(&self) -> Box<dyn View + '_>;
 
-    /// For questions in a row, of which the first costs most. It need not see what is written after the first.
+    /// Returns a probe for a series of emptiness checks. The first check is the most expensive, and later checks may
+    /// not see writes made after it.
     fn probe(&self) -> Probe<'_>;
 
-    /// Applies the batches in order, as one. Visible when it returns; durable after the next flush.
+    /// Applies the batches atomically and in order. They are visible on return and durable after the next flush.
+    ///
+    /// # Errors
+    /// - [`Io`](super::Error::Io), [`Full`](super::Error::Full): the write failed, and the store is now poisoned.
+    /// - [`Poisoned`](super::Error::Poisoned): the store stopped after an earlier error.
     fn write(&self, batches: &[Batch]) -> Result<()>;
 
-    /// The same, unless that would wait for a flush, a compaction or an ingest: then `false`, and nothing is written.
+    /// Like [`StateStore::write`], but returns `false` without writing if the call would have to wait for a flush,
+    /// compaction or ingest.
+    ///
+    /// # Errors
+    /// As for [`StateStore::write`].
     fn try_write(&self, batches: &[Batch]) -> Result<bool>;
 
-    /// When it returns, everything written before it was called is durable.
+    /// Makes all earlier writes durable. The store also flushes automatically when it reaches its memory budget.
     ///
-    /// The store also flushes by itself when its memory budget is used up.
+    /// # Errors
+    /// As for [`StateStore::write`].
     fn flush(&self) -> Result<()>;
 
-    /// The row as it would be after a crash now; costs no more than a read.
+    /// Returns the value that `key` would have after a crash right now. Costs no more than a normal read.
+    ///
+    /// # Errors
+    /// As for [`Read::get`].
     fn persisted(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Installs a snapshot, and the batch on top of it, in one step that is durable when it returns.
+    /// Atomically and durably installs a snapshot and applies `extra` on top of it.
     ///
-    /// Implies a flush of what was written before. The files are checked first and are gone after
-    /// success. A damaged file is refused as `Corrupt`, with nothing changed and nothing poisoned. The
-    /// batch takes puts only, each key once.
+    /// Also flushes all earlier writes. The files are verified first and are consumed on success.
+    ///
+    /// # Errors
+    /// - [`Corrupt`](super::Error::Corrupt): a file failed verification. The store is unchanged and not poisoned.
+    /// - [`Invalid`](super::Error::Invalid): `extra` contains a duplicate key or an operation other than a put.
+    /// - [`Unsupported`](super::Error::Unsupported): the store is an in-memory RocksDB store.
+    /// - Any error of [`StateStore::write`].
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()>;
 
-    /// Frees the disk space of a range all of whose rows were deleted by a range tombstone.
+    /// Frees the disk space of a range whose rows have all been removed by a range deletion.
     ///
-    /// Implies a flush. Views taken before must not read the range any more.
+    /// Also flushes all earlier writes. Existing views must not read the range afterwards.
+    ///
+    /// # Errors
+    /// Fails with [`Invalid`](super::Error::Invalid) if `range` spans no keys or still contains rows, and otherwise
+    /// as for [`StateStore::write`].
     fn reclaim(&self, range: &KeyRange) -> Result<()>;
 
-    /// Reads everything from disk and checks it; the first damaged file is named by `Corrupt`.
+    /// Scrubs the store: reads all data from disk and verifies its checksums.
+    ///
+    /// # Errors
+    /// Fails with [`Corrupt`](super::Error::Corrupt) naming the first corrupt file, or if the store has stopped or its
+    /// files cannot be read.
     fn verify(&self) -> Result<()>;
 
+    /// Returns the current disk and memory usage.
+    ///
+    /// # Errors
+    /// Fails with [`Poisoned`](super::Error::Poisoned) if the store has stopped.
     fn usage(&self) -> Result<Usage>;
 }
 
-/// What a store holds on to, in bytes.
+/// The disk and memory usage of a store, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
+    /// Size of the data files.
     pub disk: u64,
-    /// Written and not flushed yet, with the memory that views keep from being freed.
+    /// Memory used by unflushed writes, including memory that views have pinned.
     pub unflushed: u64,
+    /// Memory used by the block cache.
     pub cache: u64,
 }

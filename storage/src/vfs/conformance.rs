@@ -1,4 +1,4 @@
-//! What every file system does: the same tests over the operating system's and over the model.
+//! Conformance tests that run against both the real file system and the model.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{FileType, ModelVfs, Open, RealVfs, Vfs, VfsFile, create_temporary, read_exact_at};
 
 const TESTS: [fn(&dyn Vfs, &Path); 10] = [
-    opening_asks_for_what_is_there,
+    open_respects_its_mode,
     reads_and_writes_at_any_offset,
     files_grow_and_shrink,
     allocating_keeps_bytes_and_adds_zeros,
@@ -15,7 +15,7 @@ const TESTS: [fn(&dyn Vfs, &Path); 10] = [
     directories,
     temporary_files_replace_only_leftovers,
     locks_are_exclusive,
-    space_is_told,
+    reports_space,
 ];
 
 fn conforms(vfs: &dyn Vfs, root: &Path) {
@@ -27,13 +27,13 @@ fn conforms(vfs: &dyn Vfs, root: &Path) {
 }
 
 #[test]
-fn the_operating_system_conforms() {
+fn real_file_system_conforms() {
     let root = tempfile::tempdir().unwrap();
     conforms(&RealVfs, root.path());
 }
 
 #[test]
-fn the_model_conforms() {
+fn model_conforms() {
     conforms(&ModelVfs::new(1), Path::new("/data"));
     conforms(&ModelVfs::volatile(), Path::new("/data"));
 }
@@ -44,7 +44,7 @@ fn contents(file: &dyn VfsFile) -> Vec<u8> {
     bytes
 }
 
-fn opening_asks_for_what_is_there(vfs: &dyn Vfs, dir: &Path) {
+fn open_respects_its_mode(vfs: &dyn Vfs, dir: &Path) {
     let path = dir.join("file");
     assert!(!vfs.exists(&path).unwrap());
     assert_eq!(vfs.open(&path, Open::Existing).unwrap_err().kind(), ErrorKind::NotFound);
@@ -165,7 +165,7 @@ fn locks_are_exclusive(vfs: &dyn Vfs, dir: &Path) {
     drop(vfs.lock(dir).unwrap());
 }
 
-fn space_is_told(vfs: &dyn Vfs, dir: &Path) {
+fn reports_space(vfs: &dyn Vfs, dir: &Path) {
     let space = vfs.space(dir).unwrap();
     assert!(space.free > 0 && space.free <= space.total, "{space:?}");
 }

@@ -1,7 +1,5 @@
-//! Damage at rest, for tests: what a disk, a file system check or a careless restore does to a stopped node's files.
-//!
-//! # Used by
-//! The tests of the log and of the state store, the simulation, and the tests of real clusters.
+//! Test support for corruption at rest: imitates what a failing disk, a file system check or a careless restore can do
+//! to the files of a stopped node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,24 +8,33 @@ use std::path::{Path, PathBuf};
 
 use super::{Open, SECTOR, Vfs, VfsFile, read_exact_at};
 
-/// One way to damage a file. Positions refer to its written part, since segments are preallocated.
+/// A way to corrupt a file. Positions refer to the written part of the file, because segments are preallocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CorruptionKind {
+    /// Zeroes the first sector.
     ZeroStart,
+    /// Zeroes a sector in the middle.
     ZeroMiddle,
+    /// Zeroes the last written sector.
     ZeroEnd,
+    /// Zeroes everything from the middle to the end.
     ZeroSecondHalf,
+    /// Zeroes the whole file.
     ZeroAll,
-    /// Cuts off the last written byte and everything after it.
+    /// Truncates the file just before its last written byte.
     TruncateEnd,
+    /// Truncates the file in the middle.
     TruncateHalf,
+    /// Truncates the file to zero length.
     TruncateAll,
+    /// Deletes the file.
     Remove,
-    /// Puts the file back as it is in an [`Image`], or removes it if it did not exist then.
+    /// Restores the file from an older [`Image`], or deletes it if the image does not contain it.
     OlderCopy,
 }
 
 impl CorruptionKind {
+    /// Every kind of corruption.
     pub const ALL: [Self; 10] = [
         Self::ZeroStart,
         Self::ZeroMiddle,
@@ -41,11 +48,11 @@ impl CorruptionKind {
         Self::OlderCopy,
     ];
 
-    /// Damages the file at `path`, or every file below it if it is a directory. `older` serves
-    /// [`CorruptionKind::OlderCopy`].
+    /// Corrupts the file at `path`, or every file below it if it is a directory. `older` is used only by
+    /// [`Self::OlderCopy`].
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Fails if a file system operation fails.
     pub fn apply(self, vfs: &dyn Vfs, path: &Path, older: &Image) -> io::Result<()> {
         match self {
             Self::Remove => remove(vfs, path),
@@ -57,7 +64,7 @@ impl CorruptionKind {
     fn change(self, file: &dyn VfsFile) -> io::Result<()> {
         let Content { len, written } = Content::read(file)?;
         let used = written.len();
-        // Whole sectors, unless the file is so small that its start, middle and end would be the same one.
+        // Use whole sectors, unless the file is so small that its start, middle and end could share one.
         let unit = if len >= 8 * SECTOR as u64 { SECTOR } else { used.div_ceil(3).max(1) };
         let (middle, last) = (used / 2 / unit * unit, used.saturating_sub(1) / unit * unit);
         let zero = |range: Range<usize>| file.write_at(&vec![0; range.end.min(used) - range.start], range.start as u64);
@@ -76,7 +83,7 @@ impl CorruptionKind {
     }
 }
 
-/// A copy in memory of all files below a directory.
+/// An in-memory copy of all files below a directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Image {
     files: BTreeMap<PathBuf, Content>,
@@ -85,7 +92,7 @@ pub struct Image {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Content {
     len: u64,
-    /// Without trailing zeros.
+    /// The file's contents without trailing zeros.
     written: Vec<u8>,
 }
 
@@ -93,7 +100,7 @@ impl Image {
     /// Copies the files below `dir`.
     ///
     /// # Errors
-    /// A file cannot be read.
+    /// Fails if a file cannot be read.
     pub fn capture(vfs: &dyn Vfs, dir: &Path) -> io::Result<Self> {
         let mut files = BTreeMap::new();
         for path in files_below(vfs, dir) {
@@ -103,21 +110,21 @@ impl Image {
         Ok(Self { files })
     }
 
-    /// Paths of the files, sorted.
+    /// Returns the paths of all files, sorted.
     pub fn paths(&self) -> Vec<PathBuf> {
         self.files.keys().cloned().collect()
     }
 
-    /// Paths of the files that are different in `older`, or not in it.
+    /// Returns the paths of the files that have been added or changed since `older`.
     pub fn changed_since(&self, older: &Self) -> Vec<PathBuf> {
         let changed = self.files.iter().filter(|(path, content)| older.files.get(*path) != Some(content));
         changed.map(|(path, _)| path.clone()).collect()
     }
 
-    /// Replaces the file or directory at `path` with what this image has there.
+    /// Replaces the file or directory at `path` with its contents in this image.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Fails if a file system operation fails.
     pub fn restore(&self, vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
         remove(vfs, path)?;
         for (path, content) in self.files.iter().filter(|(file, _)| file.starts_with(path)) {
@@ -138,7 +145,7 @@ impl Content {
         let len = file.len()?;
         let mut written = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         read_exact_at(file, &mut written, 0)?;
-        // By sectors first: most of a segment is zeros.
+        // Strip whole sectors first for speed, since most of a segment is zeros.
         while written.ends_with(&[0; SECTOR]) {
             written.truncate(written.len() - SECTOR);
         }
@@ -148,7 +155,7 @@ impl Content {
     }
 }
 
-/// The files below a directory; `path` itself if it is not a directory.
+/// Returns all files below `path`, or `path` itself if it is not a directory.
 fn files_below(vfs: &dyn Vfs, path: &Path) -> Vec<PathBuf> {
     match vfs.list(path) {
         Ok(names) => names.iter().flat_map(|name| files_below(vfs, &path.join(name))).collect(),

@@ -1,19 +1,17 @@
-//! The file system as a node sees it: the seam between the code that keeps bytes and what keeps them.
+//! A file system abstraction that lets the same code run on a real or a simulated disk.
 //!
 //! # Contract
-//! - [`RealVfs`] is the operating system; [`ModelVfs`] is an in-memory disk whose power can be cut. One
-//!   conformance suite (`conformance.rs`) runs over both.
-//! - Written bytes are durable only after a sync of the file, and names (created, renamed, removed) only
-//!   after a [`Vfs::sync_dir`] of their directory.
-//! - After a sync failed nobody knows what is on the disk. A later sync that succeeds says nothing about
-//!   the bytes of the failed one, so a failed sync must never be retried: the process ends.
-//! - A write that was not synced may survive a power cut in part, in units of [`SECTOR`] bytes at offsets
-//!   divisible by it: each unit is either wholly there or not at all.
-//! - Everything here blocks; nothing here is async.
+//! - [`RealVfs`] uses the operating system. [`ModelVfs`] is an in-memory disk that can simulate power loss. Both must
+//!   pass the same conformance suite (`conformance.rs`).
+//! - Written bytes are durable only after the file is synced. Creating, renaming or removing a file is durable only
+//!   after [`Vfs::sync_dir`] on its directory.
+//! - After a failed sync, the state of the disk is unknown, and a later successful sync does not cover the affected
+//!   bytes. A failed sync must therefore never be retried; the process must exit.
+//! - A power loss may preserve only part of an unsynced write. Each aligned block of [`SECTOR`] bytes is either
+//!   written completely or not at all.
+//! - All calls are blocking.
 //!
-//! # Used by
-//! `log`, and whatever else of a node keeps files of its own (identity, snapshots, the ballast file).
-//! RocksDB is not under this seam; `state` has a model of its own.
+//! RocksDB does not use this abstraction; [`crate::state`] has a separate model.
 
 pub mod corruption;
 mod model;
@@ -34,104 +32,158 @@ use std::time::Duration;
 pub use model::{Counts, ModelVfs};
 pub use real::RealVfs;
 
-/// Bytes that a power cut leaves wholly or not at all.
+/// Size in bytes of the unit that is written atomically, even during a power loss.
 pub const SECTOR: usize = 512;
 
 /// A file system.
 ///
-/// Paths are of files unless the name of a method says otherwise. All errors are of the kinds that
-/// `std::fs` gives: `NotFound`, `AlreadyExists`, `StorageFull` (at its capacity), and others for faults. The errors
-/// of [`RealVfs`] name the path.
+/// Paths refer to files unless a method says otherwise. Errors use the same kinds as `std::fs`, such as `NotFound`,
+/// `AlreadyExists` and `StorageFull`, and any method may fail with an I/O error. Errors from [`RealVfs`] name the path.
 pub trait Vfs: Debug + Send + Sync + 'static {
-    /// Opens a file to read and write it. `StorageFull`, `NotFound`, `AlreadyExists` as `how` says.
+    /// Opens a file for reading and writing.
+    ///
+    /// # Errors
+    /// `NotFound` or `AlreadyExists` if the file does not meet the requirement of `how`, or `StorageFull`.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>>;
 
-    /// Gives a file another name in the same directory, replacing the file that has it: atomic, and
-    /// durable after [`Vfs::sync_dir`]. `InvalidInput` when the directories differ.
+    /// Atomically renames a file within its directory, replacing any file at `to`. Durable after [`Vfs::sync_dir`].
+    ///
+    /// # Errors
+    /// `InvalidInput` if the directories differ, or `NotFound` if `from` does not exist.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file; open handles go on working. Durable after [`Vfs::sync_dir`].
+    /// Removes a file. Open handles remain usable. Durable after [`Vfs::sync_dir`].
+    ///
+    /// # Errors
+    /// `NotFound` if the file does not exist.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a directory with everything below it; an absent one is no error. Durable after a
-    /// [`Vfs::sync_dir`] of its parent.
+    /// Removes a directory recursively, if it exists. Durable after [`Vfs::sync_dir`] on its parent.
+    ///
+    /// # Errors
+    /// Fails if an entry cannot be removed.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Names of the files and directories in a directory, sorted.
+    /// Returns the sorted names of the files and subdirectories in `dir`.
+    ///
+    /// # Errors
+    /// `NotFound` if the directory does not exist.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
+    /// Returns whether a file or directory exists at `path`.
+    ///
+    /// # Errors
+    /// Fails if the path cannot be accessed.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// What is at `path`, without following a symbolic link there; `None` if nothing is.
+    /// Returns the type of the entry at `path` without following a symbolic link, or `None` if there is no entry.
+    ///
+    /// # Errors
+    /// Fails if the path cannot be accessed.
     fn file_type(&self, path: &Path) -> io::Result<Option<FileType>>;
 
-    /// Creates a directory and its missing parents, durably; one that is there is no error.
+    /// Durably creates a directory and any missing parents. Succeeds if the directory already exists.
+    ///
+    /// # Errors
+    /// Fails if a path component is not a directory or cannot be created or synced.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
+    ///
+    /// # Errors
+    /// `NotFound` if the directory does not exist, or the error of the failed sync.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Space of the file system that holds a directory.
+    /// Returns the free and total space of the file system that contains `dir`.
+    ///
+    /// # Errors
+    /// `NotFound` if the directory does not exist.
     fn space(&self, dir: &Path) -> io::Result<Space>;
 
-    /// Takes the exclusive lock of a directory, held until the guard is dropped or the process ends.
-    /// `WouldBlock` when another holder, in this process or another one, has it.
+    /// Takes an exclusive lock on a directory, which is held until the guard is dropped or the process exits.
+    ///
+    /// # Errors
+    /// `WouldBlock` if this or another process already holds the lock.
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>>;
 }
 
 /// An open file. All offsets and lengths are in bytes.
 pub trait VfsFile: Debug + Send + Sync + 'static {
-    /// Fills `buffer` from `offset` on and returns how many bytes there were: fewer than the buffer's
-    /// length only at the end of the file.
+    /// Reads into `buffer` starting at `offset` and returns the number of bytes read. The read is short only at the
+    /// end of the file.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Writes all of `bytes`, in one call to the operating system where it takes them in one. The file
-    /// grows as needed. After an error any part may have been written.
+    /// Writes all of `bytes` at `offset`, with a single system call if possible. Extends the file as needed.
+    ///
+    /// # Errors
+    /// `StorageFull` or another I/O error. Any part of the data may have been written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Makes the file at least `len` bytes long, with space reserved on the disk; new bytes are zero.
+    /// Extends the file with zeros to at least `len` bytes and reserves the disk space.
+    ///
+    /// # Errors
+    /// `StorageFull` or another I/O error.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Cuts the file, or lengthens it with zeros that take no space.
+    /// Sets the file's length. Extending it adds zeros without reserving disk space.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     fn truncate(&self, len: u64) -> io::Result<()>;
 
+    /// Returns the file's length.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     fn len(&self) -> io::Result<u64>;
 
+    /// Returns whether the file's length is zero.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Makes written bytes durable, and the length when it changed. Never retry a failed one.
+    /// Makes the file's contents and length durable.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. Never retry a failed sync, because the data may already be lost.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// As [`VfsFile::sync_data`], with all of the file's attributes.
+    /// Like [`VfsFile::sync_data`], but also syncs all file metadata.
+    ///
+    /// # Errors
+    /// As for [`VfsFile::sync_data`].
     fn sync_all(&self) -> io::Result<()>;
 
-    /// Whether bytes that were allocated are quicker to write again once they were written: a disk's file system notes
-    /// the first write to each of them.
-    fn wants_filling(&self) -> bool {
+    /// Returns whether zero-filling allocated space speeds up later writes. It does on a real disk, where the first
+    /// write to each allocated block also updates file system metadata.
+    fn benefits_from_zero_fill(&self) -> bool {
         true
     }
 
-    /// How long the next sync would take on a simulated disk; a driver that runs as a task waits this
-    /// long on tokio's clock before it calls [`VfsFile::sync_data`]. Zero on a real disk, which takes
-    /// its time inside the call.
+    /// Returns how long the next sync should take on a simulated disk. An async caller sleeps this long on tokio's
+    /// clock before calling [`VfsFile::sync_data`]. Zero for a real disk, where the sync call itself blocks.
     fn sync_delay(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// The guard of [`Vfs::lock`].
+/// The guard returned by [`Vfs::lock`]. Dropping it releases the lock.
 pub trait DirLock: Debug + Send + Sync {}
 
-/// How [`Vfs::open`] treats a file that is, or is not, there.
+/// Whether [`Vfs::open`] requires or creates the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Open {
-    /// It must be there.
+    /// The file must exist.
     Existing,
-    /// Created empty unless it is there.
+    /// The file is created if it does not exist.
     Create,
-    /// It must not be there.
+    /// The file is created and must not already exist.
     CreateNew,
 }
 
@@ -140,25 +192,28 @@ pub enum Open {
 pub enum FileType {
     /// A regular file of this many bytes.
     File(u64),
+    /// A directory.
     Directory,
     /// A symbolic link, pipe, socket or device. A node creates none of these.
     Other,
 }
 
-/// Bytes of a file system.
+/// The capacity of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// What an unprivileged process may still use.
+    /// Space available to an unprivileged process.
     pub free: u64,
+    /// Total size.
     pub total: u64,
 }
 
-/// Creates an empty file that is to be renamed to `target`: `<target>.new`, or `<target>.new1` and so on if a foreign
-/// file has that name. A file left by an interrupted attempt is replaced. It is recognized by its first sector, which is
-/// blank or satisfies `is_own`.
+/// Creates an empty temporary file that the caller will rename to `target`.
+///
+/// The file is named `<target>.new`, or `<target>.new1` and so on if a foreign file has that name. A leftover from an
+/// interrupted attempt is replaced. It is recognized by a first sector that is blank or satisfies `is_own`.
 ///
 /// # Errors
-/// A directory has the name, or the file system fails.
+/// Fails if a directory has the temporary name, or on an I/O error.
 pub fn create_temporary(
     vfs: &dyn Vfs,
     target: &Path,
@@ -183,10 +238,10 @@ pub fn create_temporary(
     Ok((path, file))
 }
 
-/// Reads a file, up to `bytes_max` bytes.
+/// Reads up to `bytes_max` bytes from the start of a file.
 ///
 /// # Errors
-/// The file cannot be opened or read; the message names it.
+/// Fails if the file cannot be opened or read. The error names the file.
 pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
     let read = vfs.open(path, Open::Existing)?.read_at(&mut bytes, 0).map_err(failed("read", path))?;
@@ -194,17 +249,20 @@ pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec
     Ok(bytes)
 }
 
-/// Adds the operation and the path to an error, and keeps its kind.
+/// Adds the operation and path to an error's message, preserving its kind.
 fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> io::Error + 'a {
     move |error| io::Error::new(error.kind(), format!("cannot {operation} {}: {error}", path.display()))
 }
 
-/// Fills the whole buffer, or fails with `UnexpectedEof`.
+/// Fills all of `buffer` from `offset`.
+///
+/// # Errors
+/// `UnexpectedEof` if the file is too short, or the error from [`VfsFile::read_at`].
 pub fn read_exact_at(file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let wanted = buffer.len();
     let read = file.read_at(buffer, offset)?;
     if read == wanted {
         return Ok(());
     }
-    Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{read} of {wanted} bytes at {offset}")))
+    Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("read only {read} of {wanted} bytes at offset {offset}")))
 }

@@ -1,15 +1,12 @@
-//! A disk in memory whose power can be cut, and that fails when it is told to.
+//! An in-memory disk with simulated power loss and fault injection.
 //!
 //! # Contract
-//! - A seed decides everything that a real disk leaves open: what of the unsynced bytes and names survives
-//!   a power cut ([`ModelVfs::crash`]), and what of a failed write or sync has reached the disk.
-//! - Directories are durable when created; [`Vfs::remove_dir_all`] is durable at once.
-//! - Handles and locks from before a [`ModelVfs::crash`] or [`ModelVfs::kill`] are dead: each use fails.
-//! - Files stand in memory twice, so give the code above small files (a log: small segments); once on a
-//!   [`ModelVfs::volatile`] disk.
-//!
-//! # Used by
-//! The log's tests, the simulation, and development servers that keep their data in memory.
+//! - The seed determines everything that a real disk leaves unspecified: which unsynced bytes and directory entries
+//!   survive a power loss ([`ModelVfs::crash`]), and how much of a failed write or sync reaches the disk.
+//! - Creating a directory and [`Vfs::remove_dir_all`] are durable immediately.
+//! - [`ModelVfs::crash`] and [`ModelVfs::kill`] invalidate all existing file handles and locks.
+//! - Each file is held in memory twice, or once on a [`ModelVfs::volatile`] disk. Keep files small, for example by
+//!   configuring small log segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
@@ -23,24 +20,25 @@ use parking_lot::Mutex;
 use super::model_disk::{Content, Names, Rng};
 use super::{DirLock, FileType, Open, Space, Vfs, VfsFile};
 
-/// Capacity of a disk whose capacity was not set, in bytes.
+/// Default capacity in bytes.
 const CAPACITY: u64 = 1 << 40;
 
-/// The model disk; clones are the same disk.
+/// An in-memory file system for tests, simulations and development servers. Clones share the same disk.
 #[derive(Debug, Clone)]
 pub struct ModelVfs {
     disk: Arc<Mutex<Disk>>,
 }
 
-/// How often the model disk was asked.
+/// Operation counters of a [`ModelVfs`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
+    /// Number of writes.
     pub writes: u64,
-    /// Bytes of these writes.
+    /// Total bytes written.
     pub written: u64,
-    /// Syncs of files.
+    /// Number of file syncs.
     pub syncs: u64,
-    /// All calls that change the disk or make it durable: what [`ModelVfs::cut_power_after`] counts.
+    /// Number of calls that modify or sync the disk. [`ModelVfs::cut_power_after`] counts these calls.
     pub changes: u64,
 }
 
@@ -48,7 +46,7 @@ pub struct Counts {
 struct Disk {
     rng: Rng,
     volatile: bool,
-    /// Counted up when all handles die.
+    /// Incremented to invalidate all handles and locks.
     generation: u64,
     dirs: BTreeSet<PathBuf>,
     names: Names,
@@ -57,7 +55,7 @@ struct Disk {
     locks: BTreeSet<PathBuf>,
     faults: Faults,
     counts: Counts,
-    /// What changed last, and where; and the file, if it was a file's content.
+    /// The operation and path of the last change. `last_file` is set if it changed a file's contents.
     last: (&'static str, PathBuf),
     last_file: Option<u64>,
 }
@@ -69,14 +67,14 @@ struct Faults {
     fail_reads: Vec<(PathBuf, Range<u64>)>,
     sync_delay: Duration,
     capacity: u64,
-    /// Changes that still succeed.
+    /// Number of further changes that succeed before the power fails.
     power: Option<u64>,
-    /// Where the power cut is waited for, and the changes that succeed from then on.
+    /// The path fragment that triggers a power cut, and the number of changes that succeed after the trigger.
     power_at: Option<(&'static str, u64)>,
 }
 
 impl ModelVfs {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(seed: u64) -> Self {
         let faults = Faults {
             fail_next_sync: false,
@@ -104,23 +102,23 @@ impl ModelVfs {
         Self { disk: Arc::new(Mutex::new(disk)) }
     }
 
-    /// An empty disk whose bytes are to go with the process: files stand in memory once, and neither power cuts nor
-    /// failures are ordered of it.
+    /// Creates an empty disk for data that need not outlive the process. It stores each file only once, so it must not
+    /// be used with simulated power loss or injected faults.
     pub fn volatile() -> Self {
         let disk = Self::new(0);
         disk.disk.lock().volatile = true;
         disk
     }
 
-    /// Another disk with the same bytes and faults, and a future of its own.
+    /// Returns an independent copy of the disk, with the same contents and faults but a new seed.
     pub fn fork(&self, seed: u64) -> Self {
         let mut disk = self.disk.lock().clone();
         disk.rng = Rng(seed);
         Self { disk: Arc::new(Mutex::new(disk)) }
     }
 
-    /// Cuts the power and gives it back: what was not synced survives in part, as the seed says; all
-    /// handles and locks die; a power cut that was ordered is done.
+    /// Simulates a power loss and restart. The seed determines which unsynced changes survive. Invalidates all handles
+    /// and locks, and clears any scheduled power cut.
     pub fn crash(&self) {
         let disk = &mut *self.disk.lock();
         disk.names.crash(&mut disk.rng);
@@ -131,63 +129,63 @@ impl ModelVfs {
         disk.end_generation();
     }
 
-    /// The process dies and the machine goes on: handles and locks die, unsynced bytes stay.
+    /// Simulates a process kill. Invalidates all handles and locks, but keeps unsynced data in the page cache.
     pub fn kill(&self) {
         let disk = &mut *self.disk.lock();
         disk.faults.power = None;
         disk.end_generation();
     }
 
-    /// After `changes` more changing calls (see [`Counts::changes`]) every call fails, until [`ModelVfs::crash`] or
-    /// [`ModelVfs::kill`]: what the process did up to then is what it did before it died.
+    /// Schedules a power cut: after `changes` more changes (see [`Counts::changes`]), every call fails until
+    /// [`ModelVfs::crash`] or [`ModelVfs::kill`]. This freezes the disk as if the process had died at that point.
     pub fn cut_power_after(&self, changes: u64) {
         self.disk.lock().faults.power = Some(changes);
     }
 
-    /// False from a power cut that was ordered until [`ModelVfs::crash`].
+    /// Returns `false` between a scheduled power cut and the next [`ModelVfs::crash`] or [`ModelVfs::kill`].
     pub fn has_power(&self) -> bool {
         self.disk.lock().powered().is_ok()
     }
 
-    /// As [`ModelVfs::cut_power_after`], counted from when a file or directory with this in its path is made or removed
-    /// next; `None` takes it back. Nearly all changes are appends to one file: counted from any of them, a power cut
-    /// hardly ever comes at another.
-    pub fn cut_power_at(&self, place_and_changes: Option<(&'static str, u64)>) {
-        self.disk.lock().faults.power_at = place_and_changes;
+    /// Like [`ModelVfs::cut_power_after`], but starts counting when a path that contains the given string is next
+    /// created or removed. `None` cancels the trigger. Nearly all changes are appends to one file, so an untargeted
+    /// power cut rarely hits any other operation.
+    pub fn cut_power_at(&self, trigger: Option<(&'static str, u64)>) {
+        self.disk.lock().faults.power_at = trigger;
     }
 
-    /// The next sync of a file fails, once. What of its bytes reached the disk is unknown, and no later
-    /// sync writes them.
+    /// Makes the next file sync fail. An arbitrary part of the pending data reaches the disk, and later syncs do not
+    /// write the rest.
     pub fn fail_next_sync(&self) {
         self.disk.lock().faults.fail_next_sync = true;
     }
 
-    /// The next write fails, once, with any part of it done.
+    /// Makes the next write fail after writing an arbitrary part of its data.
     pub fn fail_next_write(&self) {
         self.disk.lock().faults.fail_next_write = true;
     }
 
-    /// Reads that touch these bytes of a file fail from now on.
+    /// Makes all reads that overlap `bytes` in the given file fail, until [`ModelVfs::heal_reads`].
     pub fn fail_reads(&self, path: &Path, bytes: Range<u64>) {
         self.disk.lock().faults.fail_reads.push((path.to_owned(), bytes));
     }
 
-    /// Reads work again.
+    /// Clears all injected read failures.
     pub fn heal_reads(&self) {
         self.disk.lock().faults.fail_reads.clear();
     }
 
-    /// How long a sync takes from now on; see [`VfsFile::sync_delay`].
+    /// Sets the simulated duration of a sync; see [`VfsFile::sync_delay`].
     pub fn set_sync_delay(&self, delay: Duration) {
         self.disk.lock().faults.sync_delay = delay;
     }
 
-    /// Bytes that fit on the disk.
+    /// Sets the disk's capacity in bytes.
     pub fn set_capacity(&self, bytes: u64) {
         self.disk.lock().faults.capacity = bytes;
     }
 
-    /// Flips one bit (0..8) of a file, in what reads see and in what is durable. False when the file is not that long.
+    /// Flips one bit (0..8) in both the cached and the durable copy of a file. Returns whether the byte exists.
     pub fn flip(&self, path: &Path, offset: u64, bit: u8) -> bool {
         let disk = &mut *self.disk.lock();
         let Some(content) = disk.names.get(path).and_then(|file| disk.files.get_mut(&file)) else { return false };
@@ -196,18 +194,18 @@ impl ModelVfs {
         offset < content.len()
     }
 
+    /// Returns the operation counters.
     pub fn counts(&self) -> Counts {
         self.disk.lock().counts
     }
 
-    /// The last call that changed the disk or made it durable, and what it was about: where a process stands that dies
-    /// now.
+    /// Returns the operation and path of the last call that modified or synced the disk, to identify a crash point.
     pub fn last_change(&self) -> (&'static str, PathBuf) {
         let disk = self.disk.lock();
         let (what, path) = disk.last.clone();
-        // A handle knows the name under which its file was opened. A segment of the log has another when it is ready.
-        let now = disk.names.now().iter().find(|(_, file)| Some(**file) == disk.last_file);
-        (what, now.map_or(path, |(name, _)| name.clone()))
+        // A handle remembers its original name, but log segments are renamed after creation. Use the current name.
+        let current = disk.names.current().iter().find(|(_, file)| Some(**file) == disk.last_file);
+        (what, current.map_or(path, |(name, _)| name.clone()))
     }
 }
 
@@ -224,19 +222,19 @@ impl Disk {
 
     fn drop_unreachable(&mut self) {
         let names = &self.names;
-        self.files.retain(|file, content| content.handles > 0 || names.reach(*file));
+        self.files.retain(|file, content| content.handles > 0 || names.is_reachable(*file));
     }
 
     fn powered(&self) -> Result<()> {
         if self.faults.power == Some(0) { Err(Error::other("the power is off")) } else { Ok(()) }
     }
 
-    /// Counts a call that changes something.
+    /// Records a modifying call and advances any scheduled power cut.
     fn change(&mut self, what: &'static str, path: &Path) -> Result<()> {
         self.powered()?;
         self.counts.changes += 1;
         self.last.0 = what;
-        // Into the same memory.
+        // Reuse the allocation.
         self.last.1.clear();
         self.last.1.push(path);
         self.last_file = None;
@@ -244,7 +242,7 @@ impl Disk {
             && matches!(what, "create" | "remove")
             && path.to_string_lossy().contains(place)
         {
-            // This one succeeds, too.
+            // Add one so that the triggering change itself succeeds.
             (self.faults.power, self.faults.power_at) = (Some(changes + 1), None);
         }
         if let Some(left) = &mut self.faults.power {
@@ -257,7 +255,7 @@ impl Disk {
         self.files.values().map(|file| file.reserved() as u64).sum()
     }
 
-    /// Fails when a file of now `reserved` bytes cannot have `wanted`.
+    /// Fails if the disk lacks the space to grow a file from `reserved` to `wanted` bytes.
     fn fits(&self, reserved: usize, wanted: usize) -> Result<()> {
         let more = wanted.saturating_sub(reserved) as u64;
         if more > 0 && self.used() + more > self.faults.capacity {
@@ -309,7 +307,7 @@ impl Vfs for ModelVfs {
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let disk = &mut *self.disk.lock();
         if from.parent() != to.parent() {
-            return Err(Error::new(ErrorKind::InvalidInput, "a file stays in its directory"));
+            return Err(Error::new(ErrorKind::InvalidInput, "cannot rename a file into another directory"));
         }
         if disk.names.get(from).is_none() {
             return Err(not_found(from));
@@ -333,7 +331,7 @@ impl Vfs for ModelVfs {
     fn remove_dir_all(&self, dir: &Path) -> Result<()> {
         let disk = &mut *self.disk.lock();
         disk.change("remove", dir)?;
-        let below: Vec<_> = disk.names.now().keys().filter(|path| path.starts_with(dir)).cloned().collect();
+        let below: Vec<_> = disk.names.current().keys().filter(|path| path.starts_with(dir)).cloned().collect();
         for path in &below {
             disk.names.unlink(path);
         }
@@ -350,7 +348,7 @@ impl Vfs for ModelVfs {
         if !disk.has_dir(dir) {
             return Err(not_found(dir));
         }
-        let known = disk.names.now().keys().chain(&disk.dirs).filter(|path| path.parent() == Some(dir));
+        let known = disk.names.current().keys().chain(&disk.dirs).filter(|path| path.parent() == Some(dir));
         let mut names: Vec<_> =
             known.filter_map(|path| path.file_name()).map(|name| name.to_string_lossy().into_owned()).collect();
         names.sort_unstable();
@@ -423,7 +421,7 @@ struct ModelFile {
 }
 
 impl ModelFile {
-    /// Runs on this file's content, when the handle is alive and the power on.
+    /// Runs `run` on the locked disk. Fails if the handle is stale or the power is off.
     fn with<R>(&self, run: impl FnOnce(&mut Disk) -> Result<R>) -> Result<R> {
         let disk = &mut *self.disk.lock();
         if disk.generation != self.generation {
@@ -433,7 +431,7 @@ impl ModelFile {
         run(disk)
     }
 
-    /// Counts a change of the file's content.
+    /// Records a change to the file's contents.
     fn change(&self, disk: &mut Disk, what: &'static str) -> Result<()> {
         disk.change(what, &self.path)?;
         disk.last_file = Some(self.file);
@@ -484,7 +482,7 @@ impl VfsFile for ModelFile {
             let fails = std::mem::take(&mut disk.faults.fail_next_write);
             let Some(content) = disk.files.get_mut(&self.file) else { return Err(not_found(&self.path)) };
             if fails {
-                content.write_in_part(bytes, offset, &mut disk.rng);
+                content.write_partially(bytes, offset, &mut disk.rng);
                 return Err(Error::other("the write failed"));
             }
             content.write(bytes, offset);
@@ -522,7 +520,7 @@ impl VfsFile for ModelFile {
         self.sync()
     }
 
-    fn wants_filling(&self) -> bool {
+    fn benefits_from_zero_fill(&self) -> bool {
         !self.disk.lock().volatile
     }
 

@@ -1,15 +1,15 @@
-//! The bytes of the model disk: what files hold now, what of it is durable, and what a power cut leaves.
+//! The contents of the model disk: current data, durable data, and what survives a power loss.
 //!
 //! # Contract
-//! Everything here is in terms of one open file or one directory and knows no faults but those of power
-//! cuts and failed syncs; `model.rs` puts names, limits and switches around it.
+//! This module models file contents and directory entries, including the effects of power loss and failed I/O.
+//! `model.rs` adds handles, capacity limits and the fault injection API.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::SECTOR;
 
-/// A seeded source of choices (splitmix64).
+/// A seeded pseudo-random number generator (splitmix64).
 #[derive(Debug, Clone)]
 pub(super) struct Rng(pub(super) u64);
 
@@ -22,10 +22,10 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number in `0..end`; 0 when `end` is 0.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub(super) fn below(&mut self, end: usize) -> usize {
         let end = end as u64;
-        self.next().checked_rem(end).map_or(0, |rest| usize::try_from(rest).expect("below a usize"))
+        self.next().checked_rem(end).map_or(0, |rest| usize::try_from(rest).expect("the remainder fits in a usize"))
     }
 
     pub(super) fn coin(&mut self) -> bool {
@@ -33,7 +33,7 @@ impl Rng {
     }
 }
 
-/// A change of a file that was not synced.
+/// An unsynced change to a file.
 #[derive(Debug, Clone)]
 enum Change {
     Write { offset: usize, bytes: Vec<u8> },
@@ -44,7 +44,7 @@ impl Change {
     fn apply(&self, to: &mut Vec<u8>) {
         match self {
             Change::Write { offset, bytes } => put(to, *offset, bytes),
-            // Zeros from the allocator take no memory before they are touched.
+            // A fresh zeroed allocation uses no physical memory until it is touched.
             Change::Len(len) if to.is_empty() => *to = vec![0; *len],
             Change::Len(len) => to.resize(*len, 0),
         }
@@ -61,20 +61,20 @@ fn put(to: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     }
 }
 
-/// What one file holds.
+/// The contents of one file.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
-    /// As reads see it (the page cache).
-    now: Vec<u8>,
-    /// As the disk has it.
+    /// The data that reads see, modelling the page cache.
+    current: Vec<u8>,
+    /// The data on disk.
     durable: Vec<u8>,
-    /// What happened to `now` since the last sync, in order.
+    /// Changes to `current` since the last sync, in order.
     pending: Vec<Change>,
     /// Bytes that count against the capacity.
     reserved: usize,
     /// Open handles.
     pub(super) handles: usize,
-    /// No power cut will come: nothing is kept but `now`.
+    /// If set, power loss is not simulated and only `current` is maintained.
     volatile: bool,
 }
 
@@ -84,7 +84,7 @@ impl Content {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.now.len()
+        self.current.len()
     }
 
     pub(super) fn reserved(&self) -> usize {
@@ -92,7 +92,7 @@ impl Content {
     }
 
     pub(super) fn read(&self, buffer: &mut [u8], offset: usize) -> usize {
-        let rest = self.now.get(offset..).unwrap_or_default();
+        let rest = self.current.get(offset..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
         if let (Some(to), Some(from)) = (buffer.get_mut(..count), rest.get(..count)) {
             to.copy_from_slice(from);
@@ -102,15 +102,15 @@ impl Content {
 
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) {
         if self.volatile {
-            put(&mut self.now, offset, bytes);
+            put(&mut self.current, offset, bytes);
         } else {
             self.change(Change::Write { offset, bytes: bytes.to_vec() });
         }
         self.reserved = self.reserved.max(offset + bytes.len());
     }
 
-    /// A write that failed: some of its sectors are there, some are not.
-    pub(super) fn write_in_part(&mut self, bytes: &[u8], offset: usize, rng: &mut Rng) {
+    /// Simulates a failed write by applying a random subset of its sectors.
+    pub(super) fn write_partially(&mut self, bytes: &[u8], offset: usize, rng: &mut Rng) {
         for (offset, piece) in sectors(offset, bytes) {
             if rng.coin() {
                 self.write(piece, offset);
@@ -120,7 +120,7 @@ impl Content {
 
     pub(super) fn reserve(&mut self, len: usize) {
         self.reserved = self.reserved.max(len);
-        if self.now.len() < len {
+        if self.current.len() < len {
             self.change(Change::Len(len));
         }
     }
@@ -131,7 +131,7 @@ impl Content {
     }
 
     fn change(&mut self, change: Change) {
-        change.apply(&mut self.now);
+        change.apply(&mut self.current);
         if !self.volatile {
             self.pending.push(change);
         }
@@ -143,29 +143,29 @@ impl Content {
         }
     }
 
-    /// A sync that failed: the disk got a part, and nothing remembers which, so that no later sync
-    /// writes the rest. Reads go on showing all of it.
+    /// Simulates a failed sync. A random part of the pending changes becomes durable, and later syncs do not write the
+    /// rest. Reads still see all of the changes.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
-        self.settle(rng);
+        self.persist_partially(rng);
     }
 
-    /// A power cut: what was not synced survives in part, as the seed says.
+    /// Simulates a power loss, in which a random part of the pending changes survives.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
-        self.settle(rng);
-        self.now.clone_from(&self.durable);
-        self.reserved = self.reserved.max(self.now.len());
+        self.persist_partially(rng);
+        self.current.clone_from(&self.durable);
+        self.reserved = self.reserved.max(self.current.len());
     }
 
     pub(super) fn flip(&mut self, offset: usize, bit: u8) {
-        for bytes in [&mut self.now, &mut self.durable] {
+        for bytes in [&mut self.current, &mut self.durable] {
             if let Some(byte) = bytes.get_mut(offset) {
                 *byte ^= 1 << (bit & 7);
             }
         }
     }
 
-    /// Applies a part of the pending changes to the durable bytes and forgets the others.
-    fn settle(&mut self, rng: &mut Rng) {
+    /// Makes a random part of the pending changes durable and discards the rest.
+    fn persist_partially(&mut self, rng: &mut Rng) {
         let pending = std::mem::take(&mut self.pending);
         match rng.below(4) {
             0 => {}
@@ -206,7 +206,7 @@ impl Content {
     }
 }
 
-/// Cuts a write at the boundaries of sectors.
+/// Splits a write at sector boundaries.
 fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let (mut at, mut rest) = (offset, bytes);
     std::iter::from_fn(move || {
@@ -217,7 +217,7 @@ fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> 
     })
 }
 
-/// A change of names that no `sync_dir` made durable.
+/// A directory change that `sync_dir` has not yet made durable.
 #[derive(Debug, Clone)]
 enum NameChange {
     Link(PathBuf, u64),
@@ -249,21 +249,21 @@ impl NameChange {
     }
 }
 
-/// Which names lead to which files.
+/// Maps paths to file ids.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Names {
-    now: BTreeMap<PathBuf, u64>,
+    current: BTreeMap<PathBuf, u64>,
     durable: BTreeMap<PathBuf, u64>,
     pending: Vec<NameChange>,
 }
 
 impl Names {
     pub(super) fn get(&self, path: &Path) -> Option<u64> {
-        self.now.get(path).copied()
+        self.current.get(path).copied()
     }
 
-    pub(super) fn now(&self) -> &BTreeMap<PathBuf, u64> {
-        &self.now
+    pub(super) fn current(&self) -> &BTreeMap<PathBuf, u64> {
+        &self.current
     }
 
     pub(super) fn link(&mut self, path: &Path, file: u64) {
@@ -279,7 +279,7 @@ impl Names {
     }
 
     fn change(&mut self, change: NameChange) {
-        change.apply(&mut self.now);
+        change.apply(&mut self.current);
         self.pending.push(change);
     }
 
@@ -289,7 +289,7 @@ impl Names {
         }
     }
 
-    /// A power cut: of the changes in each directory the first few survive.
+    /// Simulates a power loss, in which a random prefix of each directory's pending changes survives.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
         let mut left = BTreeMap::new();
         for change in &self.pending {
@@ -308,12 +308,13 @@ impl Names {
             }
         }
         self.pending.clear();
-        self.now.clone_from(&self.durable);
+        self.current.clone_from(&self.durable);
     }
 
-    /// Whether a file may still be reached, now or after a power cut.
-    pub(super) fn reach(&self, file: u64) -> bool {
+    /// Returns whether any path refers to `file`, either now or possibly after a power loss.
+    pub(super) fn is_reachable(&self, file: u64) -> bool {
         let linked = |change: &NameChange| matches!(change, NameChange::Link(_, linked) if *linked == file);
-        self.now.values().chain(self.durable.values()).any(|known| *known == file) || self.pending.iter().any(linked)
+        self.current.values().chain(self.durable.values()).any(|known| *known == file)
+            || self.pending.iter().any(linked)
     }
 }

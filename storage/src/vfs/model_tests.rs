@@ -1,4 +1,4 @@
-//! What only the model does: power cuts, failures on demand, limits.
+//! Tests of model-only features: power loss, fault injection and capacity limits.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -20,7 +20,7 @@ fn contents(vfs: &ModelVfs, path: &Path) -> Vec<u8> {
     bytes
 }
 
-/// A durable file with ones in `sectors` sectors.
+/// Creates a durable file of `sectors` sectors in which every byte is 1.
 fn durable(vfs: &ModelVfs, path: &Path, sectors: usize) -> std::sync::Arc<dyn VfsFile> {
     let file = vfs.open(path, Open::Create).unwrap();
     file.write_at(&vec![1; sectors * SECTOR], 0).unwrap();
@@ -30,7 +30,7 @@ fn durable(vfs: &ModelVfs, path: &Path, sectors: usize) -> std::sync::Arc<dyn Vf
 }
 
 #[test]
-fn what_is_synced_survives_and_the_rest_is_torn_by_sectors() {
+fn synced_data_survives_and_unsynced_data_tears_at_sector_boundaries() {
     let (mut outcomes, mut torn) = (BTreeSet::new(), 0);
     for seed in 0..400 {
         let (vfs, path) = disk(seed);
@@ -40,7 +40,7 @@ fn what_is_synced_survives_and_the_rest_is_torn_by_sectors() {
         file.write_at(&[3; 3 * SECTOR], SECTOR as u64).unwrap();
         file.write_at(&[4; 2 * SECTOR], 4 * SECTOR as u64).unwrap();
         vfs.crash();
-        assert!(file.len().is_err(), "handles die with the machine");
+        assert!(file.len().is_err(), "a crash invalidates handles");
         let bytes = contents(&vfs, &path);
         assert_eq!(bytes[..SECTOR], [2; SECTOR]);
         let sectors: Vec<_> =
@@ -54,7 +54,7 @@ fn what_is_synced_survives_and_the_rest_is_torn_by_sectors() {
 }
 
 #[test]
-fn one_seed_has_one_outcome() {
+fn crash_outcome_is_deterministic() {
     let outcome = |seed| {
         let (vfs, path) = disk(seed);
         let file = durable(&vfs, &path, 8);
@@ -85,7 +85,7 @@ fn names_are_durable_after_the_directory_is_synced() {
 }
 
 #[test]
-fn a_failed_sync_is_never_made_good_by_a_later_one() {
+fn later_sync_does_not_repair_a_failed_sync() {
     let mut lost = 0;
     for seed in 0..100 {
         let (vfs, path) = disk(seed);
@@ -93,7 +93,7 @@ fn a_failed_sync_is_never_made_good_by_a_later_one() {
         file.write_at(&[2; 4 * SECTOR], 0).unwrap();
         vfs.fail_next_sync();
         file.sync_data().unwrap_err();
-        assert_eq!(contents(&vfs, &path), vec![2; 4 * SECTOR], "reads show it all the same");
+        assert_eq!(contents(&vfs, &path), vec![2; 4 * SECTOR], "reads still see the data");
         file.sync_data().unwrap();
         vfs.crash();
         lost += usize::from(contents(&vfs, &path) != vec![2; 4 * SECTOR]);
@@ -102,7 +102,7 @@ fn a_failed_sync_is_never_made_good_by_a_later_one() {
 }
 
 #[test]
-fn a_killed_process_leaves_the_machine_as_it_is() {
+fn kill_preserves_unsynced_data() {
     let (vfs, path) = disk(1);
     let file = durable(&vfs, &path, 1);
     let lock = vfs.lock(path.parent().unwrap()).unwrap();
@@ -115,13 +115,13 @@ fn a_killed_process_leaves_the_machine_as_it_is() {
     assert_eq!(
         vfs.lock(path.parent().unwrap()).unwrap_err().kind(),
         ErrorKind::WouldBlock,
-        "a dead guard frees nothing"
+        "dropping a stale guard does not release the new lock"
     );
     drop(next);
 }
 
 #[test]
-fn the_power_goes_when_it_is_told_to() {
+fn cuts_power_after_a_number_of_changes() {
     let (vfs, path) = disk(1);
     let file = durable(&vfs, &path, 1);
     vfs.cut_power_after(2);
@@ -133,7 +133,7 @@ fn the_power_goes_when_it_is_told_to() {
 }
 
 #[test]
-fn the_power_goes_where_it_is_told_to() {
+fn cuts_power_at_a_path() {
     let (vfs, path) = disk(1);
     vfs.cut_power_at(Some(("/other", 1)));
     let file = durable(&vfs, &path, 1);
@@ -147,7 +147,7 @@ fn the_power_goes_where_it_is_told_to() {
 }
 
 #[test]
-fn a_change_is_told_by_the_name_that_the_file_has_now() {
+fn last_change_reports_the_current_file_name() {
     let (vfs, path) = disk(1);
     let file = durable(&vfs, &path, 1);
     let ready = path.with_file_name("ready");
@@ -158,13 +158,13 @@ fn a_change_is_told_by_the_name_that_the_file_has_now() {
 }
 
 #[test]
-fn failures_on_demand() {
+fn injects_write_failures_read_failures_and_bit_flips() {
     let (vfs, path) = disk(3);
     let file = durable(&vfs, &path, 8);
     vfs.fail_next_write();
     file.write_at(&[2; 8 * SECTOR], 0).unwrap_err();
     let bytes = contents(&vfs, &path);
-    assert!(bytes.contains(&1) && bytes.contains(&2), "a part of it was written");
+    assert!(bytes.contains(&1) && bytes.contains(&2), "the write was partial");
     file.write_at(&[3; SECTOR], 0).unwrap();
 
     vfs.fail_reads(&path, 100..101);
@@ -183,7 +183,7 @@ fn failures_on_demand() {
 }
 
 #[test]
-fn the_capacity_is_a_limit() {
+fn enforces_capacity() {
     let (vfs, path) = disk(1);
     vfs.set_capacity(10_000);
     let file = vfs.open(&path, Open::Create).unwrap();

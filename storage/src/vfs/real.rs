@@ -1,4 +1,4 @@
-//! The operating system's file system.
+//! The [`Vfs`] implementation for the operating system's file system.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -12,10 +12,10 @@ use rustix::io::Errno;
 
 use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
 
-/// Name of the file whose lock is the lock of its directory.
+/// The file that is locked in order to lock its directory.
 const LOCK_FILE: &str = "LOCK";
 
-/// The operating system's file system, with paths as it takes them.
+/// The operating system's file system. Paths are passed through unchanged.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealVfs;
 
@@ -37,7 +37,7 @@ impl Vfs for RealVfs {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         if from.parent() != to.parent() {
-            return Err(io::Error::new(InvalidInput, "a file stays in its directory"));
+            return Err(io::Error::new(InvalidInput, "cannot rename a file into another directory"));
         }
         fs::rename(from, to).map_err(failed("replace", to))
     }
@@ -85,7 +85,7 @@ impl Vfs for RealVfs {
             }
             match fs::create_dir(dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
-                // A file, or a symbolic link whose target is missing or cannot be reached.
+                // The path is a file, or a symbolic link whose target is missing or inaccessible.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     let cause = dir.metadata().err().unwrap_or_else(|| Errno::NOTDIR.into());
                     return Err(failed(if dir.is_symlink() { "follow the link" } else { "use" }, dir)(cause));
@@ -93,7 +93,7 @@ impl Vfs for RealVfs {
                 other => other.map_err(failed("create", dir))?,
             }
         }
-        // Also when it was there: whoever created it may have died before this.
+        // Sync even if the directory existed, because its creator may have crashed before syncing.
         match self.sync_dir(parent.unwrap_or(Path::new("."))) {
             // The parent of a mount point may be unreadable, or on a read-only file system that has no fsync.
             Err(error) if exists && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput) => {
@@ -115,7 +115,7 @@ impl Vfs for RealVfs {
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
         let path = dir.join(LOCK_FILE);
-        // Not created through a symbolic link.
+        // Create the file only if no entry exists, so that it is never created through a symbolic link.
         let is_new = self.file_type(&path)?.is_none();
         let file = open_regular(OpenOptions::new().read(true).write(true).create(is_new).truncate(false), &path);
         let file = file.map_err(failed("open", &path))?;
@@ -129,7 +129,8 @@ impl Vfs for RealVfs {
     }
 }
 
-/// `options` must ask for reading and writing, which does not block on a named pipe.
+/// Opens a file and fails unless it is a regular file. `options` must request both read and write access, so that
+/// opening a named pipe does not block.
 fn open_regular(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let file = options.open(path)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
@@ -159,7 +160,7 @@ impl VfsFile for RealFile {
     fn allocate(&self, len: u64) -> io::Result<()> {
         match rustix::fs::fallocate(&self.0, FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
-            // A file system that cannot reserve space still gives the length.
+            // If the file system cannot reserve space, at least set the length.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.len()? < len => self.0.set_len(len),
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(error) => Err(error.into()),

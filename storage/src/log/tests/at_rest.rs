@@ -1,5 +1,5 @@
-//! Every file of a log, damaged in every way while the log is closed: it opens with everything that was
-//! acknowledged, or refuses and names the file.
+//! Corrupts each file of a closed log in every supported way. The log must either open with all acknowledged data or
+//! fail with an error that names the file.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn image(vfs: &ModelVfs) -> Image {
     Image::capture(vfs, Path::new(DATA)).unwrap()
 }
 
-/// One acknowledged batch; about twelve of them fill a segment. Purges lag, so that files are recycled.
+/// Writes one acknowledged batch; about twelve fill a segment. Also purges old entries so that files are reused.
 async fn write(log: &Log, round: u64) {
     log.save_vote(2, Bytes::from(format!("vote {round}")), ignore());
     if round > 20 {
@@ -30,13 +30,13 @@ async fn write(log: &Log, round: u64) {
     done(|done| log.append(1, entries(1, round..round + 1, 5_000), done)).await.unwrap();
 }
 
-/// Opens the log twice, as a supervisor would. Returns whether it refused.
-async fn recovers_or_refuses(vfs: &ModelVfs, expect: Expect, path: &Path, held: &Reference, case: &str) -> bool {
+/// Checks that the log either recovers fully or fails the same way on a retry. Returns whether it failed to open.
+async fn recovers_or_fails(vfs: &ModelVfs, expect: Expect, path: &Path, contents: &Reference, case: &str) -> bool {
     let before = image(vfs);
     match reopen(vfs, expect).await {
         Ok(log) => {
-            assert_eq!(holds(&log).unwrap(), *held, "{case}");
-            // Long enough to use the spare files.
+            assert_eq!(read_all(&log).unwrap(), *contents, "{case}");
+            // Write enough to use the spare files.
             let next = log.state(1).last.unwrap().index + 1;
             for round in next..next + 30 {
                 write(&log, round).await;
@@ -48,7 +48,7 @@ async fn recovers_or_refuses(vfs: &ModelVfs, expect: Expect, path: &Path, held: 
         }
         Err(LogError::Corrupt(found)) => {
             assert!(found.file.starts_with(path), "{case}: {found}");
-            assert!(image(vfs) == before, "{case}: a refusal changes nothing");
+            assert!(image(vfs) == before, "{case}: a failed open must not change any file");
             assert_eq!(reopen(vfs, expect).await.unwrap_err(), LogError::Corrupt(found), "{case}");
             true
         }
@@ -57,30 +57,30 @@ async fn recovers_or_refuses(vfs: &ModelVfs, expect: Expect, path: &Path, held: 
 }
 
 #[test]
-fn no_damage_to_one_file_or_to_the_directory_loses_an_acknowledged_batch() {
+fn corrupting_a_file_or_the_directory_never_silently_loses_an_acknowledged_batch() {
     run(async {
         let vfs = ModelVfs::new(1);
         let log = open(&vfs, SMALL, &Sessions::default()).await.unwrap();
         let mut images = vec![image(&vfs)];
-        let (mut refused, mut recovered) = (0, 0);
+        let (mut rejected, mut recovered) = (0, 0);
         for round in 1..=62 {
             let head = log.owner.shared.state.lock().head;
             write(&log, round).await;
             let rolled = log.owner.shared.state.lock().head > head;
             if rolled || round % 9 == 1 {
-                let held = holds(&log).unwrap();
-                // From one batch ago, from the previous segment, and from the start.
-                let olders = [&images[images.len() - 1], &images[images.len().saturating_sub(15)], &images[0]];
+                let contents = read_all(&log).unwrap();
+                // Older copies from the previous batch, the previous segment and the empty log.
+                let older_images = [&images[images.len() - 1], &images[images.len().saturating_sub(15)], &images[0]];
                 for path in image(&vfs).paths().into_iter().chain([dir()]) {
-                    for damage in CorruptionKind::ALL {
-                        let copies = if damage == CorruptionKind::OlderCopy { olders.len() } else { 1 };
-                        for older in &olders[..copies] {
+                    for corruption in CorruptionKind::ALL {
+                        let copies = if corruption == CorruptionKind::OlderCopy { older_images.len() } else { 1 };
+                        for older in &older_images[..copies] {
                             let killed = vfs.fork(round);
                             killed.kill();
-                            damage.apply(&killed, &path, older).unwrap();
-                            let case = format!("{damage:?} of {} after round {round}", path.display());
-                            match recovers_or_refuses(&killed, Expect::LogAndMark, &path, &held, &case).await {
-                                true => refused += 1,
+                            corruption.apply(&killed, &path, older).unwrap();
+                            let case = format!("{corruption:?} of {} after round {round}", path.display());
+                            match recovers_or_fails(&killed, Expect::LogAndMark, &path, &contents, &case).await {
+                                true => rejected += 1,
                                 false => recovered += 1,
                             }
                         }
@@ -90,29 +90,29 @@ fn no_damage_to_one_file_or_to_the_directory_loses_an_acknowledged_batch() {
             images.push(image(&vfs));
         }
         assert!(log.owner.shared.state.lock().segments.first() > Some(2), "files were recycled");
-        assert!(refused > 300 && recovered > 50, "{refused} refused, {recovered} recovered");
-        println!("{refused} refused, {recovered} recovered");
+        assert!(rejected > 300 && recovered > 50, "{rejected} rejected, {recovered} recovered");
+        println!("{rejected} rejected, {recovered} recovered");
     });
 }
 
-/// A log of two segments, its content, and the file of the newer segment.
+/// Returns a log with two segments, its contents, and the path of the newer segment.
 async fn two_segments(vfs: &ModelVfs) -> (Log, Reference, PathBuf) {
     let log = open(vfs, SMALL, &Sessions::default()).await.unwrap();
     for round in 1..=18 {
         write(&log, round).await;
     }
     let newest = log.owner.shared.state.lock().segments.file(2).unwrap().path.clone();
-    let held = holds(&log).unwrap();
-    (log, held, newest)
+    let contents = read_all(&log).unwrap();
+    (log, contents, newest)
 }
 
 #[test]
-fn after_a_power_cut_the_mark_still_knows_the_newest_segment() {
+fn mark_covers_the_newest_segment_after_a_power_loss() {
     run(async {
         let vfs = ModelVfs::new(1);
-        let (_log, held, newest) = two_segments(&vfs).await;
+        let (_log, contents, newest) = two_segments(&vfs).await;
         for seed in 0..20 {
-            for damage in [
+            for corruption in [
                 CorruptionKind::ZeroStart,
                 CorruptionKind::ZeroAll,
                 CorruptionKind::TruncateEnd,
@@ -120,30 +120,32 @@ fn after_a_power_cut_the_mark_still_knows_the_newest_segment() {
             ] {
                 let cut = vfs.fork(seed);
                 cut.crash();
-                damage.apply(&cut, &newest, &Image::default()).unwrap();
-                assert!(recovers_or_refuses(&cut, Expect::LogAndMark, &newest, &held, &format!("{damage:?}")).await);
+                corruption.apply(&cut, &newest, &Image::default()).unwrap();
+                assert!(
+                    recovers_or_fails(&cut, Expect::LogAndMark, &newest, &contents, &format!("{corruption:?}")).await
+                );
             }
         }
     });
 }
 
 #[test]
-fn a_clean_close_makes_the_mark_exact() {
+fn mark_is_exact_after_a_clean_close() {
     run(async {
         let vfs = ModelVfs::new(1);
-        let (log, held, newest) = two_segments(&vfs).await;
+        let (log, contents, newest) = two_segments(&vfs).await;
         log.close().await;
         for seed in 0..20 {
             let cut = vfs.fork(seed);
             cut.crash();
             CorruptionKind::ZeroEnd.apply(&cut, &newest, &Image::default()).unwrap();
-            assert!(recovers_or_refuses(&cut, Expect::LogAndMark, &newest, &held, "closed").await);
+            assert!(recovers_or_fails(&cut, Expect::LogAndMark, &newest, &contents, "closed").await);
         }
     });
 }
 
 #[test]
-fn the_mark_is_synced_in_the_background() {
+fn mark_is_synced_in_the_background() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
@@ -159,7 +161,7 @@ fn the_mark_is_synced_in_the_background() {
             let synced = log.owner.shared.state.lock().synced;
             let deadline = Instant::now() + Duration::from_secs(60);
             while (0..20).any(|seed| after_power_cut(seed).batch != synced) {
-                assert!(Instant::now() < deadline, "the mark is never synced");
+                assert!(Instant::now() < deadline, "timed out waiting for the mark to be synced");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -168,32 +170,32 @@ fn the_mark_is_synced_in_the_background() {
 }
 
 #[test]
-fn a_log_from_before_the_mark_opens_and_gets_one() {
+fn log_written_without_a_mark_opens_and_gains_one() {
     run(async {
         let vfs = ModelVfs::new(1);
-        let (_log, held, newest) = two_segments(&vfs).await;
+        let (_log, contents, newest) = two_segments(&vfs).await;
         vfs.kill();
         vfs.remove(&mark_path(&dir())).unwrap();
-        for (damage, path) in [(CorruptionKind::ZeroStart, &newest), (CorruptionKind::Remove, &dir())] {
-            let damaged = vfs.fork(1);
-            damage.apply(&damaged, path, &Image::default()).unwrap();
-            assert!(recovers_or_refuses(&damaged, Expect::Log, path, &held, &format!("{damage:?}")).await);
+        for (corruption, path) in [(CorruptionKind::ZeroStart, &newest), (CorruptionKind::Remove, &dir())] {
+            let corrupt = vfs.fork(1);
+            corruption.apply(&corrupt, path, &Image::default()).unwrap();
+            assert!(recovers_or_fails(&corrupt, Expect::Log, path, &contents, &format!("{corruption:?}")).await);
         }
-        assert!(!recovers_or_refuses(&vfs, Expect::Log, &dir(), &held, "intact").await);
+        assert!(!recovers_or_fails(&vfs, Expect::Log, &dir(), &contents, "intact").await);
     });
 }
 
 #[test]
-fn an_operator_can_have_a_lost_mark_rebuilt() {
+fn operator_can_rebuild_a_lost_mark() {
     run(async {
         let vfs = ModelVfs::new(1);
-        let (_log, held, _) = two_segments(&vfs).await;
+        let (_log, contents, _) = two_segments(&vfs).await;
         vfs.kill();
         let path = mark_path(&dir());
         vfs.remove(&path).unwrap();
-        assert!(recovers_or_refuses(&vfs, Expect::LogAndMark, &path, &held, "removed").await);
+        assert!(recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "removed").await);
         vfs.open(&path, Open::CreateNew).unwrap().write_at(b"rebuild\n", 0).unwrap();
-        assert!(!recovers_or_refuses(&vfs, Expect::LogAndMark, &path, &held, "rebuilt").await);
+        assert!(!recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "rebuilt").await);
         assert!(mark::read(&vfs, &path, true).unwrap().is_some());
     });
 }

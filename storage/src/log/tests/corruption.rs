@@ -1,11 +1,12 @@
-//! Flipped bits, lost segments and unreadable sectors are named, never read past.
+//! Flipped bits, lost segments and unreadable sectors are reported as corruption and never skipped.
 
 use std::path::Path;
 
 use super::*;
 use crate::vfs::Vfs;
 
-/// A closed log of a few segments with all kinds of records, as last seen; and where each live file ends.
+/// Builds a closed log with several segments and mixed record kinds. Returns the disk, the expected contents, and
+/// the path and end offset of each live segment.
 async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
     let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
     let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -28,7 +29,7 @@ async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
         }
         flush(&log).await.unwrap();
     }
-    let held = holds(&log).unwrap();
+    let contents = read_all(&log).unwrap();
     log.close().await;
     let state = log.owner.shared.state.lock();
     let mut live = Vec::new();
@@ -37,7 +38,7 @@ async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
         live.push((file.path.clone(), if segment == state.head { state.end } else { 0 }));
     }
     drop(state);
-    // Where a segment ends is where the scan of it ends.
+    // A segment ends at its first blank sector.
     for (path, end) in &mut live {
         let file = vfs.open(path, crate::vfs::Open::Existing).unwrap();
         let mut sector = vec![0; 512];
@@ -49,23 +50,23 @@ async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
             *end += 512;
         }
     }
-    (vfs, held, live)
+    (vfs, contents, live)
 }
 
 #[test]
-fn every_flipped_bit_is_found_at_opening() {
+fn open_detects_every_flipped_bit() {
     run(async {
-        let (vfs, held, live) = sample().await;
+        let (vfs, contents, live) = sample().await;
         let sessions = Sessions::default();
         assert!(live.len() > 1, "more than one segment");
         let (mut flips, mut rng) = (0, Rng(1));
         for (path, end) in &live {
             let mut at = 0;
             while at < *end {
-                // All bits of the heads of the first and last sectors, else one bit here and there.
-                let in_head = at % 512 < 64 && (at < 512 || at >= *end - 1024);
-                for bit in if in_head { 0..8 } else { 0..1 } {
-                    let bit = if in_head { bit } else { u8::try_from(rng.below(8)).unwrap() };
+                // Flip every header bit in the first and last sectors, and a random sample of the other bits.
+                let in_header = at % 512 < 64 && (at < 512 || at >= *end - 1024);
+                for bit in if in_header { 0..8 } else { 0..1 } {
+                    let bit = if in_header { bit } else { u8::try_from(rng.below(8)).unwrap() };
                     assert!(vfs.flip(path, at, bit));
                     match open(&vfs, SMALL, &sessions).await {
                         Err(LogError::Corrupt(found)) => assert_eq!(found.file, *path, "{found}"),
@@ -74,26 +75,26 @@ fn every_flipped_bit_is_found_at_opening() {
                     vfs.flip(path, at, bit);
                     flips += 1;
                 }
-                at += if in_head { 1 } else { 1 + rng.below(20) };
+                at += if in_header { 1 } else { 1 + rng.below(20) };
             }
         }
         assert!(flips > 5_000, "{flips} flips");
-        assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), held);
+        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), contents);
     });
 }
 
-/// Behind the end of the log there is nothing to lose: a flip there is refused or without consequence.
+/// A flipped bit past the end of the log is either reported or harmless.
 #[test]
-fn a_flip_behind_the_end_loses_nothing() {
+fn flipped_bit_past_the_end_loses_nothing() {
     run(async {
-        let (vfs, held, live) = sample().await;
+        let (vfs, contents, live) = sample().await;
         let (path, end) = live.last().unwrap();
         let mut rng = Rng(2);
         for _ in 0..300 {
             let at = end + rng.below(SMALL.segment_bytes - end);
             assert!(vfs.flip(path, at, 3));
             match open(&vfs, SMALL, &Sessions::default()).await {
-                Ok(log) => assert_eq!(holds(&log).unwrap(), held),
+                Ok(log) => assert_eq!(read_all(&log).unwrap(), contents),
                 Err(error) => assert!(matches!(error, LogError::Corrupt(_)), "{error}"),
             }
             vfs.flip(path, at, 3);
@@ -102,9 +103,9 @@ fn a_flip_behind_the_end_loses_nothing() {
 }
 
 #[test]
-fn a_flip_is_found_by_reads_and_moves() {
+fn reads_and_segment_gc_detect_flipped_bits() {
     run(async {
-        let (vfs, held, live) = sample().await;
+        let (vfs, contents, live) = sample().await;
         let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let mut rng = Rng(3);
@@ -113,8 +114,8 @@ fn a_flip_is_found_by_reads_and_moves() {
             let (path, end) = &live[usize::try_from(rng.below(live.len() as u64)).unwrap()];
             let (at, bit) = (rng.below(*end), u8::try_from(rng.below(8)).unwrap());
             vfs.flip(path, at, bit);
-            match holds(&log) {
-                Ok(found) => assert_eq!(found, held),
+            match read_all(&log) {
+                Ok(found) => assert_eq!(found, contents),
                 Err(LogError::Corrupt(found)) => {
                     assert_eq!(found.file, *path);
                     hits += 1;
@@ -125,10 +126,10 @@ fn a_flip_is_found_by_reads_and_moves() {
         }
         assert!(hits > 100, "{hits} hits");
 
-        // A damaged entry that is to be moved stops the log.
-        let place = log.owner.shared.state.lock().groups[&1].index.get(1).unwrap();
-        let path = log.owner.shared.state.lock().segments.file(place.segment).unwrap().path.clone();
-        vfs.flip(&path, u64::from(place.spot.at) + 30, 0);
+        // The log stops when segment GC tries to relocate a corrupt entry.
+        let location = log.owner.shared.state.lock().groups[&1].index.get(1).unwrap();
+        let path = log.owner.shared.state.lock().segments.file(location.segment).unwrap().path.clone();
+        vfs.flip(&path, u64::from(location.span.at) + 30, 0);
         let mut next = log.state(3).last.unwrap().index + 1;
         let error = loop {
             log.purge(3, id(1, next - 1));
@@ -136,30 +137,30 @@ fn a_flip_is_found_by_reads_and_moves() {
                 break error;
             }
             next += 1;
-            assert!(next < 1_000, "the first segment is emptied in time");
+            assert!(next < 1_000, "segment GC never reached the first segment");
         };
         assert!(matches!(error, LogError::Corrupt(_)), "{error}");
     });
 }
 
 #[test]
-fn unreadable_sectors_are_damage() {
+fn unreadable_sectors_are_corruption() {
     run(async {
-        let (vfs, held, live) = sample().await;
+        let (vfs, contents, live) = sample().await;
         let log = open(&vfs, SMALL, &Sessions::default()).await.unwrap();
         let (path, end) = &live[0];
         vfs.fail_reads(path, 0..*end);
-        assert!(matches!(holds(&log), Err(LogError::Corrupt(found)) if found.file == *path));
+        assert!(matches!(read_all(&log), Err(LogError::Corrupt(found)) if found.file == *path));
         drop(log);
         assert!(
             matches!(open(&vfs, SMALL, &Sessions::default()).await, Err(LogError::Corrupt(found)) if found.file == *path)
         );
         vfs.heal_reads();
-        assert_eq!(holds(&open(&vfs, SMALL, &Sessions::default()).await.unwrap()).unwrap(), held);
+        assert_eq!(read_all(&open(&vfs, SMALL, &Sessions::default()).await.unwrap()).unwrap(), contents);
     });
 }
 
-async fn refuses(vfs: &ModelVfs) -> String {
+async fn open_error(vfs: &ModelVfs) -> String {
     match open(vfs, SMALL, &Sessions::default()).await {
         Err(LogError::Corrupt(found)) => found.to_string(),
         other => panic!("{other:?}"),
@@ -167,7 +168,7 @@ async fn refuses(vfs: &ModelVfs) -> String {
 }
 
 #[test]
-fn a_lost_or_foreign_segment_is_damage() {
+fn missing_duplicate_or_shortened_segment_is_corruption() {
     run(async {
         let (vfs, _, live) = sample().await;
         assert!(live.len() >= 2);
@@ -175,24 +176,24 @@ fn a_lost_or_foreign_segment_is_damage() {
 
         let lost = vfs.fork(1);
         lost.remove(first).unwrap();
-        assert!(refuses(&lost).await.contains("is missing"));
+        assert!(open_error(&lost).await.contains("is missing"));
 
         let twice = vfs.fork(1);
         copy(&twice, last, &dir().join("00000099.seg"));
-        assert!(refuses(&twice).await.contains("twice"));
+        assert!(open_error(&twice).await.contains("twice"));
 
-        // The end of the first segment cut off: the second one says where it was.
+        // Zero the last sector of the first segment. The second segment records where the first one ended.
         let short = vfs.fork(1);
         let file = short.open(first, crate::vfs::Open::Existing).unwrap();
         file.write_at(&[0; 512], live[0].1 - 512).unwrap();
-        let what = refuses(&short).await;
+        let what = open_error(&short).await;
         assert!(what.contains("ends at") || what.contains("belongs"), "{what}");
     });
 }
 
-/// A whole batch in the middle that reads as never written: something synced is lost.
+/// A blank batch in the middle of the log means that synced data was lost.
 #[test]
-fn a_hole_before_a_later_batch_is_damage() {
+fn gap_before_a_later_batch_is_corruption() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -201,22 +202,22 @@ fn a_hole_before_a_later_batch_is_damage() {
         }
         log.close().await;
         let path = dir().join("00000001.seg");
-        // The first is the beginning of the log.
+        // Skip the first batch, which starts the segment.
         for batch in 1..7 {
             let holed = vfs.fork(1);
             holed.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], batch * 512).unwrap();
-            assert!(refuses(&holed).await.contains("is damaged"));
+            assert!(open_error(&holed).await.contains("is corrupt"));
         }
-        // The last one was acknowledged too, which only the high-water mark knows.
+        // The last batch was acknowledged too, but only the high-water mark can prove that.
         let torn = vfs.fork(1);
         torn.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], 7 * 512).unwrap();
-        assert!(refuses(&torn).await.contains("batch 8 was synced"));
+        assert!(open_error(&torn).await.contains("batch 8 was synced"));
     });
 }
 
-/// A batch that is whole, but from another history of the same log.
+/// The batch is valid in itself, but comes from a diverged copy of the log.
 #[test]
-fn a_batch_of_another_history_is_damage() {
+fn batch_from_a_diverged_copy_is_corruption() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -235,14 +236,14 @@ fn a_batch_of_another_history_is_damage() {
         let mut batch = [0; 512];
         there.1.read_at(&mut batch, 1024).unwrap();
         here.1.write_at(&batch, 1024).unwrap();
-        let what = refuses(&here.0).await;
+        let what = open_error(&here.0).await;
         assert!(what.contains("does not follow"), "{what}");
     });
 }
 
 /// Segments are preallocated, so no crash makes one shorter.
 #[test]
-fn a_truncated_segment_is_damage() {
+fn truncated_segment_is_corruption() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -254,7 +255,7 @@ fn a_truncated_segment_is_damage() {
         for len in (0..SMALL.segment_bytes).step_by(251) {
             let short = vfs.fork(1);
             short.open(&path, crate::vfs::Open::Existing).unwrap().truncate(len).unwrap();
-            assert!(refuses(&short).await.contains("00000001.seg"), "cut to {len} bytes");
+            assert!(open_error(&short).await.contains("00000001.seg"), "cut to {len} bytes");
         }
     });
 }

@@ -1,5 +1,5 @@
-//! Random operations, cut off at every write and sync: what was acknowledged is there afterwards, and what is
-//! there is what some prefix of the calls made.
+//! Runs random operations and crashes at every write and sync. The recovered log must equal the result of some prefix
+//! of the calls that includes all acknowledged ones.
 
 use std::collections::BTreeMap;
 
@@ -8,63 +8,63 @@ use crate::log::state::Phase;
 
 const GROUPS: u64 = 4;
 
-/// One life of a log after another on one disk, against the reference.
-struct Lives {
+/// Repeatedly runs, crashes and reopens a log on one disk, comparing it with a reference model.
+struct Harness {
     vfs: ModelVfs,
     sessions: Sessions,
     rng: Rng,
     term: u64,
-    /// What the log may hold: after how many calls of this life, and what. A call that appends several entries
-    /// makes it one by one.
-    after: Vec<(u64, Reference)>,
+    /// The states that the log may recover to, each with the number of calls completed since the last open. A call
+    /// that appends several entries adds one state per entry.
+    states: Vec<(u64, Reference)>,
 }
 
-impl Lives {
+impl Harness {
     fn new(seed: u64) -> Self {
         Self {
             vfs: ModelVfs::new(seed),
             sessions: Sessions::default(),
             rng: Rng(seed),
             term: 1,
-            after: vec![(0, Reference::default())],
+            states: vec![(0, Reference::default())],
         }
     }
 
     fn now(&self) -> &Reference {
-        &self.after.last().unwrap().1
+        &self.states.last().unwrap().1
     }
 
-    /// Opens the log after a crash: it must hold what it held after some number of calls, at least `acknowledged`.
+    /// Reopens the log after a crash and checks that it matches the state after at least `acknowledged` calls.
     async fn reopen(&mut self, acknowledged: u64) -> Log {
-        let log = open(&self.vfs, SMALL, &self.sessions).await.expect("a crash is no damage");
-        let held = holds(&log).unwrap();
-        let found = self.after.iter().position(|(calls, after)| *calls >= acknowledged && *after == held);
+        let log = open(&self.vfs, SMALL, &self.sessions).await.expect("a crash does not corrupt the log");
+        let contents = read_all(&log).unwrap();
+        let found = self.states.iter().position(|(calls, state)| *calls >= acknowledged && *state == contents);
         let Some(found) = found else {
-            let earlier = self.after.iter().rfind(|(_, after)| *after == held).map(|(calls, _)| calls);
-            let nearest = self.after.iter().rfind(|(calls, _)| *calls <= acknowledged);
+            let earlier = self.states.iter().rfind(|(_, state)| *state == contents).map(|(calls, _)| calls);
+            let nearest = self.states.iter().rfind(|(calls, _)| *calls <= acknowledged);
             panic!(
-                "{acknowledged} calls acknowledged, but it holds what {earlier:?} made: {held:#?} is not {nearest:#?}"
+                "{acknowledged} calls acknowledged, but the log matches call {earlier:?}: {contents:#?} != {nearest:#?}"
             );
         };
-        self.after = vec![(0, self.after.swap_remove(found).1)];
+        self.states = vec![(0, self.states.swap_remove(found).1)];
         log
     }
 
-    /// Makes calls until one fails or there were `calls`; the number of the last acknowledged one.
-    async fn live(&mut self, log: &Log, calls: u64) -> u64 {
-        let answers = Answers::default();
+    /// Makes up to `calls` calls, stopping at the first failure. Returns the number of the last acknowledged call.
+    async fn run_calls(&mut self, log: &Log, calls: u64) -> u64 {
+        let results = CallbackResults::default();
         for _ in 0..calls {
             if !matches!(log.owner.shared.state.lock().phase, Phase::Open) {
                 break;
             }
-            let number = self.after.last().unwrap().0 + 1;
-            self.call(log, number, answer(&answers, number));
+            let number = self.states.last().unwrap().0 + 1;
+            self.call(log, number, record_result(&results, number));
             for _ in 0..self.rng.below(4) {
                 tokio::task::yield_now().await;
             }
             if self.rng.below(40) == 0 && matches!(log.owner.shared.state.lock().phase, Phase::Open) {
-                match holds(log) {
-                    Ok(held) => assert_eq!(held, *self.now(), "durable or not"),
+                match read_all(log) {
+                    Ok(contents) => assert_eq!(contents, *self.now(), "reads include unsynced operations"),
                     Err(error) => assert!(error.to_string().contains("the power is off"), "{error}"),
                 }
             }
@@ -72,18 +72,18 @@ impl Lives {
         if self.rng.below(2) == 0 {
             let _ = flush(log).await;
         }
-        let answers = answers.lock();
-        let numbers: Vec<_> = answers.iter().map(|(number, _)| *number).collect();
-        assert!(numbers.is_sorted(), "answers come in order");
-        let fine = answers.iter().take_while(|(_, result)| result.is_ok()).count();
+        let results = results.lock();
+        let numbers: Vec<_> = results.iter().map(|(number, _)| *number).collect();
+        assert!(numbers.is_sorted(), "callbacks run in order");
+        let succeeded = results.iter().take_while(|(_, result)| result.is_ok()).count();
         assert!(
-            answers.iter().skip(fine).all(|(_, result)| result.is_err()),
+            results.iter().skip(succeeded).all(|(_, result)| result.is_err()),
             "nothing is acknowledged after a failure"
         );
-        fine.checked_sub(1).map_or(0, |last| answers[last].0)
+        succeeded.checked_sub(1).map_or(0, |last| results[last].0)
     }
 
-    /// One random call, and what it makes of the reference.
+    /// Makes one random call and applies it to the reference model.
     fn call(&mut self, log: &Log, number: u64, done: Done) {
         let group = 1 + self.rng.below(GROUPS);
         let mut next = self.now().clone();
@@ -92,7 +92,7 @@ impl Lives {
         match self.rng.below(100) {
             0..55 => {
                 let count = 1 + self.rng.below(4);
-                // Group 1 says little and is never purged: what counts in old segments must be carried on.
+                // Group 1 writes little and is never purged, which forces segment GC to relocate its entries.
                 let len = match self.rng.below(4) {
                     _ if group == 1 => self.rng.below(60),
                     0 => 5_000,
@@ -102,7 +102,7 @@ impl Lives {
                 let new = entries(self.term, last + 1..last + 1 + count, len);
                 for entry in &new {
                     next.append(group, std::slice::from_ref(entry));
-                    self.after.push((number - 1, next.clone()));
+                    self.states.push((number - 1, next.clone()));
                 }
                 log.append(group, new, done);
             }
@@ -143,109 +143,110 @@ impl Lives {
             }
             _ => log.release(group, last.saturating_sub(self.rng.below(5))),
         }
-        self.after.push((number, next));
+        self.states.push((number, next));
     }
 }
 
-/// How a life ends.
+/// The fault that ends a run.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum Fault {
     PowerCut,
-    /// The process dies; later the power fails, too.
+    /// The process is killed, and the power fails later.
     Kill,
-    /// A sync fails, the process ends, and later the power fails, too.
+    /// A sync fails, the process exits, and the power fails later.
     FailedSync,
     FailedWrite,
 }
 
-const ENDS: [End; 4] = [End::PowerCut, End::Kill, End::FailedSync, End::FailedWrite];
+const FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::Kill, Fault::FailedSync, Fault::FailedWrite];
 
-/// A first life of `changes` changes of the disk, then others; `cuts` more futures are tried for its end.
-fn lives(seed: u64, changes: u64, end: End, cuts: u64) {
+/// Runs until the disk has seen `changes` changes and checks `cuts` different outcomes of a power loss at that point.
+/// Then restarts the log three more times, ending each run with `fault`.
+fn run_scenario(seed: u64, changes: u64, fault: Fault, cuts: u64) {
     run(async {
-        let mut lives = Lives::new(seed);
-        lives.vfs.cut_power_after(changes);
+        let mut harness = Harness::new(seed);
+        harness.vfs.cut_power_after(changes);
         let mut acknowledged = 0;
-        if let Ok(log) = open(&lives.vfs, SMALL, &lives.sessions).await {
-            acknowledged = lives.live(&log, 250).await;
+        if let Ok(log) = open(&harness.vfs, SMALL, &harness.sessions).await {
+            acknowledged = harness.run_calls(&log, 250).await;
         }
         for cut in 0..cuts {
-            let mut other = Lives {
-                vfs: lives.vfs.fork(seed.wrapping_add(cut.wrapping_mul(7919))),
+            let mut other = Harness {
+                vfs: harness.vfs.fork(seed.wrapping_add(cut.wrapping_mul(7919))),
                 sessions: Sessions::default(),
                 rng: Rng(cut),
-                term: lives.term,
-                after: lives.after.clone(),
+                term: harness.term,
+                states: harness.states.clone(),
             };
             other.vfs.crash();
             other.reopen(acknowledged).await;
         }
-        match end {
-            End::PowerCut => lives.vfs.crash(),
-            // The power goes later, when what the next life wrote into the same files is synced.
-            End::Kill | End::FailedSync | End::FailedWrite => lives.vfs.kill(),
+        match fault {
+            Fault::PowerCut => harness.vfs.crash(),
+            // The power fails later, after the next run has written and synced the same files.
+            Fault::Kill | Fault::FailedSync | Fault::FailedWrite => harness.vfs.kill(),
         }
         for _ in 0..3 {
-            let log = lives.reopen(acknowledged).await;
-            let (more, calls) = (1 + lives.rng.below(60), 1 + lives.rng.below(120));
-            match end {
-                End::PowerCut => lives.vfs.cut_power_after(more),
-                End::Kill | End::FailedSync | End::FailedWrite => {}
+            let log = harness.reopen(acknowledged).await;
+            let (more, calls) = (1 + harness.rng.below(60), 1 + harness.rng.below(120));
+            match fault {
+                Fault::PowerCut => harness.vfs.cut_power_after(more),
+                Fault::Kill | Fault::FailedSync | Fault::FailedWrite => {}
             }
-            acknowledged = lives.live(&log, calls).await;
-            match end {
-                End::PowerCut | End::Kill => {}
-                End::FailedSync => lives.vfs.fail_next_sync(),
-                End::FailedWrite => lives.vfs.fail_next_write(),
+            acknowledged = harness.run_calls(&log, calls).await;
+            match fault {
+                Fault::PowerCut | Fault::Kill => {}
+                Fault::FailedSync => harness.vfs.fail_next_sync(),
+                Fault::FailedWrite => harness.vfs.fail_next_write(),
             }
-            if !matches!(end, End::PowerCut) {
-                acknowledged = acknowledged.max(lives.live(&log, 10).await);
-                lives.vfs.kill();
+            if !matches!(fault, Fault::PowerCut) {
+                acknowledged = acknowledged.max(harness.run_calls(&log, 10).await);
+                harness.vfs.kill();
                 drop(log);
-                // What was seen once must stay, even if the power fails right afterwards.
-                drop(lives.reopen(acknowledged).await);
+                // Data that was visible after recovery must survive an immediate power loss.
+                drop(harness.reopen(acknowledged).await);
                 acknowledged = 0;
             }
-            lives.vfs.crash();
+            harness.vfs.crash();
         }
-        let log = lives.reopen(acknowledged).await;
+        let log = harness.reopen(acknowledged).await;
         flush(&log).await.unwrap();
-        assert_eq!(holds(&log).unwrap(), *lives.now());
+        assert_eq!(read_all(&log).unwrap(), *harness.now());
     });
 }
 
 #[test]
-fn cut_at_every_change_of_the_disk() {
+fn recovers_from_power_loss_at_every_disk_operation() {
     for changes in 0..500 {
-        lives(changes % 7, changes, End::PowerCut, 1);
+        run_scenario(changes % 7, changes, Fault::PowerCut, 1);
     }
 }
 
 #[test]
-fn killed_at_every_change_of_the_disk() {
+fn recovers_from_a_kill_at_every_disk_operation() {
     for changes in 0..60 {
-        lives(changes, changes, End::Kill, 0);
+        run_scenario(changes, changes, Fault::Kill, 0);
     }
 }
 
 #[test]
-fn random_ends() {
+fn recovers_from_random_faults() {
     for seed in 100..400 {
-        let end = ENDS[usize::try_from(seed % 4).unwrap()];
-        lives(seed, 20 + Rng(seed).below(900), end, 0);
+        let fault = FAULTS[usize::try_from(seed % 4).unwrap()];
+        run_scenario(seed, 20 + Rng(seed).below(900), fault, 0);
     }
 }
 
 #[test]
-fn thousands_of_torn_tails_lose_nothing_acknowledged() {
+fn torn_tails_lose_no_acknowledged_data() {
     for seed in 1_000..1_040 {
-        lives(seed, 30 + Rng(seed).below(500), End::PowerCut, 40);
+        run_scenario(seed, 30 + Rng(seed).below(500), Fault::PowerCut, 40);
     }
 }
 
-/// The same batch number is tried again after each crash, over what the torn attempt before left there.
+/// After each crash the same batch number is written again, over the remains of the previous torn attempt.
 #[test]
-fn torn_attempts_do_not_mix() {
+fn sectors_from_different_torn_writes_are_never_combined() {
     run(async {
         let mut torn = 0;
         for seed in 0..400 {
@@ -257,13 +258,13 @@ fn torn_attempts_do_not_mix() {
             for term in 2..5 {
                 let log = open(&vfs, SMALL, &sessions).await.unwrap();
                 let last = log.state(1).last.unwrap();
-                // The write goes through, the sync does not.
+                // The write succeeds and the sync fails.
                 vfs.cut_power_after(1);
                 let new = entries(term, last.index + 1..last.index + 4, 900);
                 let failed = done(|done| log.append(1, new.clone(), done)).await;
                 assert!(matches!(failed, Err(LogError::Poisoned(_))));
                 vfs.crash();
-                let log = open(&vfs, SMALL, &sessions).await.expect("a crash is no damage");
+                let log = open(&vfs, SMALL, &sessions).await.expect("a crash does not corrupt the log");
                 let found = log.read(1, last.index + 1..u64::MAX, usize::MAX).unwrap();
                 assert!(found.is_empty() || found == new);
                 torn += u32::from(found.is_empty());
@@ -273,21 +274,21 @@ fn torn_attempts_do_not_mix() {
     });
 }
 
-/// The random lives do reach what they are meant to test.
+/// Checks the coverage of the random workload itself.
 #[test]
-fn the_lives_roll_move_and_free_segments() {
+fn random_workload_rolls_compacts_and_frees_segments() {
     run(async {
-        let mut lives = Lives::new(3);
-        let log = open(&lives.vfs, SMALL, &lives.sessions).await.unwrap();
-        lives.live(&log, 3_000).await;
+        let mut harness = Harness::new(3);
+        let log = open(&harness.vfs, SMALL, &harness.sessions).await.unwrap();
+        harness.run_calls(&log, 3_000).await;
         flush(&log).await.unwrap();
         let state = log.owner.shared.state.lock();
         assert!(state.head > 20, "{} segments begun", state.head);
-        assert!(state.segments.first().unwrap() > 5, "the first live one is {:?}", state.segments.first());
-        let mut places = BTreeMap::new();
-        for (index, place) in state.groups[&1].index.iter() {
-            places.insert(index, place.segment);
+        assert!(state.segments.first().unwrap() > 5, "the first live segment is {:?}", state.segments.first());
+        let mut locations = BTreeMap::new();
+        for (index, location) in state.groups[&1].index.iter() {
+            locations.insert(index, location.segment);
         }
-        assert!(!places.values().is_sorted(), "entries of the group that is never purged were moved");
+        assert!(!locations.values().is_sorted(), "entries of the group that is never purged were moved");
     });
 }

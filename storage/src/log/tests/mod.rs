@@ -1,5 +1,4 @@
-//! Tests of the log on the model disk and on a real one; here what they share: a log that is driven step by
-//! step, and the plain map that it must agree with.
+//! Log tests on the model disk and on a real disk. This file contains the shared helpers and the reference model.
 
 mod at_rest;
 mod corruption;
@@ -22,7 +21,7 @@ use super::{Done, GroupLog, Log, LogEntry, LogError, LogOptions};
 use crate::runtime::{Entropy, Tasks};
 use crate::vfs::ModelVfs;
 
-/// Sessions that differ from one opening to the next.
+/// Yields a different session id each time the log is opened.
 #[derive(Debug, Default)]
 pub(super) struct Sessions(AtomicU64);
 
@@ -32,7 +31,7 @@ impl Entropy for Sessions {
     }
 }
 
-/// A seeded source of choices.
+/// A seeded pseudo-random number generator.
 pub(super) struct Rng(pub(super) u64);
 
 impl Rng {
@@ -54,7 +53,7 @@ pub(super) fn id(term: u64, index: u64) -> LogId {
     LogId { term, node_id: 1, index }
 }
 
-/// An entry whose bytes say what it is.
+/// Builds an entry whose payload starts with its term and index.
 pub(super) fn entry(term: u64, index: u64, len: usize) -> LogEntry {
     let mut bytes = format!("{term}/{index} ").into_bytes();
     bytes.resize(len.max(bytes.len()), u8::try_from(index % 251).unwrap());
@@ -65,7 +64,7 @@ pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>, len: usize) -> V
     indexes.map(|index| entry(term, index, len)).collect()
 }
 
-/// Runs a future where tasks take turns on one thread.
+/// Runs a future on a single-threaded runtime.
 pub(super) fn run<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
@@ -75,12 +74,12 @@ pub(super) async fn open(vfs: &ModelVfs, options: LogOptions, sessions: &Session
     Log::open(Arc::new(vfs.clone()), dir(), options, &tasks, sessions).await
 }
 
-/// A callback, and what it is called with, in order with others that share the list.
-pub(super) type Answers = Arc<Mutex<Vec<(u64, Result<(), LogError>)>>>;
+/// The results passed to numbered callbacks, in the order in which the callbacks ran.
+pub(super) type CallbackResults = Arc<Mutex<Vec<(u64, Result<(), LogError>)>>>;
 
-pub(super) fn answer(answers: &Answers, number: u64) -> Done {
-    let answers = Arc::clone(answers);
-    Box::new(move |result| answers.lock().push((number, result)))
+pub(super) fn record_result(results: &CallbackResults, number: u64) -> Done {
+    let results = Arc::clone(results);
+    Box::new(move |result| results.lock().push((number, result)))
 }
 
 pub(super) fn ignore() -> Done {
@@ -98,7 +97,7 @@ pub(super) async fn flush(log: &Log) -> Result<(), LogError> {
     done(|done| log.flush(done)).await
 }
 
-/// What a log holds, plainly.
+/// A simple reference model of a log's contents.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Reference {
     pub(super) groups: BTreeMap<u64, ReferenceGroup>,
@@ -160,9 +159,9 @@ impl Reference {
     }
 }
 
-/// All that a log holds, entries read back. Reading goes in small steps, so that it crosses from disk to memory.
-pub(super) fn holds(log: &Log) -> Result<Reference, LogError> {
-    let mut held = Reference::default();
+/// Reads the whole log into a reference model. Uses small pages so that reads cross from disk to cache.
+pub(super) fn read_all(log: &Log) -> Result<Reference, LogError> {
+    let mut contents = Reference::default();
     for group in log.groups() {
         let state = log.state(group);
         let mut next = state.purged.map_or(0, |purged| purged.index + 1);
@@ -173,7 +172,7 @@ pub(super) fn holds(log: &Log) -> Result<Reference, LogError> {
             next = last.id.index + 1;
             entries.extend(page.into_iter().map(|entry| (entry.id.index, entry)));
         }
-        held.groups.insert(group, ReferenceGroup { log: state, entries });
+        contents.groups.insert(group, ReferenceGroup { log: state, entries });
     }
-    Ok(held)
+    Ok(contents)
 }

@@ -1,9 +1,9 @@
-//! What each operation does, before and after the log is opened again.
+//! The effect of each log operation, before and after reopening.
 
 use super::*;
 
 #[test]
-fn everything_is_there_again() {
+fn all_operations_survive_reopening() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -27,23 +27,23 @@ fn everything_is_there_again() {
         log.purge(7, id(1, 11));
         want.reset(3, id(5, 90));
         log.reset(3, id(5, 90), ignore());
-        assert_eq!(holds(&log).unwrap(), want);
+        assert_eq!(read_all(&log).unwrap(), want);
         log.close().await;
 
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         assert!(!log.was_created());
-        assert_eq!(holds(&log).unwrap(), want);
+        assert_eq!(read_all(&log).unwrap(), want);
         assert_eq!(log.groups(), [3, 7, 9]);
         done(|done| log.remove_group(7, done)).await.unwrap();
         want.groups.remove(&7);
         vfs.crash();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
-        assert_eq!(holds(&log).unwrap(), want);
+        assert_eq!(read_all(&log).unwrap(), want);
     });
 }
 
 #[test]
-fn a_log_that_was_created_and_never_written_to_is_there_after_a_power_cut() {
+fn empty_log_survives_a_power_loss() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         assert!(open(&vfs, SMALL, &sessions).await.unwrap().was_created());
@@ -53,7 +53,7 @@ fn a_log_that_was_created_and_never_written_to_is_there_after_a_power_cut() {
 }
 
 #[test]
-fn truncating_and_purging_at_the_edges() {
+fn truncate_and_purge_handle_boundary_cases() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -67,36 +67,36 @@ fn truncating_and_purging_at_the_edges() {
         log.purge(1, id(2, 1));
         done(|done| log.truncate_after(1, Some(id(2, 4)), done)).await.unwrap();
         assert_eq!(state().last, Some(id(2, 4)));
-        let refused = done(|done| log.truncate_after(1, Some(id(2, 0)), done)).await;
-        assert!(matches!(refused, Err(LogError::Refused(_))), "{refused:?}");
+        let rejected = done(|done| log.truncate_after(1, Some(id(2, 0)), done)).await;
+        assert!(matches!(rejected, Err(LogError::Rejected(_))), "{rejected:?}");
         log.purge(1, id(2, 0));
-        assert_eq!(state().purged, Some(id(2, 1)), "no step back");
+        assert_eq!(state().purged, Some(id(2, 1)), "the purge point never moves back");
         done(|done| log.truncate_after(1, None, done)).await.unwrap();
         assert_eq!((state().purged, state().last), (Some(id(2, 1)), Some(id(2, 1))));
         log.purge(1, id(3, 70));
         assert_eq!((state().purged, state().last), (Some(id(3, 70)), Some(id(3, 70))));
         done(|done| log.append(1, entries(3, 71..73, 1), done)).await.unwrap();
         assert_eq!(log.read(1, 71..99, 99).unwrap(), entries(3, 71..73, 1));
-        let before = holds(&log).unwrap();
+        let before = read_all(&log).unwrap();
         vfs.crash();
-        assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), before);
+        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), before);
     });
 }
 
 #[test]
-fn what_breaks_the_contract_is_refused_whole() {
+fn invalid_operations_are_rejected_atomically() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 5..7, 1), done)).await.unwrap();
-        let hole = vec![entry(1, 7, 1), entry(1, 9, 1)];
+        let gap = vec![entry(1, 7, 1), entry(1, 9, 1)];
         let long = vec![entry(1, 7, 1), entry(1, 8, log.entry_bytes_max() + 1)];
-        for bad in [hole, long, entries(1, 6..7, 1), entries(1, 8..9, 1)] {
-            let refused = done(|done| log.append(1, bad, done)).await;
-            assert!(matches!(refused, Err(LogError::Refused(_))), "{refused:?}");
+        for bad in [gap, long, entries(1, 6..7, 1), entries(1, 8..9, 1)] {
+            let rejected = done(|done| log.append(1, bad, done)).await;
+            assert!(matches!(rejected, Err(LogError::Rejected(_))), "{rejected:?}");
         }
-        let refused = done(|done| log.save_vote(1, Bytes::from(vec![0; 257]), done)).await;
-        assert!(matches!(refused, Err(LogError::Refused(_))), "{refused:?}");
+        let rejected = done(|done| log.save_vote(1, Bytes::from(vec![0; 257]), done)).await;
+        assert!(matches!(rejected, Err(LogError::Rejected(_))), "{rejected:?}");
         assert_eq!(log.state(1).last, Some(id(1, 6)));
         let longest = vec![entry(1, 7, log.entry_bytes_max())];
         done(|done| log.append(1, longest.clone(), done)).await.unwrap();
@@ -104,23 +104,23 @@ fn what_breaks_the_contract_is_refused_whole() {
         let mut group = 2;
         while done(|done| log.save_vote(group, Bytes::from_static(b"v"), done)).await.is_ok() {
             group += 1;
-            assert!(group < 1_000, "groups have a limit");
+            assert!(group < 1_000, "the number of groups is limited");
         }
         done(|done| log.save_vote(2, Bytes::from(vec![7; 256]), done)).await.unwrap();
         done(|done| log.append(2, longest_of(&log), done)).await.unwrap();
-        let before = holds(&log).unwrap();
+        let before = read_all(&log).unwrap();
         vfs.crash();
-        assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), before);
+        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), before);
     });
 }
 
-/// Three entries, none of which shares a segment with another.
+/// Returns three entries so large that each needs its own segment.
 fn longest_of(log: &Log) -> Vec<LogEntry> {
     entries(1, 1..4, log.entry_bytes_max())
 }
 
 #[test]
-fn reads_are_limited_by_bytes_and_come_from_memory_or_disk_alike() {
+fn reads_respect_the_byte_limit_from_cache_and_disk() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, LogOptions { tail_bytes: 1 << 20, ..SMALL }, &sessions).await.unwrap();
@@ -153,7 +153,7 @@ fn reads_are_limited_by_bytes_and_come_from_memory_or_disk_alike() {
 }
 
 #[test]
-fn what_is_not_synced_is_read_from_memory_even_when_released() {
+fn unsynced_entries_stay_cached_when_released() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -168,7 +168,7 @@ fn what_is_not_synced_is_read_from_memory_even_when_released() {
 }
 
 #[test]
-fn memory_has_a_limit() {
+fn cache_stays_within_its_limit() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -176,7 +176,7 @@ fn memory_has_a_limit() {
             for group in 1..5 {
                 log.append(group, entries(1, round * 4 + 1..round * 4 + 5, 500), ignore());
             }
-            assert!(log.stats().tail_bytes / 500 >= 16, "what is not synced stays");
+            assert!(log.stats().tail_bytes / 500 >= 16, "unsynced entries stay cached");
             flush(&log).await.unwrap();
             assert!(log.stats().tail_bytes <= SMALL.tail_bytes, "{:?}", log.stats());
         }
@@ -188,62 +188,62 @@ fn memory_has_a_limit() {
 }
 
 #[test]
-fn one_write_and_one_sync_for_all_that_waits() {
+fn pending_operations_share_one_write_and_sync() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         flush(&log).await.unwrap();
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
-        let answers = Answers::default();
+        let results = CallbackResults::default();
         let before = vfs.counts();
         for number in 0..40 {
             let group = 1 + number % 4;
-            log.append(group, vec![entry(1, 1 + number / 4, 50)], answer(&answers, number));
+            log.append(group, vec![entry(1, 1 + number / 4, 50)], record_result(&results, number));
         }
         assert_eq!(log.read(1, 1..99, 9_999).unwrap().len(), 10, "readable before it is durable");
-        assert_eq!(*answers.lock(), []);
+        assert_eq!(*results.lock(), []);
         flush(&log).await.unwrap();
         let after = vfs.counts();
         assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (2, 1), "the batch and the mark");
-        assert_eq!(*answers.lock(), (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>());
+        assert_eq!(*results.lock(), (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>());
 
         log.save_committed(1, Bytes::from_static(b"mark"));
         log.purge(2, id(1, 3));
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(vfs.counts(), after, "marks and purges cause no sync");
+        assert_eq!(vfs.counts(), after, "commit markers and purges trigger no sync");
         flush(&log).await.unwrap();
         assert_eq!(vfs.counts().syncs, after.syncs + 1);
     });
 }
 
 #[test]
-fn a_slow_disk_gathers_larger_batches() {
+fn slow_disk_produces_larger_batches() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
         vfs.set_sync_delay(std::time::Duration::from_millis(20));
-        let answers = Answers::default();
+        let results = CallbackResults::default();
         let (writes, syncs) = (vfs.counts().writes, vfs.counts().syncs);
-        log.append(1, entries(1, 1..2, 9), answer(&answers, 0));
+        log.append(1, entries(1, 1..2, 9), record_result(&results, 0));
         while vfs.counts().writes == writes {
             tokio::task::yield_now().await;
         }
         for number in 1..100 {
-            log.append(1, entries(1, number + 1..number + 2, 9), answer(&answers, number));
+            log.append(1, entries(1, number + 1..number + 2, 9), record_result(&results, number));
             tokio::task::yield_now().await;
         }
-        assert_eq!(*answers.lock(), [], "the disk is still busy");
+        assert_eq!(*results.lock(), [], "the disk is still busy");
         flush(&log).await.unwrap();
         assert_eq!(vfs.counts().syncs - syncs, 2);
-        assert_eq!(answers.lock().len(), 100);
+        assert_eq!(results.lock().len(), 100);
     });
 }
 
 #[test]
-fn room_waits_for_the_disk() {
+fn wait_for_capacity_applies_backpressure() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, LogOptions { queued_bytes: 10_000, ..SMALL }, &sessions).await.unwrap();
@@ -256,21 +256,21 @@ fn room_waits_for_the_disk() {
 }
 
 #[test]
-fn closing_writes_what_waits() {
+fn close_writes_pending_operations() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
-        let answers = Answers::default();
-        log.append(1, entries(1, 1..3, 10), answer(&answers, 0));
-        log.flush(answer(&answers, 1));
+        let results = CallbackResults::default();
+        log.append(1, entries(1, 1..3, 10), record_result(&results, 0));
+        log.flush(record_result(&results, 1));
         log.save_committed(1, Bytes::from_static(b"mark"));
-        let held = holds(&log).unwrap();
+        let contents = read_all(&log).unwrap();
         log.close().await;
-        assert_eq!(*answers.lock(), [(0, Ok(())), (1, Ok(()))]);
+        assert_eq!(*results.lock(), [(0, Ok(())), (1, Ok(()))]);
         assert_eq!(done(|done| log.flush(done)).await, Err(LogError::Closed));
         vfs.crash();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
-        assert_eq!(holds(&log).unwrap(), held);
+        assert_eq!(read_all(&log).unwrap(), contents);
         let dropped = log.clone();
         dropped.save_committed(1, Bytes::from_static(b"later"));
         drop((log, dropped));

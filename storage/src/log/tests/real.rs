@@ -1,4 +1,4 @@
-//! The log on the operating system's files, with its threads.
+//! Tests on the real file system, with the writer and GC threads running.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ async fn open_real(dir: &std::path::Path, options: LogOptions) -> Log {
 }
 
 #[test]
-fn many_writers_share_syncs_and_find_it_all_again() {
+fn concurrent_writers_share_syncs_and_survive_reopening() {
     const OPTIONS: LogOptions = LogOptions { segment_bytes: 256 << 10, ..SMALL };
     let dir = tempfile::tempdir().unwrap();
     threads().block_on(async {
@@ -41,23 +41,23 @@ fn many_writers_share_syncs_and_find_it_all_again() {
         flush(&log).await.unwrap();
         let stats = log.stats();
         assert!(stats.syncs < 1_600, "{stats:?}");
-        let held = holds(&log).unwrap();
-        assert_eq!(held.groups[&1].entries.len(), 100);
-        assert_eq!(held.groups[&2].entries.len(), 10);
+        let contents = read_all(&log).unwrap();
+        assert_eq!(contents.groups[&1].entries.len(), 100);
+        assert_eq!(contents.groups[&2].entries.len(), 10);
         log.close().await;
         drop(log);
 
         let log = open_real(dir.path(), OPTIONS).await;
         assert!(!log.was_created());
-        assert_eq!(holds(&log).unwrap(), held);
+        assert_eq!(read_all(&log).unwrap(), contents);
         assert_eq!(log.fetch(1, 1..500, usize::MAX).await.unwrap(), entries(1, 1..101, 300));
         log.close().await;
     });
 }
 
-/// Callbacks come from the log's thread, in order, and without a runtime's help.
+/// Callbacks run on the writer thread and do not depend on a tokio runtime.
 #[test]
-fn callbacks_come_in_order() {
+fn callbacks_run_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = threads();
     let log = runtime.block_on(open_real(dir.path(), SMALL));
@@ -68,13 +68,13 @@ fn callbacks_come_in_order() {
         log.append(1, entries(1, index..index + 1, 100), Box::new(done));
     }
     for index in 1..=500 {
-        let answer = receiver.recv_timeout(Duration::from_secs(30)).expect("an answer in time");
-        assert_eq!(answer, (index, Ok(())));
+        let received = receiver.recv_timeout(Duration::from_secs(30)).expect("the callback runs in time");
+        assert_eq!(received, (index, Ok(())));
     }
     runtime.block_on(log.close());
 }
 
-/// The keeper's thread empties and reuses old segments while others write.
+/// The GC thread compacts and reuses old segments while writes continue.
 #[test]
 fn old_segments_are_emptied_in_the_background() {
     let dir = tempfile::tempdir().unwrap();
@@ -92,9 +92,9 @@ fn old_segments_are_emptied_in_the_background() {
             assert!(rounds < 20_000, "{:?}", log.stats());
         }
         assert_eq!(log.read(9, 1..99, usize::MAX).unwrap(), entries(1, 1..30, 300));
-        let held = holds(&log).unwrap();
+        let contents = read_all(&log).unwrap();
         log.close().await;
         drop(log);
-        assert_eq!(holds(&open_real(dir.path(), SMALL).await).unwrap(), held);
+        assert_eq!(read_all(&open_real(dir.path(), SMALL).await).unwrap(), contents);
     });
 }

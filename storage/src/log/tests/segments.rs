@@ -1,4 +1,4 @@
-//! Segments are begun, freed and reused, and nobody holds them for ever.
+//! Segments are created, freed and reused, and are never pinned indefinitely.
 
 use super::*;
 
@@ -15,15 +15,15 @@ fn purged_segments_are_reused() {
         assert!(stats.segments <= 2 && stats.disk_bytes <= 5 * SMALL.segment_bytes, "{stats:?}");
         assert!(log.owner.shared.state.lock().head > 25);
         flush(&log).await.unwrap();
-        let held = holds(&log).unwrap();
+        let contents = read_all(&log).unwrap();
         vfs.crash();
-        assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), held);
+        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), contents);
     });
 }
 
-/// Marks of a group that says nothing more, and a few entries of another one, do not hold old segments.
+/// Neither an idle group's vote nor a few old entries keep old segments alive.
 #[test]
-fn an_idle_group_holds_no_segments() {
+fn idle_group_does_not_pin_segments() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -36,8 +36,8 @@ fn an_idle_group_holds_no_segments() {
         }
         let stats = log.stats();
         assert!(stats.segments <= 6, "{stats:?}");
-        for life in 0..3 {
-            let log = if life == 0 { log.clone() } else { open(&vfs, SMALL, &sessions).await.unwrap() };
+        for restart in 0..3 {
+            let log = if restart == 0 { log.clone() } else { open(&vfs, SMALL, &sessions).await.unwrap() };
             assert_eq!(log.state(8).vote.as_deref(), Some(b"old vote".as_slice()));
             assert_eq!(log.read(9, 5..99, usize::MAX).unwrap(), entries(1, 5..30, 300));
             flush(&log).await.unwrap();
@@ -46,9 +46,9 @@ fn an_idle_group_holds_no_segments() {
     });
 }
 
-/// Much that counts, spread over all segments: the log stays within its bound.
+/// Disk usage stays bounded even when live entries are spread over all segments.
 #[test]
-fn space_is_bounded_by_what_counts() {
+fn disk_usage_is_bounded_by_live_bytes() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -57,7 +57,7 @@ fn space_is_bounded_by_what_counts() {
             for group in 1..4 {
                 let next = log.state(group).last.map_or(1, |last| last.index + 1);
                 log.append(group, entries(1, next..next + 1, 1 + usize::try_from(rng.below(900)).unwrap()), ignore());
-                // Group 1 keeps 400 entries, the others next to none.
+                // Group 1 retains 400 entries and the others retain 2.
                 let kept = if group == 1 { 400 } else { 2 };
                 if next > kept {
                     log.purge(group, id(1, next - kept));
@@ -68,16 +68,16 @@ fn space_is_bounded_by_what_counts() {
             let bound = 2 * stats.live_bytes + 8 * SMALL.segment_bytes;
             assert!(stats.disk_bytes <= bound, "round {round}: {stats:?}");
         }
-        let held = holds(&log).unwrap();
-        assert_eq!(held.groups[&1].entries.len(), 400);
+        let contents = read_all(&log).unwrap();
+        assert_eq!(contents.groups[&1].entries.len(), 400);
         vfs.crash();
-        assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), held);
+        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), contents);
     });
 }
 
-/// A reader that holds a plan keeps its segment from being reused under it.
+/// A pending read prevents its segment file from being reused.
 #[test]
-fn a_reader_keeps_its_segment() {
+fn pending_read_pins_its_segment() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -94,32 +94,32 @@ fn a_reader_keeps_its_segment() {
     });
 }
 
-/// An entry that was replaced while it was read for a move is not moved.
+/// An entry that is replaced while segment GC is reading it is not relocated.
 #[test]
-fn a_stale_move_is_not_made() {
+fn stale_relocation_is_ignored() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..3, 10), done)).await.unwrap();
-        let place = |index| log.owner.shared.state.lock().groups[&1].index.get(index).unwrap();
-        let stale = place(2);
+        let location = |index| log.owner.shared.state.lock().groups[&1].index.get(index).unwrap();
+        let stale = location(2);
         log.truncate_after(1, Some(id(1, 1)), ignore());
         done(|done| log.append(1, entries(2, 2..3, 10), done)).await.unwrap();
-        let (syncs, places) = (log.stats().syncs, (place(1), place(2)));
+        let (syncs, locations) = (log.stats().syncs, (location(1), location(2)));
         log.owner.shared.state.lock().move_entry(1, &entry(1, 2, 10), stale);
         flush(&log).await.unwrap();
-        assert_eq!((log.stats().syncs, place(2)), (syncs, places.1));
+        assert_eq!((log.stats().syncs, location(2)), (syncs, locations.1));
 
-        // One that is replaced while its move is under way keeps its newer place.
-        log.owner.shared.state.lock().move_entry(1, &entry(1, 1, 10), places.0);
-        log.owner.shared.state.lock().move_entry(1, &entry(2, 2, 10), places.1);
+        // An entry that is replaced while its relocation is in flight keeps the replacement's location.
+        log.owner.shared.state.lock().move_entry(1, &entry(1, 1, 10), locations.0);
+        log.owner.shared.state.lock().move_entry(1, &entry(2, 2, 10), locations.1);
         log.truncate_after(1, Some(id(1, 1)), ignore());
         log.append(1, entries(3, 2..3, 10), ignore());
-        let newer = place(2);
-        assert_eq!(place(1), places.0, "read at the old place until the new one is synced");
+        let newer = location(2);
+        assert_eq!(location(1), locations.0, "the old location is used until the copy is synced");
         flush(&log).await.unwrap();
-        assert_eq!(place(2), newer);
-        assert_ne!(place(1), places.0);
+        assert_eq!(location(2), newer);
+        assert_ne!(location(1), locations.0);
         vfs.crash();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let want = vec![entry(1, 1, 10), entry(3, 2, 10)];
@@ -128,20 +128,20 @@ fn a_stale_move_is_not_made() {
 }
 
 #[test]
-fn the_size_of_segments_may_change() {
+fn segment_size_can_change_between_restarts() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let mut want = Reference::default();
-        for (life, segment_bytes) in [128 << 10, 64 << 10, 256 << 10, 64 << 10].into_iter().enumerate() {
+        for (restart, segment_bytes) in [128 << 10, 64 << 10, 256 << 10, 64 << 10].into_iter().enumerate() {
             let log = open(&vfs, LogOptions { segment_bytes, ..SMALL }, &sessions).await.unwrap();
-            assert_eq!(holds(&log).unwrap(), want);
+            assert_eq!(read_all(&log).unwrap(), want);
             for _ in 0..30 {
                 let next = log.state(1).last.map_or(1, |last| last.index + 1);
-                let new = entries(life as u64, next..next + 10, 2_000);
+                let new = entries(restart as u64, next..next + 10, 2_000);
                 want.append(1, &new);
                 done(|done| log.append(1, new, done)).await.unwrap();
-                log.purge(1, id(life as u64, next));
-                want.purge(1, id(life as u64, next));
+                log.purge(1, id(restart as u64, next));
+                want.purge(1, id(restart as u64, next));
             }
             log.close().await;
         }

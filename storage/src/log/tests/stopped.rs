@@ -1,23 +1,23 @@
-//! After an error of the disk nothing is written, retried or acknowledged.
+//! After a disk error, nothing is written, retried or acknowledged.
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use super::*;
 
-/// A log with one entry, a failure ordered for its next batch, and what became of the calls after it.
-fn after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> bool) {
+/// Injects `failure` into the next batch and checks that all later calls fail with an error that satisfies `check`.
+fn assert_stops_after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> bool) {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..2, 10), done)).await.unwrap();
-        let answers = Answers::default();
-        let hook = Arc::clone(&answers);
+        let results = CallbackResults::default();
+        let hook = Arc::clone(&results);
         log.on_poisoned(Box::new(move |error| hook.lock().push((99, Err(error.clone())))));
         failure(&vfs);
-        log.append(1, entries(1, 2..3, 10), answer(&answers, 1));
-        log.save_vote(1, Bytes::new(), answer(&answers, 2));
-        while answers.lock().is_empty() {
+        log.append(1, entries(1, 2..3, 10), record_result(&results, 1));
+        log.save_vote(1, Bytes::new(), record_result(&results, 2));
+        while results.lock().is_empty() {
             log.append(
                 2,
                 entries(
@@ -26,44 +26,44 @@ fn after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> bool) {
                         ..log.state(2).last.map_or(2, |last| last.index + 2),
                     20_000,
                 ),
-                answer(&answers, 3),
+                record_result(&results, 3),
             );
             tokio::task::yield_now().await;
         }
         let counts = vfs.counts();
-        log.save_vote(1, Bytes::new(), answer(&answers, 4));
+        log.save_vote(1, Bytes::new(), record_result(&results, 4));
         log.save_committed(1, Bytes::new());
-        log.flush(answer(&answers, 5));
+        log.flush(record_result(&results, 5));
         log.wait_for_capacity().await;
         for _ in 0..50 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(vfs.counts(), counts, "nothing is tried again");
-        let answers = std::mem::take(&mut *answers.lock());
-        assert_eq!(answers.first().map(|(number, _)| *number), Some(99), "the hook comes first");
-        assert!(answers.iter().all(|(_, result)| result.clone().is_err_and(&check)), "{answers:?}");
-        assert_eq!(answers.last().map(|(number, _)| *number), Some(5));
-        assert_eq!(log.read(1, 1..2, 99).unwrap(), entries(1, 1..2, 10), "reads go on");
-        let late = Answers::default();
+        assert_eq!(vfs.counts(), counts, "nothing is retried");
+        let results = std::mem::take(&mut *results.lock());
+        assert_eq!(results.first().map(|(number, _)| *number), Some(99), "the hook comes first");
+        assert!(results.iter().all(|(_, result)| result.clone().is_err_and(&check)), "{results:?}");
+        assert_eq!(results.last().map(|(number, _)| *number), Some(5));
+        assert_eq!(log.read(1, 1..2, 99).unwrap(), entries(1, 1..2, 10), "reads still work");
+        let late = CallbackResults::default();
         let hook = Arc::clone(&late);
         log.on_poisoned(Box::new(move |error| hook.lock().push((0, Err(error.clone())))));
-        assert_eq!(late.lock().len(), 1, "too late to wait for it");
+        assert_eq!(late.lock().len(), 1, "a hook registered after the failure runs immediately");
         log.close().await;
     });
 }
 
 #[test]
-fn a_failed_sync_stops_the_log() {
-    after(ModelVfs::fail_next_sync, |error| matches!(error, LogError::Poisoned(_)));
+fn failed_sync_stops_the_log() {
+    assert_stops_after(ModelVfs::fail_next_sync, |error| matches!(error, LogError::Poisoned(_)));
 }
 
 #[test]
-fn a_failed_write_stops_the_log() {
-    after(ModelVfs::fail_next_write, |error| matches!(error, LogError::Poisoned(_)));
+fn failed_write_stops_the_log() {
+    assert_stops_after(ModelVfs::fail_next_write, |error| matches!(error, LogError::Poisoned(_)));
 }
 
 #[test]
-fn a_failed_sync_never_comes_back_as_durable() {
+fn data_recovered_after_a_failed_sync_is_durable() {
     for seed in 0..200 {
         run(async {
             let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
@@ -73,16 +73,16 @@ fn a_failed_sync_never_comes_back_as_durable() {
             let failed = done(|done| log.append(1, entries(1, 9..20, 700), done)).await;
             assert!(matches!(failed, Err(LogError::Poisoned(_))), "{failed:?}");
             vfs.kill();
-            // The page cache may show all of it. What the next process sees, it must keep.
-            let seen = holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap();
+            // The page cache may still hold the whole batch. If recovery sees it, it must make it durable.
+            let seen = read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap();
             vfs.crash();
-            assert_eq!(holds(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), seen);
+            assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), seen);
         });
     }
 }
 
 #[test]
-fn a_full_disk_stops_the_log_and_it_opens_again() {
+fn full_disk_stops_the_log_but_allows_reopening() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         // Three segments and the high-water mark.
@@ -97,9 +97,9 @@ fn a_full_disk_stops_the_log_and_it_opens_again() {
         };
         assert!(matches!(error, LogError::Full(_)), "{error:?}");
         vfs.crash();
-        let log = open(&vfs, SMALL, &sessions).await.expect("it opens on a full disk");
+        let log = open(&vfs, SMALL, &sessions).await.expect("the log opens on a full disk");
         assert_eq!(log.read(1, 1..next, usize::MAX).unwrap(), entries(1, 1..next, 9_000));
-        // Purging makes room again, as far as the last segment takes the marks.
+        // Purging frees space, provided that the purge record still fits in the last segment.
         log.purge(1, id(1, next - 1));
         flush(&log).await.unwrap();
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
@@ -110,9 +110,9 @@ fn a_full_disk_stops_the_log_and_it_opens_again() {
     });
 }
 
-/// The same with the log's threads: the hook is called at once, and before any callback.
+/// In threaded mode too, the hook runs immediately and before any callback.
 #[test]
-fn threads_stop_too() {
+fn failures_stop_the_threaded_log() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let stopped_by = |stop: &dyn Fn(&ModelVfs, &Log)| {
         let vfs = ModelVfs::new(1);
@@ -126,8 +126,8 @@ fn threads_stop_too() {
             move |result: Result<(), LogError>| sender.send((number, result)).unwrap()
         };
         let expect = |number| {
-            let answer = receiver.recv_timeout(Duration::from_secs(30)).expect("an answer in time");
-            assert!(matches!(&answer, (who, Err(LogError::Poisoned(_))) if *who == number), "{answer:?}");
+            let received = receiver.recv_timeout(Duration::from_secs(30)).expect("the callback runs in time");
+            assert!(matches!(&received, (id, Err(LogError::Poisoned(_))) if *id == number), "{received:?}");
         };
         let hook = send(0);
         log.on_poisoned(Box::new(move |error| hook(Err(error.clone()))));
@@ -149,19 +149,19 @@ fn threads_stop_too() {
 }
 
 #[test]
-fn no_call_overtakes_the_hook() {
+fn no_callback_runs_before_the_hook_finishes() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
     let log = runtime.block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)).unwrap();
-    let ((begins, begun), (answers, answered), (tells, told)) = (channel(), channel(), channel());
+    let ((started_tx, started_rx), (result_tx, result_rx), (raced_tx, raced_rx)) = (channel(), channel(), channel());
     log.on_poisoned(Box::new(move |_| {
-        begins.send(()).unwrap();
-        tells.send(answered.recv_timeout(Duration::from_millis(50)).is_ok()).unwrap();
+        started_tx.send(()).unwrap();
+        raced_tx.send(result_rx.recv_timeout(Duration::from_millis(50)).is_ok()).unwrap();
     }));
     vfs.fail_next_sync();
     log.append(1, entries(1, 1..2, 10), ignore());
-    begun.recv_timeout(Duration::from_secs(30)).expect("the hook is called");
-    log.save_vote(1, Bytes::new(), Box::new(move |result| drop(answers.send(result))));
-    assert!(!told.recv().unwrap(), "a call was answered before the hook had ended");
+    started_rx.recv_timeout(Duration::from_secs(30)).expect("the hook is called");
+    log.save_vote(1, Bytes::new(), Box::new(move |result| drop(result_tx.send(result))));
+    assert!(!raced_rx.recv().unwrap(), "a callback ran before the hook finished");
     runtime.block_on(log.close());
 }

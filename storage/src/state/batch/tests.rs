@@ -1,11 +1,11 @@
-//! Properties of the batch encoding: round trip, joining, and bytes that are no batch.
+//! Tests of the batch encoding: round trips, concatenation and malformed input.
 
 use proptest::prelude::*;
 
 use super::*;
 
 #[derive(Debug, Clone)]
-enum Made {
+enum OwnedOp {
     Put(Vec<u8>, Vec<u8>),
     Delete(Vec<u8>),
     SingleDelete(Vec<u8>),
@@ -13,40 +13,40 @@ enum Made {
     Add(Vec<u8>, i64),
 }
 
-fn made() -> impl Strategy<Value = Made> {
+fn owned_op() -> impl Strategy<Value = OwnedOp> {
     let key = || prop::collection::vec(any::<u8>(), 1..200);
     prop_oneof![
-        (key(), prop::collection::vec(any::<u8>(), 0..400)).prop_map(|(key, value)| Made::Put(key, value)),
-        key().prop_map(Made::Delete),
-        key().prop_map(Made::SingleDelete),
-        (key(), any::<i64>()).prop_map(|(key, amount)| Made::Add(key, amount)),
+        (key(), prop::collection::vec(any::<u8>(), 0..400)).prop_map(|(key, value)| OwnedOp::Put(key, value)),
+        key().prop_map(OwnedOp::Delete),
+        key().prop_map(OwnedOp::SingleDelete),
+        (key(), any::<i64>()).prop_map(|(key, amount)| OwnedOp::Add(key, amount)),
         (key(), key())
-            .prop_filter("a range has an end", |(a, b)| a != b)
-            .prop_map(|(a, b)| Made::DeleteRange(a.clone().min(b.clone()), a.max(b))),
+            .prop_filter("the range must not be empty", |(a, b)| a != b)
+            .prop_map(|(a, b)| OwnedOp::DeleteRange(a.clone().min(b.clone()), a.max(b))),
     ]
 }
 
-fn build(ops: &[Made]) -> BatchBuilder {
+fn build(ops: &[OwnedOp]) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     for op in ops {
         match op {
-            Made::Put(key, value) => batch.put(key, value),
-            Made::Delete(key) => batch.delete(key),
-            Made::SingleDelete(key) => batch.single_delete(key),
-            Made::Add(key, amount) => batch.add(key, *amount),
-            Made::DeleteRange(start, end) => batch.delete_range(&KeyRange::new(start.clone(), end.clone())),
+            OwnedOp::Put(key, value) => batch.put(key, value),
+            OwnedOp::Delete(key) => batch.delete(key),
+            OwnedOp::SingleDelete(key) => batch.single_delete(key),
+            OwnedOp::Add(key, amount) => batch.add(key, *amount),
+            OwnedOp::DeleteRange(start, end) => batch.delete_range(&KeyRange::new(start.clone(), end.clone())),
         }
     }
     batch
 }
 
-fn op(made: &Made) -> Op<'_> {
-    match made {
-        Made::Put(key, value) => Op::Put { key, value },
-        Made::Delete(key) => Op::Delete { key },
-        Made::SingleDelete(key) => Op::SingleDelete { key },
-        Made::Add(key, amount) => Op::Add { key, amount: *amount },
-        Made::DeleteRange(start, end) => Op::DeleteRange { start, end },
+fn op(owned_op: &OwnedOp) -> Op<'_> {
+    match owned_op {
+        OwnedOp::Put(key, value) => Op::Put { key, value },
+        OwnedOp::Delete(key) => Op::Delete { key },
+        OwnedOp::SingleDelete(key) => Op::SingleDelete { key },
+        OwnedOp::Add(key, amount) => Op::Add { key, amount: *amount },
+        OwnedOp::DeleteRange(start, end) => Op::DeleteRange { start, end },
     }
 }
 
@@ -54,8 +54,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn a_batch_reads_back(ops in prop::collection::vec(made(), 0..12)) {
-        let batch = build(&ops).finish().expect("it is well-formed");
+    fn batch_round_trips(ops in prop::collection::vec(owned_op(), 0..12)) {
+        let batch = build(&ops).finish().expect("the batch is well-formed");
         prop_assert_eq!(batch.len(), ops.len());
         prop_assert!(batch.iter().eq(ops.iter().map(op)));
         prop_assert_eq!(&Batch::decode(batch.bytes().clone()), &Ok(batch.clone()));
@@ -67,17 +67,17 @@ proptest! {
     }
 
     #[test]
-    fn joined_batches_are_a_batch(a in prop::collection::vec(made(), 0..6), b in prop::collection::vec(made(), 0..6)) {
+    fn batches_concatenate(a in prop::collection::vec(owned_op(), 0..6), b in prop::collection::vec(owned_op(), 0..6)) {
         let mut joined = build(&a);
-        joined.append(&build(&b).finish().expect("it is well-formed"));
-        let joined = joined.finish().expect("it is well-formed");
-        prop_assert_eq!(&joined, &build(&[a, b].concat()).finish().expect("it is well-formed"));
+        joined.append(&build(&b).finish().expect("the batch is well-formed"));
+        let joined = joined.finish().expect("the batch is well-formed");
+        prop_assert_eq!(&joined, &build(&[a, b].concat()).finish().expect("the batch is well-formed"));
     }
 
 }
 
 #[test]
-fn lengths_beyond_the_bytes_are_refused() {
+fn rejects_truncated_and_unknown_operations() {
     for bytes in [
         &[1, 0xFF, 0xFF, 0xFF, 0x7F, b'k'][..],
         &[1, 1, b'k', 0xFF, 0xFF, 0xFF, 0x7F],
@@ -93,7 +93,7 @@ fn lengths_beyond_the_bytes_are_refused() {
 }
 
 #[test]
-fn limits_hold_when_made_and_when_decoded() {
+fn enforces_limits_when_building_and_decoding() {
     let long = vec![7; KEY_BYTES_MAX + 1];
     let mut batch = BatchBuilder::new();
     batch.put(&long, b"");
@@ -125,16 +125,16 @@ fn keys_are_checked_against_ranges() {
     batch.delete(b"bzz");
     batch.single_delete(b"y");
     batch.delete_range(&KeyRange::new(&b"x"[..], &b"z"[..]));
-    let within = batch.clone().finish().expect("it is well-formed");
+    let within = batch.clone().finish().expect("the batch is well-formed");
     assert!(within.is_within(&[low.clone(), high.clone()]));
     assert!(!within.is_within(std::slice::from_ref(&low)));
     assert!(Batch::default().is_within(&[]));
 
     batch.delete_range(&KeyRange::new(&b"b"[..], &b"c\0"[..]));
-    assert!(!batch.finish().expect("it is well-formed").is_within(&[low.clone(), high.clone()]));
+    assert!(!batch.finish().expect("the batch is well-formed").is_within(&[low.clone(), high.clone()]));
     let mut batch = BatchBuilder::new();
     batch.put(b"c", b"the end is exclusive");
-    assert!(!batch.finish().expect("it is well-formed").is_within(&[low, high]));
+    assert!(!batch.finish().expect("the batch is well-formed").is_within(&[low, high]));
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn rows_are_encoded_in_place() {
     let mut batch = BatchBuilder::new();
     batch.put_row(GROUP_SLOT, &key, &state);
     batch.delete_row(GROUP_SLOT, &key);
-    let batch = batch.finish().expect("it is well-formed");
+    let batch = batch.finish().expect("the batch is well-formed");
     let expected =
         [Op::Put { key: &group_state(9), value: &state.encode_to_vec() }, Op::Delete { key: &group_state(9) }];
     assert!(batch.iter().eq(expected));
@@ -155,13 +155,13 @@ fn rows_are_encoded_in_place() {
 }
 
 #[test]
-fn the_encoding_never_moves() {
+fn encoding_is_stable() {
     let mut batch = BatchBuilder::new();
     batch.put(b"key", &[0xAA; 200]);
     batch.delete(b"d");
     batch.single_delete(b"s");
     batch.delete_range(&KeyRange::new(&b"a"[..], &b"b"[..]));
-    let batch = batch.finish().expect("it is well-formed");
+    let batch = batch.finish().expect("the batch is well-formed");
     let expected = [&b"\x01\x03key\xC8\x01"[..], &[0xAA; 200], b"\x02\x01d", b"\x03\x01s", b"\x04\x01a\x01b"].concat();
     assert_eq!(batch.bytes()[..], expected[..]);
 }

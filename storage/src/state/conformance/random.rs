@@ -1,4 +1,4 @@
-//! Random sequences of operations against a reference that remembers all its earlier states.
+//! Runs random operation sequences against a store and a reference model that remembers its earlier states.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,9 @@ use super::*;
 
 #[derive(Debug, Clone, Default)]
 struct Reference {
-    /// Value, and puts since the row was last removed.
+    /// Each row's value and the number of puts since the row was last removed.
     rows: BTreeMap<Vec<u8>, (Vec<u8>, u32)>,
-    /// Keys that met a plain delete, and may meet no single delete.
+    /// Keys that were removed with a plain delete and therefore must not be single-deleted.
     deleted: BTreeSet<Vec<u8>>,
 }
 
@@ -22,7 +22,7 @@ enum Change {
         value: u8,
         len: usize,
     },
-    /// A single delete where the rules allow it.
+    /// Uses a single delete if that is allowed, otherwise a plain delete.
     Delete {
         key: Vec<u8>,
     },
@@ -36,12 +36,12 @@ enum Step {
     Write(Vec<Vec<Change>>),
     Flush,
     Crash,
-    /// Keep a view over a write and compare it with what was there before.
+    /// Holds a view across a write and checks that it still shows the earlier state.
     View(Vec<Change>),
     Export {
         slots: (u8, u8),
     },
-    /// Install the oldest snapshot that is kept, with a row on top.
+    /// Ingests the oldest exported snapshot, optionally with an extra row.
     Ingest {
         extra: Option<Vec<u8>>,
     },
@@ -85,7 +85,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
-    // proptest's own variable asks for more, or fewer.
+    // Honour proptest's standard override of the number of cases.
     let asked = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
     let cases = asked.unwrap_or(cases);
     let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
@@ -96,7 +96,7 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
             trial.step(&mut *subject, step);
             trial.check(subject.store());
         }
-        subject.store().verify().expect("nothing is damaged");
+        subject.store().verify().expect("nothing is corrupt");
         Ok(())
     });
     if let Err(failure) = tried {
@@ -104,16 +104,16 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     }
 }
 
-/// The row that counts the writes, as a group's record does.
+/// Key of a row that counts writes, like a group's applied state.
 const COUNT: &[u8] = &[9];
 
 #[derive(Default)]
 struct Trial {
     now: Reference,
-    /// The reference after each write since the last flush, the flushed one first.
+    /// The reference state at the last flush, followed by the state after each later write.
     since_flush: Vec<Reference>,
     writes: u64,
-    /// Snapshots that were not installed yet: files, range, rows.
+    /// Exported snapshots that have not been ingested yet: their files, range and rows.
     snapshots: Vec<(Vec<SnapshotFile>, KeyRange, Map)>,
 }
 
@@ -159,7 +159,7 @@ impl Trial {
         }
     }
 
-    /// Applies changes to the reference and gives the batch that does the same.
+    /// Applies `changes` to the reference model and returns the equivalent batch.
     fn change(&mut self, changes: &[Change]) -> Batch {
         batch(|batch| {
             for change in changes {
@@ -232,7 +232,7 @@ impl Trial {
         let left = all_rows(subject.store());
         let found = self.since_flush.iter().find(|state| plain(state) == left);
         self.now = found.unwrap_or_else(|| panic!("no state since the last flush has these rows: {left:?}")).clone();
-        // What survived a crash is durable.
+        // Rows that survived a crash are durable.
         self.flushed();
     }
 
@@ -256,7 +256,10 @@ impl Trial {
         let count = store.persisted(COUNT).expect("the read succeeds");
         let known =
             self.since_flush.iter().any(|state| state.rows.get(COUNT).map(|row| &row.0[..]) == count.as_deref());
-        assert!(known || self.since_flush.is_empty(), "{count:?} was not the count since the last flush");
+        assert!(
+            known || self.since_flush.is_empty(),
+            "persisted count {count:?} matches no state since the last flush"
+        );
     }
 }
 

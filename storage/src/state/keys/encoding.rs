@@ -1,18 +1,18 @@
-//! How values are written inside keys, so that keys sort as the values do and none is a prefix of another.
+//! An order-preserving, prefix-free encoding for the fields of a key.
 //!
 //! # Contract
 //! ```text
 //! u8, u64          big endian
 //! i64              big endian with the sign bit flipped
-//! Reverse<i64>     the complement of that: later times first
+//! Reverse<i64>     the bitwise complement of the i64 encoding, so later times sort first
 //! bool             00 or 01
-//! Double           IEEE 754 bits, all flipped when negative, else the sign bit: the order of total_cmp
-//! Text             UTF-8 with byte 00 as 01 01 and byte 01 as 01 02, then 00
+//! Double           IEEE 754 bits, all flipped if negative, otherwise only the sign bit; sorts like total_cmp
+//! Text             UTF-8 with 00 escaped as 01 01 and 01 as 01 02, terminated by 00
 //! Id               01 and 16 raw bytes for a canonical UUID; 02 and Text for anything else
 //! Option           00, or 01 and the value
 //! an enum          a tag byte, then the fields of the variant
 //! ```
-//! Every encoding ends where it says itself, so they can follow each other in any order.
+//! Every encoding is self-delimiting, so fields can be concatenated in any order.
 
 use std::borrow::Cow;
 use std::cmp::{Ordering, Reverse};
@@ -21,19 +21,21 @@ use std::fmt;
 /// A string inside a key.
 pub type Text<'a> = Cow<'a, str>;
 
-/// An id that is usually a UUID. UUIDs sort before all others.
+/// An id that is usually a UUID. UUIDs sort before all other ids.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Id<'a> {
+    /// A canonical UUID (lowercase, with hyphens), stored as raw bytes.
     Uuid([u8; 16]),
-    /// Never a canonical UUID (lower case, hyphens): use [`Id::new`].
+    /// Any other id. It must not be a canonical UUID, so construct it with [`Id::new`].
     Other(Text<'a>),
 }
 
-/// A floating-point number in the total order of IEEE 754.
+/// A floating-point number that compares by the IEEE 754 total order.
 #[derive(Debug, Clone, Copy)]
 pub struct Double(pub f64);
 
 impl<'a> Id<'a> {
+    /// Creates an id, using the compact form if `id` is a canonical UUID.
     pub fn new(id: &'a str) -> Self {
         match parse_uuid(id) {
             Some(uuid) => Self::Uuid(uuid),
@@ -41,6 +43,7 @@ impl<'a> Id<'a> {
         }
     }
 
+    /// Converts the id into one that owns its data.
     pub fn into_owned(self) -> Id<'static> {
         match self {
             Self::Uuid(uuid) => Id::Uuid(uuid),
@@ -84,11 +87,12 @@ impl Ord for Double {
     }
 }
 
-/// A value inside a key.
+/// A type that can be encoded as a field of a key.
 pub trait Part<'a>: Sized {
+    /// Appends the encoded value to `key`.
     fn write(&self, key: &mut Vec<u8>);
 
-    /// Takes the value off the front; `None` when the bytes are none of its encodings.
+    /// Decodes a value from the front of `rest` and advances past it. Returns `None` if the bytes are invalid.
     fn take(rest: &mut &'a [u8]) -> Option<Self>;
 }
 
@@ -166,7 +170,7 @@ impl<'a> Part<'a> for Double {
 
 impl<'a> Part<'a> for Text<'a> {
     fn write(&self, key: &mut Vec<u8>) {
-        write_text_start(self, key);
+        write_text_prefix(self, key);
         key.push(END);
     }
 
@@ -196,8 +200,8 @@ impl<'a> Part<'a> for Text<'a> {
 const END: u8 = 0;
 const ESCAPE: u8 = 1;
 
-/// The text without its end: the beginning that all texts share which begin with it.
-pub fn write_text_start(text: &str, key: &mut Vec<u8>) {
+/// Encodes `text` without the terminator, which gives the key prefix shared by all strings that start with `text`.
+pub fn write_text_prefix(text: &str, key: &mut Vec<u8>) {
     for byte in text.bytes() {
         match byte {
             END => key.extend_from_slice(&[ESCAPE, 1]),
@@ -207,12 +211,12 @@ pub fn write_text_start(text: &str, key: &mut Vec<u8>) {
     }
 }
 
-/// What follows the [`Text`] at the front.
+/// Returns the bytes after a leading [`Text`].
 pub fn skip_text(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(bytes.iter().position(|byte| *byte == END)? + 1..)
 }
 
-/// What follows the [`Id`] at the front.
+/// Returns the bytes after a leading [`Id`].
 pub fn skip_id(bytes: &[u8]) -> Option<&[u8]> {
     match bytes.split_first()? {
         (1, uuid) => uuid.get(16..),
@@ -273,7 +277,7 @@ fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     Some(*array)
 }
 
-/// The bytes of a UUID written in lower case with hyphens, and of nothing else.
+/// Parses a lowercase, hyphenated UUID. Returns `None` for any other format.
 fn parse_uuid(id: &str) -> Option<[u8; 16]> {
     let text: &[u8; 36] = id.as_bytes().try_into().ok()?;
     let mut uuid = [0; 16];
@@ -299,8 +303,8 @@ fn hex(digit: u8) -> Option<u8> {
     }
 }
 
-/// Declares an enum whose variants are written as a tag byte and their fields in order. Tags must rise,
-/// so that the derived order is the order of the encodings.
+/// Declares an enum that is encoded as a tag byte followed by the variant's fields. Tags must be in ascending order,
+/// so that the derived `Ord` matches the order of the encodings.
 macro_rules! tagged {
     (
         $(#[$about:meta])*
@@ -311,7 +315,10 @@ macro_rules! tagged {
         $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
         pub enum $name $(<$life>)? {
-            $( $(#[$note])* $variant $({ $($field: $type),+ })? ),+
+            $( $(#[$note])* $variant $({ $(
+                #[doc = concat!("The `", stringify!($field), "` component of the key.")]
+                $field: $type
+            ),+ })? ),+
         }
 
         impl<'a> $crate::state::keys::encoding::Part<'a> for $name $(<$life>)? {
@@ -326,7 +333,9 @@ macro_rules! tagged {
 
             fn take(rest: &mut &'a [u8]) -> Option<Self> {
                 match u8::take(rest)? {
-                    $( $tag => Some(Self::$variant $({ $($field: $crate::state::keys::encoding::Part::take(rest)?),+ })?), )+
+                    $( $tag => Some(Self::$variant $({
+                        $($field: $crate::state::keys::encoding::Part::take(rest)?),+
+                    })?), )+
                     _ => None,
                 }
             }

@@ -1,41 +1,41 @@
-//! Ranges of keys that are read, written or removed together.
+//! Key ranges for rows that are read, written or deleted together.
 
 use std::cmp::Reverse;
 
-use super::encoding::{Part, skip_id, skip_text, write_text_start};
+use super::encoding::{Part, skip_id, skip_text, write_text_prefix};
 use super::{Attribute, GROUP_SLOT, Id, IndexValue, OPEN, Slot, Text};
 use crate::state::KeyRange;
 
-/// All rows of the slots from `first` up to and without `end`.
+/// Returns the range of all rows in slots `first..end`.
 pub fn slot_range(first: Slot, end: Slot) -> KeyRange {
     KeyRange::new(first.to_be_bytes().to_vec(), end.to_be_bytes().to_vec())
 }
 
-/// All rows of one slot, pseudo-slots among them.
+/// Returns the range of all rows in one slot or pseudo-slot.
 pub fn one_slot(slot: Slot) -> KeyRange {
     KeyRange::prefix(slot.to_be_bytes().to_vec())
 }
 
-/// What a group keeps about itself: goes with its snapshots.
+/// Returns the range of a Raft group's own state, which is included in its snapshots.
 pub fn group_rows(group: u64) -> KeyRange {
     Prefix::new(GROUP_SLOT, 0x70).with(&group).range()
 }
 
-/// The chain's record and its receipts.
+/// Returns the range of an entity's rows, such as its record and receipts.
 pub fn entity_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
 }
 
-/// The beginning of a key that names the run, or the chain, whose row it is: what is read for a run or a chain at one
-/// time begins with the same. `None` for keys of other tables.
+/// Returns the key prefix that identifies the run or entity that owns the row, or `None` for tables without an owner.
+/// Rows that are loaded together share this prefix.
 ///
-/// The store asks this of every row that it writes or compacts, so nothing is decoded.
+/// The store calls this for every row that it writes or compacts, so it skips over fields without decoding them.
 pub fn owner(key: &[u8]) -> Option<&[u8]> {
     let (table, parts) = (*key.get(2)?, key.get(3..)?);
     let rest = match table {
         // Run, History
         0x10 | 0x11 => skip_id(parts)?,
-        // Chain, Outbox
+        // Entity, Outbox
         0x01 | 0x23 => skip_text(skip_id(parts)?)?,
         // Visibility
         0x30 => skip_id(skip_id(parts)?)?,
@@ -44,90 +44,91 @@ pub fn owner(key: &[u8]) -> Option<&[u8]> {
     key.get(..key.len() - rest.len())
 }
 
-/// A run, without its history.
+/// Returns the range of a run's rows, excluding its history.
 pub fn run_rows(slot: Slot, run_id: &str) -> KeyRange {
     Prefix::new(slot, 0x10).with(&Id::new(run_id)).range()
 }
 
-/// The run's batches of events from the one that begins with `first_event`.
+/// Returns the range of a run's event batches that start at or after `first_event`.
 pub fn history_from(slot: Slot, run_id: &str, first_event: i64) -> KeyRange {
     let run = Prefix::new(slot, 0x11).with(&Id::new(run_id));
     run.clone().from(&run.with(&first_event))
 }
 
-/// All of the run's batches of events.
+/// Returns the range of all event batches of a run.
 pub fn history_rows(slot: Slot, run_id: &str) -> KeyRange {
     history_from(slot, run_id, i64::MIN)
 }
 
-/// The backlogs of all queues of the slot.
+/// Returns the range of all backlog tasks in a slot.
 pub fn tasks(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x20).range()
 }
 
-/// The backlog of one queue, the task to hand out first before the others: the default's from a priority and scheduled
-/// time on, and then each version's.
+/// Returns the range of one queue's backlog in dispatch order. It covers the default version's tasks starting at the
+/// given priority and scheduled time, followed by the tasks of all other versions.
 pub fn tasks_from(slot: Slot, namespace_id: &str, kind: u8, queue: &str, (priority, scheduled): (u8, i64)) -> KeyRange {
     let all = Prefix::new(slot, 0x20).with(&Id::new(namespace_id)).with(&kind).with(&Text::from(queue));
     all.clone().from(&all.with(&Text::default()).with(&priority).with(&scheduled))
 }
 
-/// All chains that have something to wait for, the earliest first.
+/// Returns the range of all entity deadlines in a slot, earliest first.
 pub fn deadlines(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x22).range()
 }
 
-/// Everything that the chains of the slot owe to others.
+/// Returns the range of all outbox messages in a slot.
 pub fn outbox(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x23).range()
 }
 
-/// What the chain owes to others, in order.
+/// Returns the range of one entity's outbox messages, in sequence order.
 pub fn outbox_of(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
     Prefix::new(slot, 0x23).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
 }
 
-/// The index of the slot's quarantined entities.
+/// Returns the range of a slot's quarantine index.
 pub fn quarantined(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x24).range()
 }
 
-/// Records and receipts of all chains of the namespace.
+/// Returns the range of the entity rows of a namespace.
 pub fn entities_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).range()
 }
 
-/// What all chains of the namespace owe to others.
+/// Returns the range of the outbox messages of a namespace.
 pub fn outbox_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x23).with(&Id::new(namespace_id)).range()
 }
 
-/// All runs of a slot, without their histories.
+/// Returns the range of all runs in a slot, excluding their histories.
 pub fn runs(slot: Slot) -> KeyRange {
     table(slot, 0x10)
 }
 
-/// What listings show of the namespace's runs, in no useful order.
+/// Returns the range of a namespace's visibility records, which are ordered by run id.
 pub fn visibility(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x30).with(&Id::new(namespace_id)).range()
 }
 
-/// The indexes of all attributes.
+/// Returns the range of a namespace's index entries for all attributes.
 pub fn indexes(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x31).with(&Id::new(namespace_id)).range()
 }
 
-/// The index of one attribute.
+/// Returns the range of the index entries for one attribute.
 pub fn index(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>) -> KeyRange {
     index_prefix(slot, namespace_id, attribute).range()
 }
 
-/// The runs with this value, in the order of a listing.
+/// Returns the range of the index entries for `value`, in the order in which visibility queries return runs.
 pub fn index_of(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, value: &IndexValue<'_>) -> KeyRange {
     index_prefix(slot, namespace_id, attribute).with(value).range()
 }
 
-/// The runs with this value that closed between the two times, both included; [`super::OPEN`] for open ones.
+/// Returns the range of the index entries for `value` with a close time in `from..=to`. Open runs have the close time
+/// [`super::OPEN`].
 pub fn index_closed(
     slot: Slot,
     namespace_id: &str,
@@ -139,8 +140,8 @@ pub fn index_closed(
     between_times(&index_prefix(slot, namespace_id, attribute).with(value), from, to)
 }
 
-/// Of the runs with this value that stand as open ones do, those that started between the two times, both included:
-/// the latest first.
+/// Returns the range of the index entries for `value` with the close time [`super::OPEN`] and a start time in
+/// `from..=to`, newest first.
 pub fn index_started(
     slot: Slot,
     namespace_id: &str,
@@ -152,7 +153,7 @@ pub fn index_started(
     between_times(&index_prefix(slot, namespace_id, attribute).with(value).with(&OPEN), from, to)
 }
 
-/// The runs with this value from this place in the order of a listing on.
+/// Returns the range of the index entries for `value`, starting at the position given by `close` and `start`.
 pub fn index_from(
     slot: Slot,
     namespace_id: &str,
@@ -166,7 +167,7 @@ pub fn index_from(
     KeyRange::new(first, value.range().end)
 }
 
-/// The runs with values from `first` to `last`, both included, of one type.
+/// Returns the range of the index entries with values in `first..=last`. Both values must have the same type.
 pub fn index_between(
     slot: Slot,
     namespace_id: &str,
@@ -178,22 +179,22 @@ pub fn index_between(
     KeyRange::new(start, index_of(slot, namespace_id, attribute, last).end)
 }
 
-/// The runs whose keyword begins with `start`.
+/// Returns the range of the index entries whose keyword has the prefix `start`.
 pub fn index_starting(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, start: &str) -> KeyRange {
     let mut prefix = index_prefix(slot, namespace_id, attribute).0;
     IndexValue::Keyword { value: Text::Borrowed("") }.write(&mut prefix);
-    // The empty text is nothing but its end.
+    // An empty keyword encodes as its tag and the terminator. Remove the terminator.
     prefix.pop();
-    write_text_start(start, &mut prefix);
+    write_text_prefix(start, &mut prefix);
     KeyRange::prefix(prefix)
 }
 
-/// Counts of the namespace's runs.
+/// Returns the range of a namespace's run counters.
 pub fn run_counts(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x32).with(&Id::new(namespace_id)).range()
 }
 
-/// One table of a slot; `table` is the number in the registry.
+/// Returns the range of one table in a slot. `table` is the tag of a [`super::Key`] variant.
 pub fn table(slot: Slot, table: u8) -> KeyRange {
     Prefix::new(slot, table).range()
 }
@@ -202,15 +203,15 @@ fn index_prefix(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>) -> Pr
     Prefix::new(slot, 0x31).with(&Id::new(namespace_id)).with(attribute)
 }
 
-/// What follows on the prefix with a time between the two, both included: the latest first.
+/// Returns the range of keys in which `prefix` is followed by a time in `from..=to`, newest first.
 fn between_times(prefix: &Prefix, from: i64, to: i64) -> KeyRange {
     let first = prefix.clone().with(&Reverse(to)).range().start;
-    // An empty range has its end at its start.
+    // If `from > to`, clamp the end to the start to get an empty range.
     let end = prefix.clone().with(&Reverse(from)).range().end.max(first.clone());
     KeyRange::new(first, end)
 }
 
-/// The beginning of a key.
+/// A key prefix under construction.
 #[derive(Clone)]
 struct Prefix(Vec<u8>);
 
@@ -231,7 +232,7 @@ impl Prefix {
         KeyRange::prefix(self.0)
     }
 
-    /// The keys of this prefix that are not before the other.
+    /// Returns the range of keys with this prefix that sort at or after `start`.
     fn from(self, start: &Self) -> KeyRange {
         KeyRange::new(start.0.clone(), self.range().end)
     }

@@ -1,4 +1,4 @@
-//! Properties of the keys: order, round trip, tables apart from each other, layouts that must not move.
+//! Tests of the key encoding: ordering, round trips, disjoint tables and stable layouts.
 
 use std::cmp::Reverse;
 
@@ -7,10 +7,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::state::KeyRange;
 
-type Rest = BoxedStrategy<Key<'static>>;
+type KeyStrategy = BoxedStrategy<Key<'static>>;
 
 fn text() -> impl Strategy<Value = Text<'static>> {
-    // Few symbols, so that texts share beginnings and meet the escapes.
+    // A small alphabet makes shared prefixes and escaped bytes likely.
     let symbol = prop::sample::select(vec!['\0', '\u{1}', '\u{2}', 'a', 'b', 'é', '\u{10FFFF}']);
     prop::collection::vec(symbol, 0..5).prop_map(|symbols| symbols.into_iter().collect::<String>().into())
 }
@@ -18,7 +18,7 @@ fn text() -> impl Strategy<Value = Text<'static>> {
 fn id() -> impl Strategy<Value = Id<'static>> {
     let byte = prop::sample::select(vec![0u8, 1, 0x7F, 0xFF]);
     let uuid =
-        prop::collection::vec(byte, 16).prop_map(|bytes| Id::Uuid(bytes.try_into().expect("sixteen were asked for")));
+        prop::collection::vec(byte, 16).prop_map(|bytes| Id::Uuid(bytes.try_into().expect("the vector has 16 bytes")));
     prop_oneof![uuid, text().prop_map(Id::Other)]
 }
 
@@ -71,7 +71,7 @@ fn value() -> impl Strategy<Value = IndexValue<'static>> {
     ]
 }
 
-fn index_key() -> Rest {
+fn index_key() -> KeyStrategy {
     (id(), attribute(), value(), number(), number(), id())
         .prop_map(|(namespace, attribute, value, close, start, run)| Key::Index {
             namespace,
@@ -84,7 +84,7 @@ fn index_key() -> Rest {
         .boxed()
 }
 
-fn task_key() -> Rest {
+fn task_key() -> KeyStrategy {
     (id(), 0u8..3, text(), text(), 0u8..3, number(), id(), number())
         .prop_map(|(namespace, kind, queue, version, priority, scheduled, run, event)| Key::Task {
             namespace,
@@ -158,20 +158,20 @@ proptest! {
     }
 
     #[test]
-    fn a_key_reads_back(slot in slot(), key in key()) {
+    fn key_round_trips(slot in slot(), key in key()) {
         let bytes = key.encode(slot);
         prop_assert_eq!(Key::parse(&bytes), Ok((slot, key)));
         prop_assert!(KeyRange::all().contains(&bytes));
     }
 
     #[test]
-    fn no_key_begins_another(a in key(), b in key()) {
+    fn no_key_is_a_prefix_of_another(a in key(), b in key()) {
         prop_assume!(a != b);
         prop_assert!(!a.encode(7).starts_with(&b.encode(7)));
     }
 
     #[test]
-    fn a_key_lies_in_its_own_table_and_in_no_other(slot in slot(), other in slot(), key in key()) {
+    fn key_belongs_to_exactly_one_table(slot in slot(), other in slot(), key in key()) {
         let bytes = key.encode(slot);
         let holding: Vec<u8> = TABLES.into_iter().filter(|number| table(slot, *number).contains(&bytes)).collect();
         prop_assert_eq!(holding, vec![bytes[2]]);
@@ -181,7 +181,7 @@ proptest! {
     }
 
     #[test]
-    fn rows_of_a_run_are_found_by_its_range_alone(run in id(), other in id(), row in run_row(), event in number()) {
+    fn run_ranges_contain_only_that_run(run in id(), other in id(), row in run_row(), event in number()) {
         let name = other.to_string();
         let key = Key::Run { run: run.clone(), row }.encode(3);
         prop_assert_eq!(run_rows(3, &name).contains(&key), run == other);
@@ -191,21 +191,21 @@ proptest! {
     }
 
     #[test]
-    fn the_owner_of_a_row_is_the_beginning_that_only_its_rows_share(a in (id(), text()), b in (id(), text()), row in run_row()) {
+    fn owner_is_the_shared_prefix(a in (id(), text()), b in (id(), text()), row in run_row()) {
         let run = Key::Run { run: a.0.clone(), row }.encode(3);
         prop_assert_eq!(KeyRange::prefix(owner(&run).expect("a run").to_vec()), run_rows(3, &a.0.to_string()));
         let sent = Key::Outbox { namespace: a.0.clone(), workflow: a.1.clone(), sequence: 5 }.encode(3);
         let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), entity_rows(3, &b.0.to_string(), &b.1));
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
-        prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "it is its own");
+        prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "an owner prefix is its own owner");
         let fence = Key::Fence { namespace: a.0.clone() }.encode(3);
         prop_assert_eq!(owner(&fence), None);
-        let listed = Key::Visibility { namespace: a.0, run: b.0 }.encode(3);
-        prop_assert_eq!(owner(&listed), Some(&listed[..]));
+        let record = Key::Visibility { namespace: a.0, run: b.0 }.encode(3);
+        prop_assert_eq!(owner(&record), Some(&record[..]));
     }
 
     #[test]
-    fn rows_of_an_entity_are_found_by_its_range_alone(
+    fn entity_ranges_contain_only_that_entity(
         a in (id(), text()), b in (id(), text()), row in entity_row(), sequence in any::<u64>(),
     ) {
         let key = Key::Entity { namespace: a.0.clone(), workflow: a.1.clone(), row }.encode(3);
@@ -216,7 +216,7 @@ proptest! {
     }
 
     #[test]
-    fn backlogs_of_queues_are_apart(key in task_key(), namespace in id(), kind in 0u8..3, queue in text()) {
+    fn queue_backlogs_are_disjoint(key in task_key(), namespace in id(), kind in 0u8..3, queue in text()) {
         let Key::Task { namespace: of, kind: k, queue: q, version: v, priority, scheduled, .. } = &key else {
             unreachable!()
         };
@@ -233,8 +233,9 @@ proptest! {
     }
 
     #[test]
-    fn an_index_is_read_by_value_range_and_beginning(
-        key in index_key(), namespace in id(), attribute in attribute(), low in value(), high in value(), start in text(),
+    fn index_ranges_select_by_value_interval_and_prefix(
+        key in index_key(), namespace in id(), attribute in attribute(),
+        low in value(), high in value(), start in text(),
     ) {
         let Key::Index { namespace: of, attribute: a, value: v, .. } = &key else { unreachable!() };
         let bytes = key.encode(3);
@@ -249,14 +250,14 @@ proptest! {
     }
 
     #[test]
-    fn deadlines_stand_together(due in number(), namespace in id(), workflow in text()) {
+    fn deadline_range_contains_all_deadlines(due in number(), namespace in id(), workflow in text()) {
         let key = Key::Deadline { due, namespace, workflow }.encode(3);
         prop_assert!(deadlines(3).contains(&key));
     }
 }
 
 #[test]
-fn ids_keep_their_text() {
+fn ids_round_trip() {
     for id in ["0e3a5b8c-0000-4000-8000-0123456789ab", "", "0E3A5B8C-0000-4000-8000-0123456789AB", "x\0y", "a-b"] {
         assert_eq!(Id::new(id).to_string(), id);
     }
@@ -274,7 +275,7 @@ fn ids_keep_their_text() {
 }
 
 #[test]
-fn slots_never_move() {
+fn slot_assignment_is_stable() {
     assert_eq!(slot_of("", ""), 260);
     assert_eq!(slot_of("0e3a5b8c-0000-4000-8000-0123456789ab", "order-1"), 369);
     assert_eq!(slot_of("0e3a5b8c-0000-4000-8000-0123456789ab", "order-2"), 561);
@@ -282,11 +283,11 @@ fn slots_never_move() {
     for number in 0..102_400 {
         hits[usize::from(slot_of("default", &format!("workflow-{number}")))] += 1;
     }
-    assert!(hits.iter().all(|hits| (50..160).contains(hits)), "a hundred each, more or less: {hits:?}");
+    assert!(hits.iter().all(|hits| (50..160).contains(hits)), "expected about 100 ids per slot: {hits:?}");
 }
 
 #[test]
-fn layouts_never_move() {
+fn key_layouts_are_stable() {
     let run = "00010203-0405-0607-0809-0a0b0c0d0e0f";
     let fixtures: [(Slot, Key<'_>, &str); 9] = [
         (

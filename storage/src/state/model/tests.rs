@@ -1,4 +1,4 @@
-//! The model keeps the contract, and does what a simulation asks of it besides.
+//! Conformance and fault injection tests for the model store.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,11 +35,11 @@ impl Subject for ModelSubject {
         Some(PathBuf::from(format!("/snapshots/{}", self.scratches)))
     }
 
-    fn damage(&self, file: &SnapshotFile, bit: u64) {
+    fn flip_bit(&self, file: &SnapshotFile, bit: u64) {
         let open = self.files.open(&file.path, Open::Existing).expect("the file was exported");
         let mut byte = [0];
         crate::vfs::read_exact_at(&*open, &mut byte, bit / 8).expect("the bit is in the file");
-        open.write_at(&[byte[0] ^ 1 << (bit % 8)], bit / 8).expect("the disk takes it");
+        open.write_at(&[byte[0] ^ 1 << (bit % 8)], bit / 8).expect("the write succeeds");
     }
 
     fn break_disk(&mut self) -> bool {
@@ -59,12 +59,12 @@ fn get(store: &dyn Read, key: &str) -> Option<Bytes> {
 }
 
 #[test]
-fn the_model_conforms() {
+fn model_conforms() {
     conformance::run(&|| Box::new(ModelSubject::new()), 400);
 }
 
 #[test]
-fn a_part_of_what_waits_can_be_flushed() {
+fn flushes_a_prefix_of_pending_writes() {
     let store = ModelSubject::new().store;
     for value in ["1", "2", "3"] {
         store.write(&[put("a", value), put(value, value)]).expect("the write succeeds");
@@ -76,24 +76,24 @@ fn a_part_of_what_waits_can_be_flushed() {
     let reopened = store.crash();
     assert_eq!(get(&reopened, "a"), Some(Bytes::from_static(b"2")));
     assert_eq!((get(&reopened, "2"), get(&reopened, "3")), (Some(Bytes::from_static(b"2")), None));
-    assert!(matches!(store.write(&[put("a", "4")]), Err(Error::Poisoned(_))), "it crashed");
+    assert!(matches!(store.write(&[put("a", "4")]), Err(Error::Poisoned(_))), "the crashed store is poisoned");
     assert!(matches!(store.get(b"a"), Err(Error::Poisoned(_))));
 }
 
 #[test]
-fn it_flushes_by_itself_before_too_much_waits() {
+fn flushes_automatically_at_the_limit() {
     let files: Arc<dyn Vfs> = Arc::new(ModelVfs::new(1));
     let options = ModelOptions { unflushed_bytes_max: 100, ..ModelOptions::default() };
     let store = ModelStore::new(files, options);
     for number in 0..20 {
         store.write(&[put("a", &number.to_string())]).expect("the write succeeds");
-        assert!(store.usage().expect("it runs").unflushed <= 100);
+        assert!(store.usage().expect("the store is running").unflushed <= 100);
     }
-    assert!(store.persisted(b"a").expect("it runs").is_some());
+    assert!(store.persisted(b"a").expect("the store is running").is_some());
 }
 
 #[test]
-fn a_full_disk_refuses_writes_until_the_next_start() {
+fn full_disk_rejects_writes_until_reopened() {
     let store = ModelSubject::new().store;
     store.write(&[put("a", "1")]).expect("the write succeeds");
     store.flush().expect("the flush succeeds");
@@ -101,14 +101,14 @@ fn a_full_disk_refuses_writes_until_the_next_start() {
     assert!(matches!(store.write(&[put("a", "2")]), Err(Error::Full(_))));
     assert!(matches!(store.write(&[put("a", "2")]), Err(Error::Poisoned(_))));
     let reopened = store.crash();
-    assert_eq!(get(&reopened, "a"), Some(Bytes::from_static(b"1")), "what is there is served");
-    reopened.flush().expect("nothing waits for a flush");
+    assert_eq!(get(&reopened, "a"), Some(Bytes::from_static(b"1")), "reads work on a full disk");
+    reopened.flush().expect("there is nothing to flush");
     reopened.set_full(false);
-    reopened.write(&[put("a", "3")]).expect("there is room again");
+    reopened.write(&[put("a", "3")]).expect("there is free space again");
 }
 
 #[test]
-fn a_flipped_bit_is_noticed_and_other_rows_are_served() {
+fn detects_a_flipped_bit_and_serves_other_rows() {
     let store = ModelSubject::new().store;
     store.write(&[put("a", "1"), put("b", "2")]).expect("the write succeeds");
     store.flush().expect("the flush succeeds");
@@ -124,7 +124,7 @@ fn a_flipped_bit_is_noticed_and_other_rows_are_served() {
 }
 
 #[test]
-fn a_misused_single_delete_is_refused() {
+fn rejects_a_misused_single_delete() {
     let change = |build: &dyn Fn(&mut BatchBuilder)| {
         let mut batch = BatchBuilder::new();
         build(&mut batch);
@@ -136,11 +136,11 @@ fn a_misused_single_delete_is_refused() {
     let single = || change(&|batch| batch.single_delete(b"a"));
     for wrong in [vec![], vec![put(), put()], vec![put(), delete(), put()], vec![put(), single()]] {
         let store = ModelSubject::new().store;
-        store.write(&wrong).expect("so far all is well");
+        store.write(&wrong).expect("the preceding writes are valid");
         assert!(matches!(store.write(&[single()]), Err(Error::Invalid(_))), "{wrong:?}");
         assert!(matches!(store.write(&[put()]), Err(Error::Poisoned(_))));
     }
     let store = ModelSubject::new().store;
     store.write(&[put(), single(), put(), single()]).expect("each was put once");
-    store.write(&[put(), put(), delete(), clear(), put(), single()]).expect("a range deletion makes a fresh start");
+    store.write(&[put(), put(), delete(), clear(), put(), single()]).expect("a range deletion resets the key");
 }

@@ -1,12 +1,12 @@
-//! Checks of the store's files that RocksDB does not make itself.
+//! Integrity checks that RocksDB does not perform itself.
 //!
 //! # Contract
-//! RocksDB takes a missing `CURRENT` for a new store, and a `MANIFEST` with a zeroed or missing part for one that a
-//! crash cut short. It then opens an older state and deletes the newer tables. To prevent that, each flush records
-//! the length and checksum of the synced `MANIFEST` in `manifest.mark`, and [`check`] runs before RocksDB does.
+//! RocksDB treats a missing `CURRENT` file as a new store, and a partly zeroed or truncated `MANIFEST` as a torn write.
+//! It then opens an older state and deletes the newer tables. To prevent that, each flush records the length and
+//! checksum of the synced `MANIFEST` in `manifest.mark`, and [`check`] verifies them before RocksDB opens the store.
 //!
-//! The mark is only a lower bound, so it is never synced and may be lost: the Raft log still exposes rows that are
-//! too old to be replayed.
+//! The mark is only a lower bound, so it is never synced and may be lost. Even without it, a state that is too old to
+//! be replayed from the Raft log is detected.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -21,7 +21,7 @@ use crate::state::error::{Error, Result};
 const CURRENT: &str = "CURRENT";
 const MARK: &str = "manifest.mark";
 
-/// Whether the store gives this name to files in its directory (RocksDB's `file/filename.h`).
+/// Returns whether `name` is a file name that the store uses in its directory (see RocksDB's `file/filename.h`).
 pub fn is_store_file(name: &str) -> bool {
     let is_number = |digits: &str| digits.len() >= 6 && digits.bytes().all(|byte| byte.is_ascii_digit());
     let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
@@ -32,14 +32,14 @@ pub fn is_store_file(name: &str) -> bool {
     }
 }
 
-/// Refuses a foreign file that RocksDB would take for its own: it would delete it, or fail with a misleading error.
+/// Fails if RocksDB would mistake a foreign file for its own, and then delete it or report a misleading error.
 pub(super) fn check_foreign_files(directory: &Path) -> Result<()> {
     let mut suspects =
         ["sst", "ldb", "blob", "log", "dbtmp"].into_iter().flat_map(|extension| files(directory, extension));
     let is_foreign = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let Some((number, extension)) = name.split_once('.') else { return false };
-        // The store writes nothing to its write-ahead logs, so `20240131.log` with content is not one.
+        // The store's write-ahead logs are always empty, so a non-empty `20240131.log` must be foreign.
         let is_dated_log =
             || extension == "log" && number.len() >= 8 && path.metadata().is_ok_and(|file| file.len() > 0);
         let is_claimed = number.parse::<u64>().is_ok() && !extension.contains('.');
@@ -54,7 +54,7 @@ pub(super) fn check_foreign_files(directory: &Path) -> Result<()> {
     }
 }
 
-/// The first bytes of a `MANIFEST`, which is append-only.
+/// The length and checksum of a prefix of a `MANIFEST`, which is append-only.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Prefix {
     manifest: u64,
@@ -83,7 +83,7 @@ pub(super) struct ManifestMark {
 }
 
 impl ManifestMark {
-    /// Records the present `MANIFEST`. A failure only leaves an earlier mark, or none.
+    /// Records the current `MANIFEST`. A failure is harmless: it leaves an earlier mark or none.
     pub(super) fn advance(&self, directory: &Path) {
         if let Err(error) = self.try_advance(directory) {
             tracing::warn!(%error, directory = %directory.display(), "failed to update {MARK}");
@@ -100,13 +100,13 @@ impl ManifestMark {
         if more == 0 {
             return Ok(());
         }
-        // A compaction may have appended to it, or replaced it, without having synced yet.
+        // A compaction may have extended or replaced the manifest without syncing it yet.
         file.sync_all()?;
         if known.bytes == 0 {
             File::open(directory)?.sync_all()?;
         }
         let prefix = Prefix { manifest, bytes: known.bytes + more, crc };
-        // Never through a symbolic link: its target is not the store's.
+        // Do not follow a symbolic link, because its target does not belong to the store.
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mark = rustix::fs::open(directory.join(MARK), flags, Mode::from_raw_mode(0o666))?;
         File::from(mark).write_all(prefix.encode().as_bytes())?;
@@ -115,7 +115,7 @@ impl ManifestMark {
     }
 }
 
-/// Checks that `CURRENT` and the `MANIFEST` have lost nothing. Changes no file.
+/// Checks that neither `CURRENT` nor the `MANIFEST` has lost data. Does not modify any file.
 pub(super) fn check(directory: &Path) -> Result<()> {
     let current = directory.join(CURRENT);
     let mark = match fs::read_to_string(directory.join(MARK)) {
@@ -126,7 +126,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     };
     let manifest = match current_manifest(directory) {
         Ok(Some(manifest)) => manifest,
-        Ok(None) => return Err(corrupt(&current, "it names no MANIFEST")),
+        Ok(None) => return Err(corrupt(&current, "it does not name a MANIFEST")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_new = mark.is_none() && files(directory, "sst").is_empty();
             return if is_new { Ok(()) } else { Err(corrupt(&current, "the file is missing")) };
@@ -138,7 +138,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     }
     let path = manifest_path(directory, manifest);
     let file = File::open(&path).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => corrupt(&path, "CURRENT names it, but the file is missing"),
+        io::ErrorKind::NotFound => corrupt(&path, "CURRENT refers to this file, but it is missing"),
         _ => io_error(&path, &error),
     })?;
     let Some(mark) = mark.filter(|mark| mark.manifest == manifest) else { return Ok(()) };
@@ -146,19 +146,19 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     if found == (mark.bytes, mark.crc) {
         return Ok(());
     }
-    Err(corrupt(&path, &format!("its first {} bytes are not the ones that were synced", mark.bytes)))
+    Err(corrupt(&path, &format!("its first {} bytes differ from what was synced", mark.bytes)))
 }
 
-/// Completes an error of opening or verifying the store: a missing data file is corruption, and RocksDB does not say
-/// which blob file is corrupt. May read all blob files.
-pub(super) fn blame(directory: &Path, error: Error) -> Error {
+/// Refines an error from opening or verifying the store. Reports a missing data file as corruption, and identifies the
+/// corrupt blob file, which RocksDB does not name. May read all blob files.
+pub(super) fn attribute_error(directory: &Path, error: Error) -> Error {
     match error {
         Error::Io(detail) if detail.contains("No such file") => match super::file_in(&detail) {
             Some(file) => Error::Corrupt { file: file.to_owned(), detail },
             None => Error::Io(detail),
         },
         Error::Corrupt { file, detail } if !file.ends_with(".sst") && !file.ends_with(".blob") => {
-            // Oldest first, because one that is still being written looks truncated.
+            // Check the oldest first, because a file that is still being written looks truncated.
             let blob = files(directory, "blob").into_iter().find(|path| is_corrupt_blob_file(path));
             Error::Corrupt { file: blob.map_or(file, |path| path.display().to_string()), detail }
         }
@@ -167,11 +167,11 @@ pub(super) fn blame(directory: &Path, error: Error) -> Error {
 }
 
 fn is_corrupt_blob_file(path: &Path) -> bool {
-    File::open(path).is_ok_and(|file| !matches!(is_whole_blob_file(file), Ok(true)))
+    File::open(path).is_ok_and(|file| !matches!(is_intact_blob_file(file), Ok(true)))
 }
 
-/// The format is described in RocksDB's `db/blob/blob_log_format.h`.
-fn is_whole_blob_file(file: File) -> io::Result<bool> {
+/// Verifies a blob file's checksums. RocksDB's `db/blob/blob_log_format.h` describes the format.
+fn is_intact_blob_file(file: File) -> io::Result<bool> {
     const MAGIC: [u8; 4] = 0x0024_8f37_u32.to_le_bytes();
     let masked = |crc: u32| crc.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes();
     let mut left = file.metadata()?.len();
@@ -180,15 +180,15 @@ fn is_whole_blob_file(file: File) -> io::Result<bool> {
     file.read_exact(&mut header)?;
     left = left.saturating_sub(30);
     loop {
-        // The head of a record and the footer have the same length.
-        let mut head = [0; 32];
-        file.read_exact(&mut head)?;
+        // A record header and the file footer have the same length.
+        let mut record_header = [0; 32];
+        file.read_exact(&mut record_header)?;
         left = left.saturating_sub(32);
         if left == 0 {
-            let (footer, crc) = head.split_at(28);
+            let (footer, crc) = record_header.split_at(28);
             return Ok(header.starts_with(&MAGIC) && crc == masked(crc32c::crc32c(footer)));
         }
-        let (fields, crcs) = head.split_at(24);
+        let (fields, crcs) = record_header.split_at(24);
         let lengths = fields.as_chunks::<8>().0.iter().take(2).map(|length| u64::from_le_bytes(*length));
         let (read, crc) = checksum((&mut file).take(lengths.fold(0, u64::saturating_add)), 0)?;
         if crcs != [masked(crc32c::crc32c(fields)), masked(crc)].as_flattened() {
@@ -198,13 +198,13 @@ fn is_whole_blob_file(file: File) -> io::Result<bool> {
     }
 }
 
-/// Reads to the end; the number of bytes, and `crc` continued over them.
+/// Reads `from` to the end. Returns the number of bytes read and `crc` extended over them.
 fn checksum(mut from: impl Read, crc: u32) -> io::Result<(u64, u32)> {
     let mut sink = crc32c::Crc32cWriter::new_with_seed(io::sink(), crc);
     Ok((io::copy(&mut from, &mut sink)?, sink.crc32c()))
 }
 
-/// Number of the `MANIFEST` that `CURRENT` names; `None` when its content is something else.
+/// Returns the number of the `MANIFEST` that `CURRENT` names, or `None` if `CURRENT` is malformed.
 fn current_manifest(directory: &Path) -> io::Result<Option<u64>> {
     let bytes = fs::read(directory.join(CURRENT))?;
     let text = String::from_utf8_lossy(&bytes);
@@ -215,7 +215,7 @@ fn manifest_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("MANIFEST-{number:06}"))
 }
 
-/// The files with this extension, oldest first.
+/// Returns the files with this extension, oldest first.
 fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect();

@@ -1,4 +1,4 @@
-//! Snapshot files that RocksDB can ingest.
+//! Writes and checks snapshot files in the SST format, which RocksDB can ingest.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use rocksdb::SstFileWriter;
 use super::{BULK_READ_BYTES, RocksStore, classify, io_error};
 use crate::state::error::Result;
 use crate::state::range::KeyRange;
-use crate::state::snapshot::{Sink, damaged};
+use crate::state::snapshot::{Sink, corrupt_file};
 use crate::state::store::SnapshotFile;
 
 pub(super) struct SstSink<'s> {
@@ -39,7 +39,7 @@ impl<'s> SstSink<'s> {
     }
 }
 
-/// A copy that cannot be written says nothing of the store.
+/// A failure to write a snapshot file does not poison the store.
 impl Sink for SstSink<'_> {
     fn is_full(&self) -> bool {
         self.open.as_ref().is_some_and(|(_, file)| file.file_size() >= self.store.options.snapshot_file_bytes)
@@ -51,7 +51,7 @@ impl Sink for SstSink<'_> {
 
     fn end(&mut self, span: &KeyRange) -> Result<SnapshotFile> {
         self.file()?;
-        let (path, mut file) = self.open.take().expect("it was opened by the line above");
+        let (path, mut file) = self.open.take().expect("`file` has just opened it");
         file.delete_range(&span.start, &span.end).map_err(classify)?;
         file.finish().map_err(classify)?;
         let (bytes, crc) = checksum(&path).map_err(|error| io_error(&path, &error))?;
@@ -59,7 +59,7 @@ impl Sink for SstSink<'_> {
     }
 }
 
-/// Writes the rows that go on top of a snapshot as a file of their own.
+/// Writes the extra rows that are ingested together with a snapshot to a separate file.
 pub(super) fn write_extra(store: &RocksStore, puts: &[(&[u8], &[u8])], directory: &Path) -> Result<PathBuf> {
     let path = directory.join("extra.sst");
     let write = || {
@@ -72,16 +72,16 @@ pub(super) fn write_extra(store: &RocksStore, puts: &[(&[u8], &[u8])], directory
     Ok(path)
 }
 
-/// Whether the file is what it was when it was written.
+/// Verifies the length and checksum of a snapshot file.
 pub(super) fn check_file(file: &SnapshotFile) -> Result<()> {
-    let (bytes, crc) = checksum(&file.path).map_err(|error| damaged(file, error.to_string()))?;
+    let (bytes, crc) = checksum(&file.path).map_err(|error| corrupt_file(file, error.to_string()))?;
     if bytes != file.bytes || crc != file.crc {
-        return Err(damaged(file, "length or checksum of the file"));
+        return Err(corrupt_file(file, "length or checksum mismatch"));
     }
     Ok(())
 }
 
-/// Length and CRC-32C of a file.
+/// Returns the length and CRC-32C of a file.
 fn checksum(path: &Path) -> io::Result<(u64, u32)> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; BULK_READ_BYTES];

@@ -1,4 +1,4 @@
-//! RocksDB keeps the contract: on disk and in memory, when it is killed, and when its files are damaged.
+//! Tests of the RocksDB store: conformance on disk and in memory, process kills, and corrupt files.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -56,7 +56,7 @@ impl Subject for DiskSubject {
         self.rocks()
     }
 
-    /// What a crash leaves are the files as they are while the store is open.
+    /// Simulates a crash by copying the files while the store is still open.
     fn crash(&mut self) -> bool {
         self.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
         let from = self.state();
@@ -76,7 +76,7 @@ impl Subject for DiskSubject {
         Some(self.directory.path().join(format!("snapshot-{}", self.scratches)))
     }
 
-    fn damage(&self, file: &SnapshotFile, bit: u64) {
+    fn flip_bit(&self, file: &SnapshotFile, bit: u64) {
         flip(&file.path, bit);
     }
 
@@ -101,8 +101,8 @@ impl Subject for MemorySubject {
         None
     }
 
-    fn damage(&self, file: &SnapshotFile, _bit: u64) {
-        panic!("there are no snapshots, but {file:?}");
+    fn flip_bit(&self, file: &SnapshotFile, _bit: u64) {
+        panic!("the in-memory store has no snapshots, but got {file:?}");
     }
 
     fn break_disk(&mut self) -> bool {
@@ -151,7 +151,7 @@ fn rocksdb_in_memory_conforms() {
     assert!(matches!(one.view().export(&[KeyRange::all()], Path::new("unused")), Err(Error::Unsupported(_))));
 }
 
-/// The batches that the write with this number makes: some rows, and one that counts.
+/// Returns the batches for write `number`: a few row changes, and an update of the write counter.
 fn numbered(number: u64) -> [Batch; 2] {
     let row = |salt: u64| (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> salt) % 500;
     let rows = batch(|batch| {
@@ -173,15 +173,15 @@ fn apply(map: &mut Map, batch: &Batch) {
     }
 }
 
-/// How many writes the child makes between flushes that it asks for.
-const FLUSH_EACH: u64 = 3500;
+/// Number of writes between the child's explicit flushes.
+const FLUSH_INTERVAL: u64 = 3500;
 const CHILD: &str = "STATE_STORE_KILLED_IN_THIS_DIRECTORY";
 
 fn count(row: Option<Bytes>) -> u64 {
     row.map_or(0, |count| u64::from_be_bytes(count[..].try_into().expect("eight bytes")))
 }
 
-/// Not a test by itself: what the next test runs as a process of its own, and kills.
+/// Not a real test: the next test runs it as a child process and kills it.
 #[test]
 fn child_that_writes_until_it_is_killed() {
     let Some(directory) = std::env::var_os(CHILD) else { return };
@@ -190,52 +190,52 @@ fn child_that_writes_until_it_is_killed() {
     for number in first + 1.. {
         store.write(&numbered(number)).expect("the write succeeds");
         if number.is_multiple_of(500) {
-            if number.is_multiple_of(FLUSH_EACH) {
+            if number.is_multiple_of(FLUSH_INTERVAL) {
                 store.flush().expect("the flush succeeds");
             }
             println!("persisted {}", count(store.persisted(b"count").expect("the read succeeds")));
-            io::stdout().flush().expect("the parent listens");
+            io::stdout().flush().expect("the parent is reading");
         }
     }
 }
 
 #[test]
-fn a_killed_process_leaves_a_point_in_the_order_of_writes() {
+fn killed_process_leaves_a_prefix_of_the_writes() {
     let directory = TempDir::new().expect("a temporary directory can be made");
     let mut expected = Map::new();
     let mut applied = 0;
     for round in 1..=4 {
-        let mut child = Command::new(std::env::current_exe().expect("this is a program"))
+        let mut child = Command::new(std::env::current_exe().expect("the test binary has a path"))
             .args(["--exact", "state::rocks::tests::child_that_writes_until_it_is_killed", "--nocapture"])
             .env(CHILD, directory.path())
             .stdout(Stdio::piped())
             .spawn()
             .expect("the child starts");
         let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-        // Killed after flushes of its own accord, which come between any two writes.
+        // Kill the child after an automatic flush, which can happen between any two writes.
         let persisted = lines
             .by_ref()
             .map(|line| line.expect("the child writes text"))
             .filter_map(|line| line.split_once("persisted ")?.1.parse().ok())
             .skip(round * 9)
-            .find(|persisted: &u64| !persisted.is_multiple_of(FLUSH_EACH))
+            .find(|persisted: &u64| !persisted.is_multiple_of(FLUSH_INTERVAL))
             .expect("the child writes until it is killed");
         child.kill().expect("the child can be killed");
         child.wait().expect("the child ends");
 
         let store = RocksStore::open(directory.path(), options()).expect("the store opens");
-        let found = rows(&store).expect("nothing is damaged");
+        let found = rows(&store).expect("nothing is corrupt");
         let count = count(store.get(b"count").expect("the read succeeds"));
-        assert!(count >= persisted, "{persisted} were persisted and {count} are left");
+        assert!(count >= persisted, "{persisted} writes were persisted, but only {count} survived");
         (applied + 1..=count).flat_map(numbered).for_each(|batch| apply(&mut expected, &batch));
         applied = count;
         assert!(found == expected, "after {count} writes");
-        store.verify().expect("nothing is damaged");
+        store.verify().expect("nothing is corrupt");
     }
 }
 
 #[test]
-fn a_dropped_store_keeps_what_was_flushed_and_no_more() {
+fn dropping_the_store_discards_unflushed_writes() {
     let mut subject = DiskSubject::new();
     subject.store().write(&[batch(|batch| batch.put(b"a", b"1"))]).expect("the write succeeds");
     subject.store().flush().expect("the flush succeeds");
@@ -247,7 +247,7 @@ fn a_dropped_store_keeps_what_was_flushed_and_no_more() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed_or_harmless() {
+fn every_flipped_bit_is_detected_or_harmless() {
     let mut subject = DiskSubject::new();
     for number in 0..4000u64 {
         subject.store().write(&numbered(number)).expect("the write succeeds");
@@ -260,40 +260,40 @@ fn every_flipped_bit_is_noticed_or_harmless() {
     }
     subject.store().flush().expect("the flush succeeds");
     subject.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
-    let expected = rows(subject.store()).expect("nothing is damaged");
+    let expected = rows(subject.store()).expect("nothing is corrupt");
     subject.store = None;
     let files: Vec<PathBuf> = std::fs::read_dir(subject.state())
         .expect("the store has a directory")
         .map(|entry| entry.expect("the directory can be read").path())
         .filter(|file| file.extension().is_some_and(|kind| kind == "sst" || kind == "blob"))
         .collect();
-    assert!(files.iter().any(|file| file.extension().is_some_and(|kind| kind == "blob")), "large values have files");
-    let (mut noticed, mut tried) = (0, 0);
+    assert!(files.iter().any(|file| file.extension().is_some_and(|kind| kind == "blob")), "expected a blob file");
+    let (mut detected, mut tried) = (0, 0);
     for file in &files {
-        // A file of large values holds replaced ones too, which nobody looks at any more.
+        // Blob files also contain overwritten values, which are never read, so only SST files are counted.
         let is_rows = file.extension().is_some_and(|kind| kind == "sst");
         let bits = std::fs::metadata(file).expect("the file is there").len() * 8;
         for at in 0..40 {
             let bit = bits * at / 40 + (at * 7 + 3) % 64;
             flip(file, bit);
-            let found = is_noticed(&mut subject, file, &expected);
-            noticed += u32::from(found && is_rows);
+            let found = is_detected(&mut subject, file, &expected);
+            detected += u32::from(found && is_rows);
             tried += u32::from(is_rows);
             flip(file, bit);
         }
     }
-    assert!(noticed * 10 >= tried * 9, "only {noticed} of {tried} flipped bits were noticed");
+    assert!(detected * 10 >= tried * 9, "only {detected} of {tried} flipped bits were detected");
     subject.open();
     assert_eq!(rows(subject.store()), Ok(expected));
-    subject.store().verify().expect("the files are whole again");
+    subject.store().verify().expect("the files are intact again");
 }
 
-/// Every file damaged in every way while the store is closed: all flushed rows are there, or the file is named.
+/// Corrupts each file of a closed store in every way. Either all flushed rows survive or the error names the file.
 #[test]
-fn damage_to_one_file_is_named_or_harmless() {
+fn corrupt_file_is_reported_or_harmless() {
     let mut subject = DiskSubject::new();
     let state = subject.state();
-    let mut olders = Vec::new();
+    let mut older_images = Vec::new();
     for round in 0..4u32 {
         for number in 0..100 {
             let (key, bytes) = (format!("{round} {number}"), if number % 20 == 0 { 6_000 } else { 100 });
@@ -302,25 +302,25 @@ fn damage_to_one_file_is_named_or_harmless() {
         }
         subject.store().flush().expect("the flush succeeds");
         if round % 2 == 0 {
-            olders.push(Image::capture(&RealVfs, &state).expect("the files can be read"));
+            older_images.push(Image::capture(&RealVfs, &state).expect("the files can be read"));
         }
         if round == 1 {
-            // A new MANIFEST, so that one older copy is of this one and the other of the one before.
+            // Reopen to start a new MANIFEST, so that the older copies cover both the current and the previous one.
             subject.store = None;
             subject.open();
         }
     }
-    let expected = rows(subject.store()).expect("nothing is damaged");
+    let expected = rows(subject.store()).expect("nothing is corrupt");
     subject.store = None;
     let intact = Image::capture(&RealVfs, &state).expect("the files can be read");
     let (mut named, mut wrong) = (0, Vec::new());
     for path in intact.paths() {
         let name = path.file_name().expect("a file has a name").to_string_lossy();
-        for damage in CorruptionKind::ALL {
-            for older in &olders[..if damage == CorruptionKind::OlderCopy { 2 } else { 1 }] {
+        for corruption in CorruptionKind::ALL {
+            for older in &older_images[..if corruption == CorruptionKind::OlderCopy { 2 } else { 1 }] {
                 intact.restore(&RealVfs, &state).expect("the files can be written");
-                damage.apply(&RealVfs, &path, older).expect("the file can be written");
-                // The second start must not succeed because of what the first one did.
+                corruption.apply(&RealVfs, &path, older).expect("the file can be written");
+                // Open twice: a failed first attempt must not make the second one succeed with missing rows.
                 for start in 1..=2 {
                     let store = RocksStore::open(&state, options());
                     match store.and_then(|store| store.verify().and_then(|()| rows(&store))) {
@@ -328,7 +328,7 @@ fn damage_to_one_file_is_named_or_harmless() {
                         Err(Error::Corrupt { file, .. }) if file.ends_with(&*name) => named += 1,
                         other => {
                             let rows = other.map(|found| found.len());
-                            wrong.push(format!("{damage:?} of {name}, start {start}: {rows:?}"));
+                            wrong.push(format!("{corruption:?} of {name}, start {start}: {rows:?}"));
                         }
                     }
                 }
@@ -336,15 +336,15 @@ fn damage_to_one_file_is_named_or_harmless() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(named > 100, "only {named} refusals");
+    assert!(named > 100, "only {named} corruptions were reported");
 }
 
-/// A flip that goes unnoticed must not change a row; one that is noticed must be blamed on its file.
-fn is_noticed(subject: &mut DiskSubject, file: &Path, expected: &Map) -> bool {
-    let blamed = |error: Error| match error {
+/// Returns whether the flipped bit was detected. Asserts that no row changed silently and that errors name `file`.
+fn is_detected(subject: &mut DiskSubject, file: &Path, expected: &Map) -> bool {
+    let check_error = |error: Error| match error {
         Error::Corrupt { file: named, detail } => {
             let named = Path::new(&named).file_name();
-            // Of a file that cannot even be opened, RocksDB may blame the list of files, or nothing.
+            // If a file cannot be opened at all, RocksDB may name the manifest or no file.
             let vague = !detail.contains(".sst") && !detail.contains(".blob");
             assert!(named == file.file_name() || vague, "{named:?}: {detail}");
         }
@@ -353,33 +353,33 @@ fn is_noticed(subject: &mut DiskSubject, file: &Path, expected: &Map) -> bool {
     let store = match RocksStore::open(&subject.state(), options()) {
         Ok(store) => store,
         Err(error) => {
-            blamed(error);
+            check_error(error);
             return true;
         }
     };
     let verified = store.verify();
     match rows(&store) {
         Ok(found) => assert_eq!(&found, expected),
-        Err(error) => blamed(error),
+        Err(error) => check_error(error),
     }
     for (key, value) in expected {
         match store.get(key) {
             Ok(found) => assert_eq!(found.as_deref(), Some(&value[..])),
-            Err(error) => blamed(error),
+            Err(error) => check_error(error),
         }
     }
     subject.store = None;
     match verified {
         Ok(()) => false,
         Err(error) => {
-            blamed(error);
+            check_error(error);
             true
         }
     }
 }
 
 #[test]
-fn snapshots_replace_rows_at_every_depth_of_the_tree() {
+fn snapshots_replace_rows_at_every_level() {
     let mut subject = DiskSubject::new();
     let whole = KeyRange::new(&b"k"[..], &b"l"[..]);
     let row = |number: u32, value: &'static [u8]| batch(|batch| batch.put(format!("k{number:03}").as_bytes(), value));
@@ -389,9 +389,9 @@ fn snapshots_replace_rows_at_every_depth_of_the_tree() {
         store.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &how);
     };
     subject.store().write(&(0..100).map(|number| row(number, b"old")).collect::<Vec<_>>()).expect("the write succeeds");
-    let scratch = subject.scratch().expect("it takes snapshots");
+    let scratch = subject.scratch().expect("the store supports snapshots");
     let files = subject.store().view().export(std::slice::from_ref(&whole), &scratch).expect("the export succeeds");
-    let before = rows(subject.store()).expect("nothing is damaged");
+    let before = rows(subject.store()).expect("nothing is corrupt");
     for depth in 0..3 {
         let strays = (100..200).map(|number| row(number * (depth + 1) % 997, b"stray"));
         subject.store().write(&strays.collect::<Vec<_>>()).expect("the write succeeds");
@@ -403,7 +403,7 @@ fn snapshots_replace_rows_at_every_depth_of_the_tree() {
     subject.store().ingest(&files, &Batch::default()).expect("the ingest succeeds");
     assert_eq!(rows(subject.store()).as_ref(), Ok(&before));
 
-    // Single deletes of rows that came by the snapshot must not bring back what stood below it.
+    // Single deletes of ingested rows must not resurrect the rows that the snapshot replaced.
     let deletes = (0..50).map(|number| batch(|batch| batch.single_delete(format!("k{number:03}").as_bytes())));
     subject.store().write(&deletes.collect::<Vec<_>>()).expect("the write succeeds");
     let expected: Map = before.into_iter().skip(50).collect();
@@ -417,7 +417,7 @@ fn snapshots_replace_rows_at_every_depth_of_the_tree() {
 }
 
 #[test]
-fn a_file_that_ends_where_the_next_range_begins_stays() {
+fn reclaim_keeps_a_file_that_ends_with_the_next_range() {
     let subject = DiskSubject::new();
     let store = subject.store();
     let range = KeyRange::new(&b"c"[..], &b"d"[..]);
@@ -430,24 +430,24 @@ fn a_file_that_ends_where_the_next_range_begins_stays() {
     assert!(files.iter().any(|file| file.level > 0 && file.end_key.as_deref() == Some(b"d")), "{files:?}");
     store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
     store.reclaim(&range).expect("the range is empty");
-    assert_eq!(rows(store).expect("nothing is damaged").into_keys().collect::<Vec<_>>(), [b"d"]);
+    assert_eq!(rows(store).expect("nothing is corrupt").into_keys().collect::<Vec<_>>(), [b"d"]);
 }
 
-/// Bytes that nothing makes smaller, another lot for each number.
+/// Returns incompressible bytes that differ for each `number`.
 fn noise(number: u32, bytes: usize) -> Vec<u8> {
     let words = (0u32..).map(|at| crc32c::crc32c(&[number.to_le_bytes(), at.to_le_bytes()].concat()));
     words.flat_map(u32::to_le_bytes).take(bytes).collect()
 }
 
-/// Bytes on disk once nothing is left to be done.
-fn settled(subject: &DiskSubject) -> u64 {
+/// Returns the disk usage in bytes after all flushes and compactions have finished.
+fn settled_disk_usage(subject: &DiskSubject) -> u64 {
     subject.store().flush().expect("the flush succeeds");
     subject.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
-    subject.store().usage().expect("it runs").disk
+    subject.store().usage().expect("the store is running").disk
 }
 
 #[test]
-fn reclaiming_gives_the_space_back() {
+fn reclaim_frees_disk_space() {
     let subject = DiskSubject::new();
     let store = subject.store();
     for number in 0..12_000u32 {
@@ -457,18 +457,18 @@ fn reclaiming_gives_the_space_back() {
     }
     store.flush().expect("the flush succeeds");
     subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
-    let before = settled(&subject);
+    let before = settled_disk_usage(&subject);
     let range = KeyRange::new(&b"b"[..], &b"c"[..]);
     store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
     store.reclaim(&range).expect("the range is empty");
-    let after = settled(&subject);
+    let after = settled_disk_usage(&subject);
     assert!(before > 10 << 20 && after * 2 < before, "{before} bytes became {after}");
-    assert_eq!(rows(store).expect("nothing is damaged").len(), 3000);
+    assert_eq!(rows(store).expect("nothing is corrupt").len(), 3000);
 }
 
-/// As retention deletes: row by row, here and there, in a store that has nothing else to do.
+/// Imitates retention, which deletes scattered rows one by one in an otherwise idle store.
 #[test]
-fn rows_that_are_deleted_one_by_one_give_their_space_back() {
+fn individual_deletes_free_disk_space() {
     for (count, bytes) in [(12_000, 1000), (3_000, 6000)] {
         let subject = DiskSubject::new();
         let store = subject.store();
@@ -479,18 +479,18 @@ fn rows_that_are_deleted_one_by_one_give_their_space_back() {
         }
         store.flush().expect("the flush succeeds");
         subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        let before = settled(&subject);
+        let before = settled_disk_usage(&subject);
         for number in (0..count).filter(|number| number % 8 != 0) {
             store.write(&[batch(|batch| batch.delete(key(number).as_bytes()))]).expect("the write succeeds");
         }
-        let after = settled(&subject);
-        assert!(before > 10 << 20 && after * 2 < before, "of rows of {bytes} bytes: {before} bytes became {after}");
-        assert_eq!(rows(store).expect("nothing is damaged").len(), count as usize / 8);
+        let after = settled_disk_usage(&subject);
+        assert!(before > 10 << 20 && after * 2 < before, "with {bytes}-byte rows, {before} bytes became {after}");
+        assert_eq!(rows(store).expect("nothing is corrupt").len(), count as usize / 8);
     }
 }
 
 #[test]
-fn ends_of_ranges_are_never_reached() {
+fn last_key_before_excludes_the_end() {
     for end in [&[4, 0][..], &[0, 1], &[0xFF, 0xFF, 0xFF], &[1], b"c"] {
         let last = last_key_before(end).expect("there is a key before it");
         assert!(&last[..] < end, "{last:?}");
@@ -500,23 +500,23 @@ fn ends_of_ranges_are_never_reached() {
 }
 
 #[test]
-fn filters_of_files_tell_what_entities_and_runs_there_are() {
+fn prefix_filters_never_hide_existing_rows() {
     let subject = DiskSubject::new();
     let store = subject.rocks();
     let id = |number: u32| format!("0192f1a0-0000-7000-8000-{number:012}");
     let namespace = id(0);
-    // Each file has every slot's rows of some chains, so ranges of keys alone rule out none.
+    // The entities are interleaved across files, so key ranges alone cannot rule out any file.
     for file in 0..5 {
         for number in (0..500).filter(|number| number % 5 == file) {
             let workflow = format!("w{number}");
             let rows = batch(|batch| {
-                batch.put(&Key::entity(&namespace, &workflow, EntityRow::Record).encode(7), b"chain");
+                batch.put(&Key::entity(&namespace, &workflow, EntityRow::Record).encode(7), b"entity");
                 batch.put(&Key::run(&id(number), RunRow::Head).encode(7), b"head");
                 batch.put(&Key::run(&id(number), RunRow::Timer { event: 5 }).encode(7), b"timer");
             });
-            store.write(&[rows]).expect("it is written");
+            store.write(&[rows]).expect("the write succeeds");
         }
-        store.flush().expect("it is flushed");
+        store.flush().expect("the flush succeeds");
     }
     for number in 0..500 {
         let entity = keys::entity_rows(7, &namespace, &format!("w{number}"));
@@ -527,7 +527,7 @@ fn filters_of_files_tell_what_entities_and_runs_there_are() {
                 rows += 1;
                 ControlFlow::Continue(())
             };
-            store.scan(range, Direction::Forward, &mut counted).expect("it can be read");
+            store.scan(range, Direction::Forward, &mut counted).expect("the scan succeeds");
             rows
         };
         assert_eq!((count(&entity), count(&keys::run_rows(7, &id(number)))), (1, 2));
@@ -536,7 +536,7 @@ fn filters_of_files_tell_what_entities_and_runs_there_are() {
 }
 
 #[test]
-fn a_write_that_would_wait_is_left_to_a_caller_who_can() {
+fn try_write_returns_false_instead_of_blocking() {
     let subject = DiskSubject::new();
     let store = subject.rocks();
     let row = |key: &[u8]| [batch(|batch| batch.put(key, &vec![0; 3 << 20]))];
@@ -545,20 +545,20 @@ fn a_write_that_would_wait_is_left_to_a_caller_who_can() {
     drop(ingesting);
     assert_eq!(store.get(b"a").expect("the store runs"), None);
     assert!(store.try_write(&row(b"a")).expect("the store runs"));
-    // Each fills a memtable, sooner than the one before is flushed.
+    // Each write fills a memtable faster than the previous one can be flushed.
     let mut keys = (0..2_000u16).map(u16::to_be_bytes);
-    let refused = keys.find(|key| !store.try_write(&row(key)).expect("the store runs")).expect("writes stall");
-    assert_eq!(store.get(&refused).expect("the store runs"), None);
-    store.write(&row(&refused)).expect("it waits");
-    assert!(store.get(&refused).expect("the store runs").is_some());
+    let stalled = keys.find(|key| !store.try_write(&row(key)).expect("the store runs")).expect("writes stall");
+    assert_eq!(store.get(&stalled).expect("the store runs"), None);
+    store.write(&row(&stalled)).expect("a blocking write succeeds");
+    assert!(store.get(&stalled).expect("the store runs").is_some());
 }
 
 #[test]
-fn errors_are_told_apart() {
+fn classifies_errors() {
     let named = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in /data/state/000012.sst offset 0 size 9";
     assert_eq!(file_in(named), Some("/data/state/000012.sst"));
     assert_eq!(file_in("Corruption: nothing is named"), None);
     let text = |error: &Error| error.to_string();
-    let missing = RocksStore::open(Path::new("/proc/nowhere"), options()).expect_err("nothing can be made there");
+    let missing = RocksStore::open(Path::new("/proc/nowhere"), options()).expect_err("the directory cannot be created");
     assert!(matches!(missing, Error::Io(_)), "{}", text(&missing));
 }

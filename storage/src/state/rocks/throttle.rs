@@ -1,8 +1,8 @@
-//! How many files level 0 collects before they are compacted: few as a rule, many while rows pour in.
+//! The compaction throttle, which raises the level-0 compaction trigger under heavy write load.
 //!
-//! Each of these files has rows of all slots, so a compaction writes the whole next level anew, however little comes:
-//! the more go together, the less each row costs. But a listing seeks in every one of them. So under a heavy load of
-//! writes they pile up, and a few seconds after it they are compacted.
+//! Every level-0 file contains rows of all slots, so each compaction rewrites the entire next level. Compacting more
+//! files together therefore reduces write amplification. However, a visibility query has to seek in every level-0
+//! file. The throttle lets files accumulate under heavy load and has them compacted a few seconds after it ends.
 
 use std::io;
 use std::sync::Arc;
@@ -12,17 +12,18 @@ use std::time::Duration;
 
 use rocksdb::DB;
 
-pub(super) const FILES_CALM: i32 = 8;
-/// About as many bytes as the next level has.
-pub(super) const FILES_BUSY: i32 = 32;
+/// Number of level-0 files that triggers a compaction under normal load.
+pub(super) const L0_TRIGGER_NORMAL: i32 = 8;
+/// The trigger under heavy load. This many files are about the size of the next level.
+pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Rows between two looks, for each core, that are a heavy load: some 700 starts of workflows.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Rows written per sample and CPU core that count as heavy load. Equivalent to about 700 workflow starts.
 const BUSY_ROWS: u64 = 8_000;
-/// Looks without one after which it is over: an election does not end it.
-const CALM_AFTER: u32 = 3;
+/// Consecutive quiet samples after which heavy load has ended. Long enough to span an election.
+const COOLDOWN_SAMPLES: u32 = 3;
 
-/// A thread that follows the load of a database, until this is dropped.
+/// A thread that samples the write load and adjusts the compaction trigger. Dropping this stops the thread.
 #[derive(Debug)]
 pub(super) struct CompactionThrottle(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
@@ -30,10 +31,11 @@ impl CompactionThrottle {
     pub fn start(db: Arc<DB>) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let mut pace = Pace { busy_rows: BUSY_ROWS * cores, sequence: db.latest_sequence_number(), busy_for: 0 };
-        let thread = thread::Builder::new().name("state-pacer".into()).spawn(move || {
-            while stopped.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
-                pace.look(&db);
+        let mut monitor =
+            LoadMonitor { busy_rows: BUSY_ROWS * cores, sequence: db.latest_sequence_number(), busy_for: 0 };
+        let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
+            while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                monitor.sample(&db);
             }
         })?;
         Ok(Self(Some((stop, thread))))
@@ -44,35 +46,35 @@ impl Drop for CompactionThrottle {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
-            // The directory is locked for as long as the thread has the database.
+            // Wait for the thread, because its database handle keeps the directory locked.
             drop(thread.join());
         }
     }
 }
 
-struct Pace {
+struct LoadMonitor {
     busy_rows: u64,
-    /// RocksDB numbers the rows that are written: where it stood at the last look.
+    /// RocksDB's sequence number at the last sample. It increases by one for each row written.
     sequence: u64,
-    /// For how many more looks the load counts as heavy.
+    /// Number of further samples for which the load still counts as heavy.
     busy_for: u32,
 }
 
-impl Pace {
-    fn look(&mut self, db: &DB) {
+impl LoadMonitor {
+    fn sample(&mut self, db: &DB) {
         let (before, sequence) = (self.files(), db.latest_sequence_number());
         let rows = sequence - std::mem::replace(&mut self.sequence, sequence);
-        self.busy_for = if rows >= self.busy_rows { CALM_AFTER } else { self.busy_for.saturating_sub(1) };
+        self.busy_for = if rows >= self.busy_rows { COOLDOWN_SAMPLES } else { self.busy_for.saturating_sub(1) };
         if self.files() != before
             && let Err(error) = db.set_options(&[("level0_file_num_compaction_trigger", &self.files().to_string())])
         {
-            // It holds all the same, and the file is never read.
-            tracing::warn!(%error, "RocksDB has not written its file of options");
+            // The option takes effect anyway, and the file is never read.
+            tracing::warn!(%error, "failed to write the RocksDB options file");
         }
     }
 
     fn files(&self) -> i32 {
-        if self.busy_for > 0 { FILES_BUSY } else { FILES_CALM }
+        if self.busy_for > 0 { L0_TRIGGER_BUSY } else { L0_TRIGGER_NORMAL }
     }
 }
 
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn level_0_piles_up_under_a_load_within_a_bound_and_is_compacted_after_it() {
+    fn level_0_grows_to_a_bound_under_load_and_is_compacted_afterwards() {
         let directory = tempfile::tempdir().unwrap();
         let options = tuning::tuned(&RocksOptions::small(), &tuning::cache(1 << 20)).unwrap();
         let db = DB::open(&options, directory.path()).unwrap();
@@ -92,20 +94,20 @@ mod tests {
             db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
             i32::try_from(db.property_int_value(properties::num_files_at_level(0)).unwrap().unwrap()).unwrap()
         };
-        let mut pace = Pace { busy_rows: 10, sequence: 0, busy_for: 0 };
+        let mut monitor = LoadMonitor { busy_rows: 10, sequence: 0, busy_for: 0 };
         let mut load = |flushes: i32, rows: u8| {
             for _ in 0..flushes {
                 (0..rows).for_each(|row| db.put([row], b"").unwrap());
-                pace.look(&db);
+                monitor.sample(&db);
                 db.flush().unwrap();
             }
             files()
         };
-        assert_eq!(load(FILES_CALM, 9), 0, "a light load");
-        assert_eq!(load(FILES_BUSY - 1, 10), FILES_BUSY - 1);
-        assert_eq!(load(1, 10), 0, "a heavy one that goes on");
-        assert_eq!(load(FILES_CALM, 10), FILES_CALM);
-        assert_eq!(load(CALM_AFTER.cast_signed() - 1, 0), FILES_CALM, "a pause");
-        assert_eq!(load(1, 0), 0, "it is over, and nothing more is written");
+        assert_eq!(load(L0_TRIGGER_NORMAL, 9), 0, "a light load");
+        assert_eq!(load(L0_TRIGGER_BUSY - 1, 10), L0_TRIGGER_BUSY - 1);
+        assert_eq!(load(1, 10), 0, "sustained heavy load");
+        assert_eq!(load(L0_TRIGGER_NORMAL, 10), L0_TRIGGER_NORMAL);
+        assert_eq!(load(COOLDOWN_SAMPLES.cast_signed() - 1, 0), L0_TRIGGER_NORMAL, "a pause");
+        assert_eq!(load(1, 0), 0, "the load has ended");
     }
 }

@@ -1,4 +1,4 @@
-//! How RocksDB is set up for rows that a Raft log protects: memory, files, levels, compression.
+//! RocksDB configuration: memory, files, levels and compression. Durability comes from the Raft log.
 
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, LruCacheOptions, MergeOperands, Options,
@@ -8,22 +8,23 @@ use rocksdb::{
 use super::throttle;
 use crate::state::{batch, keys, snapshot};
 
-/// Memory and files that a store may use. All sizes in bytes.
+/// Resource limits of a RocksDB store. All sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct RocksOptions {
-    /// Rows that were written and are not flushed, at most.
+    /// Total size of the memtables, which hold unflushed rows.
     pub memtable_bytes: usize,
-    /// Blocks, indexes and filters that were read.
+    /// Size of the cache for data blocks, indexes and filters.
     pub cache_bytes: usize,
+    /// Maximum number of files that RocksDB keeps open.
     pub open_files_max: i32,
     /// Threads for flushes and compactions, at least 2.
     pub background_jobs: i32,
-    /// Bytes after which a snapshot goes on in another file.
+    /// Target size of a snapshot file.
     pub snapshot_file_bytes: u64,
 }
 
 impl RocksOptions {
-    /// For a node of a cluster.
+    /// Returns the defaults for a cluster node.
     pub fn server() -> Self {
         Self {
             memtable_bytes: 64 << 20,
@@ -34,32 +35,32 @@ impl RocksOptions {
         }
     }
 
-    /// For a development server, idle most of the time.
+    /// Returns smaller limits for a mostly idle development server.
     pub fn small() -> Self {
         Self { memtable_bytes: 16 << 20, cache_bytes: 16 << 20, open_files_max: 128, ..Self::server() }
     }
 }
 
-/// zlib's window, which zstd takes no notice of: RocksDB's default.
+/// RocksDB's default window size. It applies only to zlib and is ignored by zstd.
 const ZSTD_WINDOW_BITS: i32 = -14;
-/// Values of this length and more stand in files of their own, out of the way of compactions.
+/// Values of at least this length are stored in blob files, so that compactions do not rewrite them.
 const BLOB_BYTES_MIN: u64 = 4096;
 
-/// Share of those files, the oldest, whose values a compaction moves on; and the share of what is left over in them from
-/// which they are emptied even where nothing else is to be compacted. Otherwise a store in which there is only deleted
-/// keeps all its space.
+/// Fraction of the blob files, oldest first, whose live values are relocated during compaction.
 const BLOB_GC_SHARE: f64 = 0.5;
+/// Garbage ratio at which those blob files are compacted even if nothing else is due. Without this, a store that
+/// receives only deletes would never free space.
 const BLOB_GARBAGE_MAX: f64 = 0.5;
-/// Share of deletes among the entries of a file from which it is compacted at once, for the same reason. Workflows that
-/// come and end leave many: of tasks, deadlines, index rows of open runs. At 0.5 compactions took a fifth of the
-/// processor time under such a load, at 0.8 a thirteenth.
+/// Fraction of tombstones at which a file is compacted immediately, also to free space. Short workflows leave many
+/// tombstones for tasks, deadlines and index entries of open runs. Under such a load, compaction used a fifth of the
+/// CPU time at 0.5, and a thirteenth at 0.8.
 const DELETES_MAX: f64 = 0.8;
-/// The level after level 0, and one file, at most: more memory makes no larger files of level 0, because the store is
-/// flushed whenever the log has grown by so much (`flush_log_bytes` in `raft`).
+/// Maximum sizes of the base level and of one file. More memory does not produce larger level-0 files, because the
+/// store is also flushed whenever the log has grown by `flush_log_bytes` (set in `raft`).
 const LEVEL_BASE_BYTES_MAX: u64 = 256 << 20;
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// `Op::Add`: what is no number makes reads of the row, and compactions, fail as corrupt.
+/// The merge operator for `Op::Add`. If a value is not an `i64`, reads and compactions of the row report corruption.
 fn add(_key: &[u8], stored: Option<&[u8]>, operands: &MergeOperands) -> Option<Vec<u8>> {
     let amounts: Option<Vec<i64>> =
         operands.iter().map(|operand| Some(i64::from_le_bytes(operand.try_into().ok()?))).collect();
@@ -70,8 +71,8 @@ fn set_merges(options: &mut Options) {
     options.set_merge_operator_associative("bristlecone.add", add);
 }
 
-/// RocksDB would cut it into 64 shards. The filter of one file has megabytes: a few that fall into the same small shard
-/// push each other out, and are read again for every lookup.
+/// Creates a block cache with large shards. With RocksDB's default of 64 shards, a few multi-megabyte filters in the
+/// same small shard evict each other and are reread on every lookup.
 pub(super) fn cache(bytes: usize) -> Cache {
     const SHARD_BYTES_MIN: usize = 16 << 20;
     let mut options = LruCacheOptions::default();
@@ -81,9 +82,11 @@ pub(super) fn cache(bytes: usize) -> Cache {
 }
 
 pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Error> {
-    // What has no setter of its own: no flush when a store is dropped (a poisoned one must not write);
-    // no second try after a background error; a memtable with many range tombstones slows every read,
-    // so it is flushed early; a misused single delete must not stop compactions.
+    // These options have no setters:
+    // - Do not flush on drop, because a poisoned store must not write.
+    // - Do not retry after a background error.
+    // - Flush a memtable early if it has many range tombstones, because they slow down every read.
+    // - Do not let a misused single delete stop compactions.
     let mut tuned = Options::default().get_options_from_string(
         "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;\
          memtable_max_range_deletions=256;enforce_single_del_contracts=false",
@@ -91,7 +94,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.create_if_missing(true);
     set_merges(&mut tuned);
     tuned.set_paranoid_checks(true);
-    // Filters know the owners of rows: most files have nothing of a chain that is fetched.
+    // Build bloom filters on owner prefixes, because most files contain no rows of a given entity.
     let is_owned = |key: &[u8]| keys::owner(key).is_some();
     tuned.set_prefix_extractor(SliceTransform::create(
         "bristlecone.owner",
@@ -100,13 +103,13 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     ));
     tuned.set_unordered_write(false);
 
-    // Two memtables, so that writes go on while one is being flushed.
+    // Use two memtables so that writes continue while one is being flushed.
     tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
-    tuned.set_level_zero_file_num_compaction_trigger(throttle::FILES_CALM);
-    // As many again may come while the most that are collected are compacted.
-    tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::FILES_BUSY);
-    tuned.set_level_zero_stop_writes_trigger(3 * throttle::FILES_BUSY);
+    tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
+    // Leave headroom for as many new files again while the largest level-0 compaction runs.
+    tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::L0_TRIGGER_BUSY);
+    tuned.set_level_zero_stop_writes_trigger(3 * throttle::L0_TRIGGER_BUSY);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);
@@ -115,7 +118,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
 
     tuned.set_compression_type(DBCompressionType::Lz4);
     tuned.set_bottommost_compression_type(DBCompressionType::Zstd);
-    // Level 1: half the CPU time of the default for a few percent of space.
+    // Level 1 uses half the CPU time of the default level and only a few percent more space.
     tuned.set_bottommost_compression_options(ZSTD_WINDOW_BITS, 1, 0, 0, true);
     tuned.set_enable_blob_files(true);
     tuned.set_min_blob_size(BLOB_BYTES_MIN);
@@ -133,10 +136,10 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.set_stats_dump_period_sec(0);
     tuned.set_stats_persist_period_sec(0);
     tuned.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, line| match level {
-        // Of its summary of files, for a directory in memory that is yet to be created.
+        // RocksDB logs this while summarizing the files of an in-memory directory that does not exist yet.
         LogLevel::Error if line.starts_with("Error when reading") => tracing::debug!("rocksdb: {line}"),
         LogLevel::Error | LogLevel::Fatal => tracing::error!("rocksdb: {line}"),
-        // It warns of what is normal too (the sizes of prefetches).
+        // RocksDB also logs warnings about normal events, such as prefetch sizes.
         LogLevel::Warn | LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::debug!("rocksdb: {line}"),
     }));
     Ok(tuned)
@@ -147,19 +150,19 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_block_cache(cache);
     table.set_block_size(8 << 10);
     table.set_format_version(6);
-    // Owners are a third of all keys, and the other rows are scanned. So each can have the bits that make a filter wrong
-    // once in a thousand times: every start asks those of all files of level 0.
+    // Filter only on owner prefixes, which are a third as numerous as keys; other rows are found by scans. That pays
+    // for a false positive rate of 0.1%, which matters because every workflow start checks all level-0 filters.
     table.set_whole_key_filtering(false);
     table.set_bloom_filter(16.0, false);
     table.set_optimize_filters_for_memory(true);
-    // Within the budget of the cache, and not the first to be thrown out of it.
+    // Charge indexes and filters to the cache budget, but evict data blocks first.
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table
 }
 
-/// For reading all files once, past the caches of the store that has them open.
+/// Returns options for reading every file once, bypassing the caches of the open store.
 pub(super) fn bulk(cache: &Cache, open_files_max: i32) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
