@@ -1,25 +1,25 @@
-//! The settings of client connections.
+//! Keepalive and shutdown settings for client connections.
 
 /// Lifetimes of connections to the API port, all in milliseconds. Zero means no limit, as in gRPC, unless noted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionSettings {
-    /// Age at which a connection gets GOAWAY, give or take 10 % (`frontend.keepAliveMaxConnectionAge`).
+    /// Age at which a connection is sent GOAWAY, with ±10% jitter (`frontend.keepAliveMaxConnectionAge`).
     pub age_ms: i64,
-    /// Time that its calls have after that (`frontend.keepAliveMaxConnectionAgeGrace`).
+    /// Time that in-flight calls have to finish after that GOAWAY (`frontend.keepAliveMaxConnectionAgeGrace`).
     pub grace_ms: i64,
-    /// Time without a call after which a connection gets GOAWAY (`frontend.keepAliveMaxConnectionIdle`).
+    /// Time without calls after which a connection is sent GOAWAY (`frontend.keepAliveMaxConnectionIdle`).
     pub idle_ms: i64,
-    /// Silence after which a connection is pinged; at least a second (`frontend.keepAliveTime`).
+    /// Inactivity after which a connection is pinged; at least one second (`frontend.keepAliveTime`).
     pub ping_after_ms: i64,
     /// Time that the client has to respond to a ping (`frontend.keepAliveTimeout`).
     pub ping_timeout_ms: i64,
-    /// Time that calls have after the GOAWAY of a stopping node. Zero, which is Temporal's default, means ten seconds
+    /// Time that in-flight calls have to finish when the node shuts down. Zero, Temporal's default, means ten seconds
     /// (`frontend.shutdownDrainDuration`).
     pub drain_ms: i64,
 }
 
 impl Default for ConnectionSettings {
-    /// Temporal's defaults, except for the grace: its 70 s would cut calls that may run for two minutes here.
+    /// Returns Temporal's defaults, except for the grace period: 70 s would abort calls, which may take two minutes here.
     fn default() -> Self {
         Self {
             age_ms: 300_000,

@@ -1,8 +1,9 @@
-//! The file: `key: [{value: X, constraints: {namespace: N, taskQueueName: Q, taskType: T}}]`, in YAML.
+//! Parses the dynamic configuration file. It is YAML of the form
+//! `key: [{value: X, constraints: {namespace: N, taskQueueName: Q, taskType: T}}]`.
 //!
 //! # Contract
-//! An error is something that Temporal's loader rejects too (`common/dynamicconfig/yaml_loader.go`, v1.31). Everything
-//! else is loaded, and each part that has no effect is reported.
+//! A problem is an error only if Temporal's loader rejects it too (`common/dynamicconfig/yaml_loader.go`, v1.31).
+//! Everything else is loaded, and each part that has no effect is reported.
 
 #[cfg(test)]
 mod tests;
@@ -18,17 +19,17 @@ use super::problem::{Problem, Severity};
 use super::yaml::{self, Field, Node};
 use super::{Settings, value};
 
-/// Unknown keys of a file for which the nearest known one is looked up; each takes about a millisecond.
+/// Maximum unknown keys per file for which a similar key is suggested. Each suggestion takes about a millisecond.
 const SUGGESTIONS_MAX: usize = 100;
-/// Constraints that Temporal has for keys without effect here.
+/// Constraints that Temporal uses only for keys that have no effect here.
 const OTHER_CONSTRAINTS: [&str; 5] = ["namespaceid", "historytasktype", "shardid", "destination", "chasmtasktype"];
 
-/// What a file says, and what is wrong with it.
+/// A parsed file.
 #[derive(Debug, Default)]
 pub struct File {
-    /// No two have the same key and constraints.
+    /// The valid entries. No two have the same key and constraints.
     pub entries: Vec<Entry>,
-    /// By line.
+    /// The problems found, ordered by line.
     pub problems: Vec<Problem>,
 }
 
@@ -40,7 +41,7 @@ pub struct Entry {
     pub constraints: Constraints,
 }
 
-/// Where a value holds; nothing said: everywhere.
+/// Restricts where a value applies. Without constraints, it applies everywhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Constraints {
     pub namespace: Option<String>,
@@ -48,20 +49,25 @@ pub struct Constraints {
     pub task_type: Option<TaskType>,
 }
 
-/// What waits in a task queue.
+/// The type of a task queue, as in the `taskType` constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskType {
+    /// Workflow tasks.
     Workflow,
+    /// Activity tasks.
     Activity,
+    /// Nexus tasks.
     Nexus,
 }
 
 impl Entry {
+    /// Stores the entry's value in `settings`.
     pub fn set(&self, settings: &mut Settings) {
-        self.key.set(settings, &self.value).expect("the values of a file are tried when it is read");
+        self.key.set(settings, &self.value).expect("values are validated when the file is parsed");
     }
 
-    /// Whether the entry holds for its task queue in this namespace (`None`: one that the file does not name).
+    /// Returns whether the entry's namespace and task type constraints match. A `namespace` of `None` represents any
+    /// namespace that the file does not mention.
     pub fn applies_to(&self, namespace: Option<&str>, task_type: TaskType) -> bool {
         self.constraints.namespace.as_deref().is_none_or(|only| Some(only) == namespace)
             && self.constraints.task_type.is_none_or(|only| only == task_type)
@@ -74,7 +80,7 @@ impl PartialEq for Entry {
     }
 }
 
-/// Reads a file to its end, whatever problems it has.
+/// Parses a file, continuing after problems so that all of them are reported.
 pub fn parse(text: &str) -> File {
     let mut reader = Reader::default();
     match yaml::parse(text, &mut reader.file.problems) {
@@ -89,12 +95,12 @@ pub fn parse(text: &str) -> File {
 #[derive(Default)]
 struct Reader {
     file: File,
-    /// The key that is being read, as the file spells it.
+    /// The current key, as spelled in the file.
     name: String,
-    /// Whether that key acts. A mistake in one that does not is no reason to reject the file.
+    /// Whether the current key is supported. Mistakes in an unsupported key are only warnings.
     acts: bool,
     unknown_keys: usize,
-    /// The line of the entry for each key and constraints.
+    /// The line of the accepted entry for each combination of key and constraints.
     taken: BTreeMap<(&'static str, Constraints), usize>,
 }
 
@@ -108,7 +114,7 @@ impl Reader {
             fields.iter().enumerate().map(|(at, field)| (field.name.to_ascii_lowercase(), at)).collect();
         let mut keys: Vec<_> =
             fields.iter().enumerate().map(|(at, field)| (at, field, names::meaning(&field.name))).collect();
-        // A key's own name wins over an alias.
+        // A key's canonical name wins over an alias.
         keys.sort_by_key(|(.., meaning)| matches!(meaning, Meaning::Alias(_)));
         for (at, field, meaning) in keys {
             (self.name, self.acts) = (field.name.to_string(), meaning.key().is_some());
@@ -126,7 +132,7 @@ impl Reader {
     }
 
     fn key(&mut self, field: &Field, meaning: Meaning) {
-        // All of its values may be commented out.
+        // The list is null if all of its items are commented out.
         let items = field.value.items();
         let mut values = Vec::new();
         for item in items.unwrap_or_default() {
@@ -145,7 +151,7 @@ impl Reader {
         }
     }
 
-    /// The value and the constraints of an item of a key's list; `None` if it is ignored.
+    /// Parses one item of a key's list into its value and constraints. Returns `None` if the item is ignored.
     fn item(&mut self, item: &Node) -> Option<(Value, Constraints)> {
         let Some(fields) = item.fields() else {
             self.reject(item.line, "expected a mapping with value and constraints, such as {value: 10}");
@@ -167,7 +173,7 @@ impl Reader {
         value.zip(constraints)
     }
 
-    /// `None` if they can never match.
+    /// Parses an item's constraints. Returns `None` if they can never match.
     fn constraints(&mut self, node: &Node) -> Option<Constraints> {
         let Some(fields) = node.fields() else {
             self.reject(node.line, "constraints must be a mapping, such as {namespace: default}");
@@ -178,7 +184,7 @@ impl Reader {
         let mut can_match = true;
         for Field { line, name, value } in fields {
             let value = value.to_json();
-            // An empty name constrains nothing.
+            // An empty string means no constraint.
             let text = value.as_str().map(|text| Some(text.to_owned()).filter(|text| !text.is_empty()));
             match (name.to_ascii_lowercase().as_str(), text, task_type(&value)) {
                 ("namespace", Some(text), _) => constraints.namespace = text,
@@ -219,7 +225,7 @@ impl Reader {
             Err(error) => return self.warn(line, format_args!("entry ignored: {}", error.root_cause())),
         };
         if let Some(first) = self.taken.get(&(key.name, constraints.clone())).copied() {
-            // Files that serve several releases give a setting under each of its names.
+            // A file that is shared by several Temporal releases may set both a key and its alias.
             let severity = if key.name.eq_ignore_ascii_case(&self.name) { Severity::Warning } else { Severity::Note };
             return self.report(severity, line, format_args!("entry ignored: line {first} has the same constraints"));
         }
@@ -227,7 +233,7 @@ impl Reader {
         self.file.entries.push(Entry { key, value, constraints });
     }
 
-    /// A missing dash turns two entries into one with each field twice.
+    /// Warns about repeated fields. A missing dash merges two entries into one that has each field twice.
     fn warn_of_duplicates(&mut self, fields: &[Field]) {
         let mut lines = HashMap::new();
         for field in fields {
@@ -253,7 +259,7 @@ impl Reader {
     }
 }
 
-/// Why Temporal would never select an entry with these constraints for the key.
+/// Returns the reason, if any, why Temporal would never select an entry of `key` with these constraints.
 fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
     let Constraints { namespace, task_queue, task_type } = constraints;
     match key.scope {

@@ -1,4 +1,4 @@
-//! The keys: which mean something here, what each sets, and how narrowly it may be set.
+//! The table of supported keys, with the scope of each key and the setting that it changes.
 
 use std::str::FromStr;
 
@@ -10,7 +10,7 @@ use super::problem::{self, Problem, Severity};
 use super::{Settings, names, value};
 use crate::query::parse_duration;
 
-/// What a value may be limited to.
+/// The narrowest scope that a key's value can be constrained to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
 pub enum Scope {
     Cluster,
@@ -18,7 +18,7 @@ pub enum Scope {
     Queue,
 }
 
-/// A key that means something here.
+/// A supported key.
 #[derive(Debug)]
 pub struct Key {
     pub name: &'static str,
@@ -27,16 +27,19 @@ pub struct Key {
 }
 
 impl Key {
+    /// Stores `value` in the field of `settings` that this key controls.
+    ///
     /// # Errors
-    /// The value is of the wrong kind, or out of range.
+    /// The value has the wrong type or is out of range.
     pub fn set(&self, settings: &mut Settings, value: &Value) -> anyhow::Result<()> {
         (self.set)(settings, value).with_context(|| format!("setting {}", self.name))
     }
 }
 
-/// `KEY=VALUE`, where the value is JSON: a number, `true`, or a text such as `"30s"`.
+/// A `KEY=VALUE` pair from the command line. The value is JSON, such as `10`, `true` or `"30s"`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Setting {
+    /// The key, as written.
     pub key: String,
     value: Value,
 }
@@ -46,18 +49,18 @@ impl FromStr for Setting {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (key, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not KEY=VALUE"))?;
-        // A text may come without quotes, as people write it.
+        // A value that is not valid JSON is an unquoted string.
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
         Ok(Self { key: key.to_string(), value })
     }
 }
 
-/// The key of this name, whatever its case.
+/// Returns the supported key with this name, ignoring case.
 pub fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name.eq_ignore_ascii_case(name))
 }
 
-/// The fields that are read from the maps in a key's value; `None` if its value has no maps.
+/// Returns the recognized fields of the maps in a key's value, or `None` if its value contains no maps.
 pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
     match key.name {
         "component.callbacks.allowedAddresses" => Some(&["Pattern", "AllowInsecure"]),
@@ -68,10 +71,10 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
     }
 }
 
-/// Sets what a command line says, and logs what has no effect.
+/// Applies settings from the command line, and logs notes and warnings about them.
 ///
 /// # Errors
-/// A value is of the wrong kind or out of range; the message names every such key.
+/// A value has the wrong type or is out of range. The message names every such key.
 pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
     let (errors, others): (Vec<_>, Vec<_>) =
         set_all(settings, given).into_iter().partition(|problem| problem.severity == Severity::Error);
@@ -82,7 +85,7 @@ pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets what a command line says, as far as it is valid, and returns the problems with it.
+/// Applies the valid settings among `given`, and returns all problems found.
 pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for Setting { key: name, value } in given {
@@ -99,7 +102,7 @@ pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
     problems
 }
 
-/// One line of the table: name, scope, the field of the settings, and how its value is read.
+/// Defines a key from its name, its scope, the function that parses its value, and the field that it sets.
 macro_rules! key {
     ($name:literal, $scope:ident, $read:ident, $part:ident $(. $field:ident)+) => {
         Key { name: $name, scope: Scope::$scope, set: |settings, value| $read(&mut settings.$part$(.$field)+, value) }
@@ -232,11 +235,11 @@ const KEYS: &[Key] = &[
 
 fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     let given = value.as_u64().ok_or_else(|| anyhow!("{value} is not a whole number"))?;
-    *limit = N::try_from(given).map_err(|_| anyhow!("{given} is too great"))?;
+    *limit = N::try_from(given).map_err(|_| anyhow!("{given} is too large"))?;
     Ok(())
 }
 
-/// The original server takes a text, too.
+/// Parses a boolean. Like Temporal, also accepts one written as a string.
 fn flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
     let given = match value.as_str() {
         Some("true" | "True" | "TRUE" | "t" | "T" | "1") => Some(true),
@@ -253,7 +256,7 @@ fn names(names: &mut Vec<String>, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A list of maps with a `Pattern` and, perhaps, `AllowInsecure`. An entry without a pattern allows nothing.
+/// Parses a list of maps, each with a `Pattern` and an optional `AllowInsecure`. Skips entries without a pattern.
 fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Result<()> {
     let address = |entry: &Value| {
         let mut address = CallbackAddress::default();
@@ -281,11 +284,11 @@ fn no_flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
 
 fn rate(limit: &mut f64, value: &Value) -> anyhow::Result<()> {
     let given = value.as_f64().filter(|rate| *rate >= 0.0);
-    *limit = given.ok_or_else(|| anyhow!("{value} is not a number from 0 up"))?;
+    *limit = given.ok_or_else(|| anyhow!("{value} is not a non-negative number"))?;
     Ok(())
 }
 
-/// A share of a whole, in thousandths.
+/// Parses a fraction from 0 to 1 into thousandths.
 fn share(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
     let given = value.as_f64().filter(|share| (0.0..=1.0).contains(share));
     let given = given.ok_or_else(|| anyhow!("{value} is not a number from 0 to 1"))?;
@@ -293,8 +296,8 @@ fn share(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A text such as `500ms`, `30s` or `1h30m`; a number, or one as a text, is seconds. Rounded up, because zero
-/// often means "off".
+/// Parses a duration such as `500ms` or `1h30m` into milliseconds. A plain number, quoted or not, means seconds.
+/// Rounds up, because zero often means "disabled".
 fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
     let bad = || anyhow!("{value} is not a duration such as \"30s\"");
     let seconds = match value {
@@ -313,7 +316,7 @@ fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A map with any of the fields; the others have their defaults.
+/// Parses a map of retry policy defaults. Missing fields get their built-in defaults.
 fn retries(defaults: &mut RetryDefaults, value: &Value) -> anyhow::Result<()> {
     let fields = value.as_object().ok_or_else(|| anyhow!("{value} is not a map"))?;
     let mut given = RetryDefaults::default();
@@ -352,7 +355,7 @@ mod tests {
             "system.enableActivityEagerExecution=false",
             "system.disallowQuery=true",
             r#"history.defaultActivityRetryPolicy={"InitialIntervalInSeconds":3,"MaximumAttempts":5}"#,
-            // Theirs alone: no reason to refuse a command line that has served elsewhere.
+            // A command line that works with Temporal must be accepted, even if a key has no effect here.
             "system.forceSearchAttributesCacheRefreshOnRead=true",
             "limit.blobSiz.error=1",
             "history.workflowIdReuseMinimalInterval=1us",

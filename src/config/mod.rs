@@ -1,17 +1,10 @@
-//! Dynamic configuration: limits and switches by the well-known keys, for all, for a namespace or for a task queue.
+//! Dynamic configuration: limits and feature flags under Temporal's key names, set per cluster, namespace or task queue.
 //!
 //! # Contract
-//! A reader gets a whole set of settings: of before a change, or of after it. Every file that Temporal's server loads is
-//! loaded, with a log line for each part that has no effect. A file that Temporal rejects is rejected at startup; later
-//! it is logged, and the previous settings stay in force.
+//! Readers get a consistent snapshot of the settings, from either before or after a reload.
 //!
-//! keys.rs    which keys act and what each sets    file.rs     the form of the file
-//! names.rs   all other key names                  yaml.rs     YAML as Temporal's parser reads it
-//! value.rs   lenient reading of values            problem.rs  what is reported
-//! reload.rs  loading and watching the file
-//!
-//! # Used by
-//! The API's edge by the namespace of the call, shards by the namespace of the chain.
+//! Every file that Temporal's server accepts is accepted, and each part that has no effect is logged. A file that
+//! Temporal rejects makes startup fail. On a reload it is logged, and the previous settings stay in effect.
 
 mod connections;
 mod file;
@@ -41,23 +34,31 @@ pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
 pub use self::read::read_file;
 
-/// All that can be set.
+/// All dynamic settings, as they apply to the cluster, one namespace or one task queue.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
-    /// What the state machine and the shards go by.
+    /// Limits that the state machine and the shards enforce.
     pub core: Limits,
+    /// Settings for the frontend.
     pub frontend: FrontendSettings,
+    /// Sizes above which a warning is logged.
     pub warn: Thresholds,
 }
 
-/// Sizes beyond which the log tells of a workflow, well before a limit ends it (`limit.….warn`).
+/// Sizes above which a warning is logged for a workflow, well before it reaches the corresponding hard limit.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Thresholds {
+    /// Size of a payload (`limit.blobSize.warn`).
     pub blob_bytes: i64,
+    /// Size of a memo (`limit.memoSize.warn`).
     pub memo_bytes: i64,
+    /// Size of a run's history (`limit.historySize.warn`).
     pub history_bytes: i64,
+    /// Number of events in a run's history (`limit.historyCount.warn`).
     pub history_events: i64,
+    /// Size of a run's mutable state (`limit.mutableStateSize.warn`).
     pub state_bytes: i64,
+    /// Size of an activity's last failure (`limit.mutableStateActivityFailureSize.warn`).
     pub activity_failure_bytes: i64,
 }
 
@@ -74,109 +75,114 @@ impl Default for Thresholds {
     }
 }
 
-/// What only the API's edge goes by.
+/// Settings for the frontend. Fields that end in `_ms` are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FrontendSettings {
+    /// Keepalive and shutdown settings for client connections.
     pub connections: ConnectionSettings,
-    /// How long a poll waits for a task, milliseconds (`matching.longPollExpirationInterval`).
+    /// Long-poll timeout for tasks (`matching.longPollExpirationInterval`).
     pub poll_ms: i64,
-    /// How long a reader of a history waits for its next event, milliseconds (`history.longPollExpirationInterval`).
+    /// Long-poll timeout for history events (`history.longPollExpirationInterval`).
     pub history_wait_ms: i64,
-    /// How long a reader of a standalone activity waits, milliseconds (`activity.longPollTimeout`), and how long before
-    /// its caller's deadline it ends (`activity.longPollBuffer`).
+    /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
     pub activity_wait_ms: i64,
+    /// How long before the caller's deadline that long poll returns (`activity.longPollBuffer`).
     pub activity_wait_tail_ms: i64,
-    /// How long a stopping node fails readiness checks before it drains, milliseconds
+    /// How long a stopping node fails readiness checks before it drains connections
     /// (`frontend.shutdownFailHealthCheckDuration`). `--shutdown-delay` overrides it.
     pub shutdown_delay_ms: i64,
-    /// Events in a page of history when the request names no size (`frontend.historyMaxPageSize`).
+    /// Events per history page if the request sets no page size (`frontend.historyMaxPageSize`).
     pub history_page_default: u32,
-    /// Events that come with a workflow task (`limit.historyMaxPageSize`) and with a query task
-    /// (`matching.historyMaxPageSize`); the worker fetches the rest. Values above 256 act as 256.
+    /// Maximum events sent with a workflow task; the worker fetches the rest. Capped at 256 (`limit.historyMaxPageSize`).
     pub workflow_task_page_max: u32,
+    /// Maximum events sent with a query task. Capped at 256 (`matching.historyMaxPageSize`).
     pub query_task_page_max: u32,
     /// Whether histories are returned as encoded batches in `raw_history` (`frontend.sendRawWorkflowHistory`).
     pub raw_history: bool,
-    /// Rows of one page of a listing (`frontend.visibilityMaxPageSize`).
+    /// Maximum rows per page of a visibility query (`frontend.visibilityMaxPageSize`).
     pub listing_page_max: u32,
-    /// Least retention of a namespace, milliseconds (`system.namespaceMinRetentionLocal`).
+    /// Minimum retention period of a namespace (`system.namespaceMinRetentionLocal`).
     pub retention_ms_min: i64,
-    /// Bad binaries of a namespace (`frontend.maxBadBinaries`).
+    /// Maximum bad binaries per namespace (`frontend.maxBadBinaries`).
     pub bad_binaries_max: usize,
-    /// Executions that a batch job names one by one (`frontend.MaxExecutionCountBatchOperationPerNamespace`).
+    /// Maximum executions that a batch job may list explicitly (`frontend.MaxExecutionCountBatchOperationPerNamespace`).
     pub batch_executions_max: usize,
-    /// Fairness keys of one queue whose weight is overridden (`matching.maxFairnessKeyWeightOverrides`).
+    /// Maximum fairness weight overrides per task queue (`matching.maxFairnessKeyWeightOverrides`).
     pub weight_overrides_max: usize,
-    /// Bytes of a worker's build id (`limit.workerBuildIdSize`).
+    /// Maximum length of a worker's build id (`limit.workerBuildIdSize`).
     pub build_id_bytes_max: usize,
-    /// Whether workflows may be queried (`system.disallowQuery` says no), updated
-    /// (`frontend.enableUpdateWorkflowExecution`), and started by schedules (`frontend.enableSchedules`).
+    /// Whether workflows may be queried (the inverse of `system.disallowQuery`).
     pub queries: bool,
+    /// Whether workflow updates are enabled (`frontend.enableUpdateWorkflowExecution`).
     pub updates: bool,
-    /// Whether callers may wait for an update's acceptance alone (`frontend.enableUpdateWorkflowExecutionAsyncAccepted`).
+    /// Whether callers may wait only until an update is accepted (`frontend.enableUpdateWorkflowExecutionAsyncAccepted`).
     pub async_updates: bool,
+    /// Whether schedules are enabled (`frontend.enableSchedules`).
     pub schedules: bool,
-    /// Whether there are activities without a workflow (`activity.enableStandalone`).
+    /// Whether standalone activities are enabled (`activity.enableStandalone`).
     pub standalone_activities: bool,
-    /// Requests a second (`frontend.rps`, `frontend.globalRPS`).
+    /// Requests per second across all namespaces (`frontend.rps`, `frontend.globalRPS`).
     pub rps: Allowance,
-    /// Requests a second of a namespace (`frontend.namespaceRPS`, `frontend.globalNamespaceRPS`), and how many seconds'
-    /// worth of them at once (`frontend.namespaceBurstRatio`).
+    /// Requests per second for one namespace (`frontend.namespaceRPS`, `frontend.globalNamespaceRPS`).
     pub namespace_rps: Allowance,
+    /// Burst size for `namespace_rps`, in seconds of that rate (`frontend.namespaceBurstRatio`).
     pub namespace_burst: f64,
-    /// Likewise lists and counts (the same keys with `.visibility`).
+    /// List and count requests per second for one namespace (the namespace keys with the suffix `.visibility`).
     pub visibility_rps: Allowance,
+    /// Burst size for `visibility_rps`, in seconds of that rate.
     pub visibility_burst: f64,
-    /// Likewise changes of the namespace and its queues' limits (with `.namespaceReplicationInducingAPIs`).
+    /// Changes per second to a namespace or its task queue configuration (the namespace keys with the suffix
+    /// `.namespaceReplicationInducingAPIs`).
     pub metadata_rps: Allowance,
+    /// Burst size for `metadata_rps`, in seconds of that rate.
     pub metadata_burst: f64,
-    /// Calls of a namespace that may wait at one time, of each RPC that waits (`frontend.namespaceCount`,
-    /// `frontend.globalNamespaceCount`).
+    /// Concurrent long-running calls per namespace and RPC (`frontend.namespaceCount`, `frontend.globalNamespaceCount`).
     pub waits: Allowance,
-    /// Whether the first workflow task may go with the answer to a start (`system.enableEagerWorkflowStart`).
+    /// Whether the response to a start may include the first workflow task (`system.enableEagerWorkflowStart`).
     pub eager_start: bool,
-    /// Whether the polls of a worker end when it says goodbye, and it is told so: then it waits for what those bring
-    /// instead of dropping them (`frontend.enableCancelWorkerPollsOnShutdown`).
+    /// Whether `ShutdownWorker` ends the worker's polls. This is advertised to workers, which then wait for their polls to
+    /// return instead of dropping them (`frontend.enableCancelWorkerPollsOnShutdown`).
     pub polls_end_at_shutdown: bool,
-    /// Whether executions may be listed by workflow id, type or status, and schedules at all
-    /// (`frontend.disableListVisibilityByFilter` says no).
+    /// Whether executions may be listed by workflow id, type or status, and whether schedules may be listed at all (the
+    /// inverse of `frontend.disableListVisibilityByFilter`).
     pub filtered_lists: bool,
-    /// Whether workers are asked to tell of themselves (`frontend.WorkerHeartbeatsEnabled`).
+    /// Whether workers are asked to send heartbeats (`frontend.WorkerHeartbeatsEnabled`).
     pub worker_heartbeats: bool,
     /// Namespaces that cannot be deleted (`worker.protectedNamespaces`).
     pub protected_namespaces: Vec<String>,
-    /// How long a deleted namespace can be undeleted, where its deletion does not say, milliseconds
+    /// How long a deleted namespace can be restored, unless the delete request sets a delay
     /// (`frontend.deleteNamespaceNamespaceDeleteDelay`).
     pub delete_delay_ms: i64,
-    /// Whether workflow rules are made and looked at (`frontend.workflowRulesAPIsEnabled`); those that there are apply
-    /// in any case. And how many a namespace has (`frontend.maxWorkflowRulesPerNamespace`).
+    /// Whether the workflow rule APIs are enabled. Existing rules apply either way (`frontend.workflowRulesAPIsEnabled`).
     pub workflow_rules: bool,
+    /// Maximum workflow rules per namespace (`frontend.maxWorkflowRulesPerNamespace`).
     pub workflow_rules_max: u64,
-    /// Bytes of a Nexus endpoint's name, URL and description (`limit.endpointNameMaxLength`,
-    /// `limit.endpointExternalURLMaxLength`, `limit.endpointDescriptionMaxSize`).
+    /// Maximum length of a Nexus endpoint's name (`limit.endpointNameMaxLength`).
     pub endpoint_name_bytes_max: usize,
+    /// Maximum length of a Nexus endpoint's URL (`limit.endpointExternalURLMaxLength`).
     pub endpoint_url_bytes_max: usize,
+    /// Maximum size of a Nexus endpoint's description (`limit.endpointDescriptionMaxSize`).
     pub endpoint_description_bytes_max: usize,
-    /// Endpoints of one page of their listing, where none or any number is asked for
-    /// (`limit.endpointListDefaultPageSize`, `limit.endpointListMaxPageSize`).
+    /// Nexus endpoints per page if the request sets no page size (`limit.endpointListDefaultPageSize`).
     pub endpoint_page_default: usize,
+    /// Maximum Nexus endpoints per page (`limit.endpointListMaxPageSize`).
     pub endpoint_page_max: usize,
-    /// Whether a namespace may be deleted although Nexus endpoints lead to it
+    /// Whether a namespace may be deleted while it is the target of a Nexus endpoint
     /// (`frontend.allowDeleteNamespaceIfNexusEndpointTarget`).
     pub delete_endpoint_targets: bool,
 }
 
-/// How much a node takes; 0 for no limit.
+/// A limit that can be set per node or for the whole cluster. Zero means unset.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Allowance {
-    /// What is said of each node.
+    /// The limit for each node.
     pub node: f64,
-    /// What is said of the cluster: if anything, it holds instead, and each node has its share.
+    /// The limit for the whole cluster, divided evenly among the nodes. If set, it overrides `node`.
     pub cluster: f64,
 }
 
 impl Allowance {
-    /// What one of so many nodes takes; `None`: there is no limit.
+    /// Returns the limit for one node, or `None` if there is no limit. `nodes` returns the number of nodes.
     pub fn of_node(self, nodes: impl FnOnce() -> usize) -> Option<f64> {
         let limit = if self.cluster > 0.0 { self.cluster / nodes().max(1) as f64 } else { self.node };
         (limit > 0.0).then_some(limit)
@@ -187,7 +193,7 @@ impl Default for FrontendSettings {
     fn default() -> Self {
         Self {
             connections: ConnectionSettings::default(),
-            // Below the 60 s after which common proxies end an idle request.
+            // Below the 60 s idle timeout of common proxies.
             poll_ms: 55_000,
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
@@ -234,10 +240,10 @@ impl Default for FrontendSettings {
     }
 }
 
-/// The settings of the moment.
+/// The current settings, which change when the dynamic configuration file is reloaded.
 #[derive(Debug)]
 pub struct Dynamic {
-    /// What the command line says; the file goes on top.
+    /// The defaults with the command line applied. The file overrides them.
     base: Settings,
     /// The file to watch.
     file: Option<reload::Source>,
@@ -245,37 +251,38 @@ pub struct Dynamic {
     reload_requested: Notify,
 }
 
+/// The settings that result from one version of the file.
 #[derive(Debug, PartialEq)]
 struct Loaded {
-    /// Warnings about the file.
+    /// Number of warnings about the file.
     warnings: usize,
     all: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
     queues: QueueEntries,
 }
 
-/// The entries with a task queue constraint, by queue name. A later one overrides an earlier one.
+/// The entries that have a task queue constraint, by queue name. Later entries override earlier ones.
 type QueueEntries = HashMap<String, Vec<Entry>>;
 
 impl Dynamic {
-    /// Settings that do not change.
+    /// Creates a configuration without a file, which never changes.
     pub fn fixed(base: Settings) -> Self {
         let now = RwLock::new(Arc::new(loaded(&base, &File::default())));
         Self { base, file: None, now, reload_requested: Notify::new() }
     }
 
-    /// What holds where no namespace is asked for.
+    /// Returns the cluster-wide settings.
     pub fn all(&self) -> Arc<Settings> {
         Arc::clone(&self.now.read().all)
     }
 
-    /// What holds in a namespace.
+    /// Returns the settings for a namespace.
     pub fn of(&self, namespace: &str) -> Arc<Settings> {
         let now = self.now.read();
         Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all))
     }
 
-    /// The settings of a task queue: the most specific entry of each key wins.
+    /// Returns the settings for a task queue. For each key, the most specific entry wins.
     pub fn of_queue(&self, namespace: &str, queue: &str, task_type: TaskType) -> Arc<Settings> {
         let now = self.now.read();
         let mut settings = Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all));
@@ -286,14 +293,14 @@ impl Dynamic {
         settings
     }
 
-    /// How long a poll of a task queue waits.
+    /// Returns the long-poll timeout for a task queue.
     pub fn poll_time(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
         Duration::from_millis(self.of_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
     }
 
     fn take(&self, file: &File) {
         let next = Arc::new(loaded(&self.base, file));
-        // Compared and freed outside of the lock, which every request takes.
+        // Compare and free the old settings outside the lock, because every request takes it.
         let previous = std::mem::replace(&mut *self.now.write(), Arc::clone(&next));
         if previous != next {
             tracing::info!("the dynamic configuration has changed");
@@ -301,7 +308,7 @@ impl Dynamic {
     }
 }
 
-/// All problems with a file of dynamic configuration, by line. A node rejects the file if one is an error.
+/// Returns all problems in a dynamic configuration file, ordered by line. A node rejects a file that has any error.
 pub fn check_file(path: &Path) -> Vec<Problem> {
     match read_file(path) {
         Ok(text) => file::parse(&text).problems,
@@ -309,13 +316,13 @@ pub fn check_file(path: &Path) -> Vec<Problem> {
     }
 }
 
-/// Of entries of one key with the same constraints the first holds.
+/// Applies `file` on top of `base`. If entries have the same key and constraints, the first one wins.
 fn loaded(base: &Settings, file: &File) -> Loaded {
     let mut all = base.clone();
     let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
     let mut queues = QueueEntries::new();
     for entry in file.entries.iter().rev() {
-        // A namespace that is named only together with a queue needs settings of its own, too.
+        // A namespace needs its own settings even if it appears only in task queue constraints.
         let of_namespace = entry.constraints.namespace.as_deref().map(|name| by_namespace.entry(name).or_default());
         match (&entry.constraints.task_queue, of_namespace) {
             (Some(queue), _) => queues.entry(queue.clone()).or_default().push(entry.clone()),
@@ -340,7 +347,7 @@ fn loaded(base: &Settings, file: &File) -> Loaded {
     Loaded { warnings, all: Arc::new(all), namespaces, queues }
 }
 
-/// The state machine gets one set of limits for a namespace, so priority levels by queue are part of those.
+/// Copies the per-queue priority levels into `settings`, because the state machine sees only its namespace's limits.
 fn set_queue_levels(settings: &mut Settings, namespace: Option<&str>, queues: &QueueEntries) {
     let default = settings.core.priority_levels;
     for (queue, entries) in queues {

@@ -1,16 +1,16 @@
-//! What a key's name means: a setting, another name for one, a feature that is always on, or nothing.
+//! Classifies key names as supported settings, aliases, always-on features, or keys without effect.
 
 use serde_json::Value;
 
 use super::keys::{self, Key};
 use super::problem::Severity;
 
-/// The keys that Temporal's server knows (v1.31.2), with or without a meaning here; sorted, whatever the case.
+/// All keys of Temporal's server v1.31.2, whether or not they are supported here. Sorted, ignoring case.
 const KNOWN: &str = include_str!("known.txt");
-/// Keys that only earlier releases (from v1.0) or the previews of v1.32 have.
+/// Keys that exist only in earlier releases (since v1.0) or in previews of v1.32.
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
-/// Names that other releases use for a setting that exists here.
+/// Names that other Temporal releases use for a supported setting, each with its current name.
 const ALIASES: [(&str, &str); 4] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
@@ -18,7 +18,7 @@ const ALIASES: [(&str, &str); 4] = [
     ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
 ];
 
-/// Switches for features that cannot be turned off here.
+/// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 10] = [
     ("activity.startDelayEnabled", "the start delay of activities"),
     ("frontend.activityAPIsEnabled", "pausing, resetting and updating activities"),
@@ -32,19 +32,24 @@ const ALWAYS_ON: [(&str, &str); 10] = [
     ("system.forceSearchAttributesCacheRefreshOnRead", "immediate use of new search attributes"),
 ];
 
+/// What a key name refers to.
 #[derive(Debug, Clone, Copy)]
 pub enum Meaning {
+    /// A supported setting.
     Setting(&'static Key),
+    /// Another release's name for a supported setting.
     Alias(&'static Key),
-    /// With the name of the feature.
+    /// A feature that cannot be disabled, with its description.
     AlwaysOn(&'static str),
     /// A key of Temporal v1.31 that has no counterpart here.
     NoEffect,
+    /// A key that exists only in other Temporal releases.
     OtherRelease,
+    /// A key that is not in any list of Temporal's keys.
     Unknown,
 }
 
-/// What a name means, whatever its case.
+/// Classifies a key name, ignoring case.
 pub fn meaning(name: &str) -> Meaning {
     let lookup = |table: &[(&str, &'static str)]| {
         table.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, meaning)| *meaning)
@@ -65,7 +70,7 @@ pub fn meaning(name: &str) -> Meaning {
 }
 
 impl Meaning {
-    /// The setting that the name changes.
+    /// Returns the setting that the name refers to, if it is supported.
     pub fn key(self) -> Option<&'static Key> {
         match self {
             Self::Setting(key) | Self::Alias(key) => Some(key),
@@ -73,7 +78,8 @@ impl Meaning {
         }
     }
 
-    /// What to tell the operator who gave the key these values. `suggest`: look for the nearest name of an unknown key.
+    /// Returns the note or warning, if any, for setting this key to `values`. If `suggest` is set, the warning for an
+    /// unknown key includes the nearest known key.
     pub fn remark(self, name: &str, values: &[Value], suggest: bool) -> Option<(Severity, String)> {
         let is_on = |value: &Value| *value == true || value.as_str().is_some_and(|on| on.eq_ignore_ascii_case("true"));
         Some(match self {
@@ -97,20 +103,20 @@ impl Meaning {
     }
 }
 
-/// Whether Temporal v1.31 has such a key.
+/// Returns whether Temporal v1.31 has this key.
 pub fn is_known(name: &str) -> bool {
     lists(KNOWN, name)
 }
 
-/// The candidate with the smallest edit distance to `name`, whatever the case.
+/// Returns the candidate with the smallest edit distance to `name`, ignoring case.
 pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // The distance costs the product of the lengths, and no real name is longer.
+    // The cost is the product of the two lengths, so truncate the name. No real key is longer than this.
     let name = name.as_bytes().get(..100).unwrap_or(name.as_bytes());
     let mut row = Vec::new();
     candidates.into_iter().min_by_key(|known| distance(name, known.as_bytes(), &mut row))
 }
 
-/// The Levenshtein distance, ignoring ASCII case. `row` is scratch space.
+/// Returns the Levenshtein distance, ignoring ASCII case. `row` is scratch space.
 fn distance(a: &[u8], b: &[u8], row: &mut Vec<usize>) -> usize {
     row.clear();
     row.extend(1..=b.len());

@@ -4,13 +4,13 @@ use std::fmt::{self, Display, Formatter};
 
 use serde::Serialize;
 
-/// How much a problem matters.
+/// How serious a problem is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Valid, but without effect here or read in a way that is worth knowing.
+    /// The input is valid, but has no effect here or is interpreted in a way that the operator should know about.
     Note,
-    /// Probably a mistake. The node starts.
+    /// Probably a mistake. The node still starts.
     Warning,
     /// The node rejects the configuration.
     Error,
@@ -19,22 +19,24 @@ pub enum Severity {
 /// One problem with a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
+    /// How serious the problem is.
     pub severity: Severity,
-    /// Counted from 1; `None` for the command line and for a file as a whole.
+    /// Line number, from 1. `None` for the command line, or if the problem concerns the whole file.
     pub line: Option<usize>,
-    /// Empty if it concerns no key.
+    /// The affected key. Empty if the problem does not concern a key.
     pub key: String,
+    /// A description for the operator.
     pub message: String,
 }
 
 impl Problem {
-    /// Cuts key and message to a readable length: both can quote the input.
+    /// Creates a problem. Truncates the key and the message, because both may quote the input.
     pub fn new(severity: Severity, line: Option<usize>, key: &str, message: impl Display) -> Self {
         let cut = |text: &str, chars| text.chars().take(chars).collect();
         Self { severity, line, key: cut(key, 200), message: cut(&message.to_string(), 500) }
     }
 
-    /// Notes are logged as warnings too: an operator who sets a key expects it to act.
+    /// Logs the problem as a warning. This includes notes, because an operator who sets a key expects an effect.
     pub(super) fn log(&self, source: &str) {
         tracing::warn!(source, "dynamic configuration: {self}");
     }
@@ -52,7 +54,7 @@ impl Display for Problem {
     }
 }
 
-/// The problems in one line.
+/// Formats the problems as a single line.
 pub(super) fn joined(problems: &[Problem]) -> String {
     problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("; ")
 }

@@ -1,9 +1,9 @@
 //! Loads the dynamic configuration file, and reloads it when its content changes.
 //!
 //! # Contract
-//! The file is read and parsed on blocking threads, which nothing waits for without a time limit. New content is applied
-//! only after it has stayed the same for a while, so that a file that is being rewritten in place is not applied in
-//! part. A file that is unreadable, invalid or hangs leaves the last good settings in force.
+//! The file is read and parsed on blocking threads, and every read has a timeout. New content is applied only once it
+//! has been stable for several reads, so that a partly written file is not applied. If the file is unreadable or
+//! invalid, or a read hangs, the last valid settings stay in effect.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,36 +21,36 @@ use super::{Dynamic, Settings, Severity, loaded, problem};
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// Consecutive reads that must return the same new content before it is applied: two seconds.
 const STABLE_READS: u32 = 3;
-/// The same for an empty file, which is what a writer leaves while it waits for its input: ten seconds.
+/// Replaces `STABLE_READS` for an empty file: ten seconds. A writer may truncate the file and then wait for its input.
 const STABLE_READS_EMPTY: u32 = 11;
-/// Time limit of the first read, after which the start fails.
+/// Timeout of the first read. If it expires, startup fails.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(30);
-/// Time limit of a later read.
+/// Timeout of each later read.
 const READ_TIME_MAX: Duration = Duration::from_secs(5);
-/// A read that hangs cannot be cancelled and keeps its thread. At this many, no more are started.
+/// Maximum reads in flight. A hung read cannot be cancelled, so it keeps its thread.
 const HUNG_READS_MAX: usize = 4;
 
-/// A file to watch, and the text that it had at startup.
+/// The file to watch, and its content at startup.
 #[derive(Debug)]
 pub(super) struct Source {
     path: PathBuf,
     first: Content,
 }
 
-/// The text of the file, or why it cannot be read.
+/// The text of the file, or the error from reading it.
 type Content = Result<Arc<str>, String>;
 
 impl Dynamic {
-    /// As [`Dynamic::of_file`], without blocking the runtime.
+    /// Runs [`Dynamic::of_file`] on a blocking thread.
     ///
     /// # Errors
-    /// As [`Dynamic::of_file`], or the file was not read within 30 seconds.
+    /// [`Dynamic::of_file`] fails, or does not finish within 30 seconds.
     pub async fn load(base: Settings, path: PathBuf, tasks: &Tasks) -> anyhow::Result<Self> {
         let hung = format!("cannot read {}: timed out after {LOAD_TIME_MAX:?}", path.display());
         timeout(LOAD_TIME_MAX, tasks.blocking(move || Self::of_file(base, path))).await.ok().context(hung)?
     }
 
-    /// Loads a file on top of `base`, and logs its warnings. Blocks.
+    /// Loads a file on top of `base`, and logs its warnings. Blocks the calling thread.
     ///
     /// # Errors
     /// The file cannot be read or is invalid; the message names every error with its line.
@@ -62,12 +62,12 @@ impl Dynamic {
         Ok(Self { base, file, now, reload_requested: Notify::new() })
     }
 
-    /// Has the file read and applied now, without waiting for its content to be stable.
+    /// Requests an immediate reload, which does not wait for the file's content to be stable.
     pub fn request_reload(&self) {
         self.reload_requested.notify_one();
     }
 
-    /// Reloads the file whenever its content changes. Returns at once if there is no file to watch.
+    /// Reloads the file whenever its content changes. Returns immediately if there is no file to watch.
     pub async fn follow(self: Arc<Self>, tasks: Tasks) {
         let Some(Source { path, first }) = &self.file else { return };
         let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
@@ -91,7 +91,7 @@ impl Dynamic {
                 }
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(file = %path.display(), "the dynamic configuration stays as it was: {error:#}");
+                    tracing::warn!(file = %path.display(), "failed to reload the dynamic configuration; keeping the previous settings: {error:#}");
                 }
             }
             is_rejected = outcome.is_err();
@@ -105,7 +105,7 @@ impl Dynamic {
     }
 }
 
-/// Turns a series of reads into the changes that lasted.
+/// Debounces a series of reads, reporting only changes that are stable.
 #[derive(Debug)]
 struct Changes {
     reported: Content,
@@ -119,7 +119,7 @@ impl Changes {
         Self { reported: first.clone(), latest: first, reads: 0 }
     }
 
-    /// Returns content once, when it differs from what was last returned and has become stable.
+    /// Records a read. Returns its content if it has just become stable and differs from the content last returned.
     fn observe(&mut self, content: Content) -> Option<Content> {
         if content != self.latest {
             (self.latest, self.reads) = (content, 0);
@@ -134,7 +134,7 @@ impl Changes {
     }
 }
 
-/// Runs `read` on a blocking thread, and gives up on it after [`READ_TIME_MAX`].
+/// Runs `read` on a blocking thread, with a timeout of [`READ_TIME_MAX`].
 async fn read_bounded(
     tasks: &Tasks,
     threads: &Arc<Semaphore>,
@@ -156,7 +156,7 @@ fn read_regular(path: &Path) -> Content {
     super::read_file(path).map(Arc::from).map_err(|error| error.to_string())
 }
 
-/// Whether it is a pipe, a socket or a device.
+/// Returns whether `path` is a pipe, a socket or a device.
 fn is_special(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
@@ -189,7 +189,7 @@ mod tests {
         std::fs::write(&path, "limit.maxIDLength:\n- value: 10\n").expect("written");
         let dynamic = Arc::new(Dynamic::of_file(Settings::default(), path.clone()).expect("valid"));
         let following = tokio::spawn(Arc::clone(&dynamic).follow(Tasks::single_threaded()));
-        // Between two reads.
+        // Offset the test's writes so that they fall between two reads.
         sleep(READ_EVERY / 2).await;
         let after = async |text: &str, reads: u32| {
             std::fs::write(&path, text).expect("written");
@@ -200,9 +200,9 @@ mod tests {
         assert_eq!(after("limit.maxIDLength:\n- value: 1234\n", 3).await, 1234);
         assert_eq!(after("limit.maxIDLength:\n- value: 4321\n", 3).await, 4321, "the same length");
         assert_eq!(after("limit.maxIDLength: 5\n", 3).await, 4321, "a rejected file changes nothing");
-        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await, 77, "a warning rejects nothing");
-        assert_eq!(after("", 10).await, 77, "empty for a moment");
-        assert_eq!(after("", 1).await, 1000, "empty on purpose");
+        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await, 77, "warnings do not block a reload");
+        assert_eq!(after("", 10).await, 77, "a briefly empty file is ignored");
+        assert_eq!(after("", 1).await, 1000, "a file that stays empty is applied");
         following.abort();
     }
 

@@ -1,4 +1,4 @@
-//! Reads a value as leniently as its meaning allows, and reports what was converted or left out.
+//! Validates configuration values leniently, and reports anything that is converted or ignored.
 
 use serde_json::Value;
 
@@ -6,10 +6,10 @@ use super::Settings;
 use super::keys::{self, Key};
 use super::problem::Severity;
 
-/// The value in a form that the key takes.
+/// Returns `value` in a form that `key` accepts, converting it to a number if necessary.
 ///
 /// # Errors
-/// It is of the wrong kind or out of range.
+/// The value has the wrong type or is out of range.
 pub fn accept(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String)) -> anyhow::Result<Value> {
     let check = |value: &Value| key.set(&mut Settings::default(), value);
     let Err(error) = check(value) else {
@@ -21,15 +21,16 @@ pub fn accept(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String
     Ok(number)
 }
 
-/// A number that was quoted, or a whole number that was written as a float, as Helm does with large ones.
+/// Converts a quoted number to a number, and a whole float to an integer. Helm writes large integers as floats.
 fn as_number(value: &Value) -> Option<Value> {
-    /// Up to here every whole number is a float.
+    /// Every integer up to this magnitude is exactly representable as an `f64`.
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     let number: f64 = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
     let is_whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
     Some(if is_whole { Value::from(number as i64) } else { Value::from(number) })
 }
 
+/// Reports map fields and callback addresses in `value` that are ignored.
 fn report_unused(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String)) {
     let Some(fields) = keys::fields(key) else { return };
     let maps = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);

@@ -1,7 +1,7 @@
-//! YAML as Temporal's parser (go-yaml v3) reads it, with line numbers.
+//! Parses YAML the way Temporal's parser (go-yaml v3) does, and keeps line numbers.
 //!
-//! That parser goes beyond YAML 1.2's core schema: it has merge keys (`<<`), `_` in numbers, and octal numbers with a
-//! leading zero, and it reads only the first document. Syntax is left to `saphyr_parser`; this builds the tree.
+//! go-yaml extends the YAML 1.2 core schema with merge keys (`<<`), `_` in numbers, and octal numbers with a leading
+//! zero. It reads only the first document. `saphyr_parser` handles the syntax; this module builds the tree.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -11,19 +11,20 @@ use serde_json::Value;
 
 use super::problem::{Problem, Severity};
 
-/// Lists and mappings within each other: a file that makes sense has five.
+/// Maximum nesting of lists and mappings. A realistic file has five levels.
 const DEPTH_MAX: usize = 20;
-/// Aliases may expand a file to this many nodes, and this many more for each of its bytes.
+/// Aliases may expand to `NODES_MAX` nodes, plus `NODES_PER_BYTE` for each byte of the file.
 const NODES_MAX: usize = 10_000;
 const NODES_PER_BYTE: usize = 4;
 
-/// A value and where it begins. Cheap to clone: an alias shares the value of its anchor.
+/// A value and the line on which it starts. Cheap to clone: an alias shares the value of its anchor.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub line: usize,
     pub data: Rc<Data>,
-    /// Nodes and levels that it has with all aliases expanded.
+    /// Number of nodes once all aliases are expanded. A long scalar counts as several.
     weight: usize,
+    /// Nesting depth once all aliases are expanded.
     depth: usize,
 }
 
@@ -31,7 +32,7 @@ pub struct Node {
 pub enum Data {
     Scalar(Value),
     List(Vec<Node>),
-    /// In the order of the file, duplicates included, then what merge keys add.
+    /// The fields in file order, including duplicates, followed by the fields from merge keys.
     Map(Vec<Field>),
 }
 
@@ -51,7 +52,7 @@ impl Node {
         }
     }
 
-    /// The fields of a mapping; null has none.
+    /// Returns the fields of a mapping. Null counts as an empty mapping.
     pub fn fields(&self) -> Option<&[Field]> {
         match &*self.data {
             Data::Map(fields) => Some(fields),
@@ -60,7 +61,7 @@ impl Node {
         }
     }
 
-    /// The items of a list; null has none.
+    /// Returns the items of a list. Null counts as an empty list.
     pub fn items(&self) -> Option<&[Self]> {
         match &*self.data {
             Data::List(items) => Some(items),
@@ -70,10 +71,10 @@ impl Node {
     }
 }
 
-/// The first document, if there is one. Further documents that are not empty are reported.
+/// Parses the first document, if there is one. Adds a warning to `problems` if a later document is not empty.
 ///
 /// # Errors
-/// It is not YAML, is nested too deeply, or its aliases expand to too much.
+/// The text is not valid YAML, is nested too deeply, or its aliases expand to too much data.
 pub fn parse(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Problem> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     build(text, problems).or_else(|problem| {
@@ -82,8 +83,10 @@ pub fn parse(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Pr
     })
 }
 
-/// Adds the white space that the standard demands and go-yaml does not: indentation for the later lines of a `[…]`,
-/// `{…}` or quoted string, a space before a comment, and a space instead of a tab after a colon. Lines keep their numbers.
+/// Adds the whitespace that the standard requires but go-yaml does not, without changing line numbers:
+/// - indentation for the continuation lines of `[…]`, `{…}` and quoted strings;
+/// - a space before a comment;
+/// - a space between a colon and a tab.
 fn with_standard_spacing(text: &str) -> String {
     const INDENT_MAX: usize = 64;
     let mut out = String::with_capacity(text.len());
@@ -112,7 +115,7 @@ fn with_standard_spacing(text: &str) -> String {
                     out.push_str(chars.as_str());
                     break;
                 }
-                // Two single quotes in a row are one quote within the string.
+                // Two consecutive single quotes are an escaped quote, so the string continues.
                 (None, '"' | '\'') if starts_value || previous == c => quote = Some(c),
                 (None, '[' | '{') if starts_value || brackets > 0 => brackets += 1,
                 (None, ']' | '}') => brackets = brackets.saturating_sub(1),
@@ -154,7 +157,7 @@ fn build(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Proble
 }
 
 struct Builder {
-    /// The lists and mappings that have begun: line, anchor, and children so far.
+    /// The stack of unfinished lists and mappings, as (line, anchor, children so far).
     open: Vec<(usize, usize, Vec<Node>)>,
     anchors: HashMap<usize, Node>,
     weight: usize,
@@ -162,7 +165,7 @@ struct Builder {
 }
 
 impl Builder {
-    /// Returns the root when the event completes it.
+    /// Consumes one event. Returns the root node if the event completes it.
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<Option<Node>, &'static str> {
         const TOO_DEEP: &str = "lists and mappings are nested too deeply";
         let (node, anchor) = match event {
@@ -203,7 +206,8 @@ impl Builder {
     }
 }
 
-/// A mapping from its keys and values in turn. Its own fields override merged ones, and earlier merges later ones.
+/// Builds a mapping from alternating keys and values. Explicit fields override merged ones, and earlier merges override
+/// later ones.
 fn mapping(children: &[Node]) -> Result<Data, &'static str> {
     let (mut fields, mut merged) = (Vec::new(), Vec::new());
     for [name, value] in children.as_chunks().0 {
@@ -233,7 +237,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     if is_resolved { resolve(text) } else { Value::from(text) }
 }
 
-/// The value of an unquoted scalar.
+/// Converts an unquoted scalar to null, a boolean, a number or a string.
 fn resolve(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,

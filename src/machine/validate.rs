@@ -1,9 +1,9 @@
-//! What requests and commands have to satisfy, and the defaults that they get.
+//! Validation of requests and commands, and their default values.
 //!
 //! # Contract
-//! Each check answers with the text for the caller; a handler makes it an `INVALID_ARGUMENT`, a command
-//! a failed workflow task. Sizes are encoded bytes. Checks that also fill in defaults return the
-//! completed value and leave their argument alone.
+//! A failed check returns the message for the caller. A request handler turns it into `INVALID_ARGUMENT`; a command
+//! handler fails the workflow task with it. Sizes are encoded sizes in bytes. Checks that fill in defaults return a
+//! completed copy and do not modify their argument.
 
 pub(crate) mod activity;
 pub(crate) mod callback_url;
@@ -27,13 +27,17 @@ use prost_types::Duration;
 
 use crate::context::Limits;
 
+/// Temporal's message for a payload above `limit.blobSize.error`.
 pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit.";
 pub(crate) const MEMO_TOO_LARGE: &str = "Memo size exceeds limit.";
 
-/// Longer durations are cut to this: a hundred years.
+/// Durations are capped at 100 years.
 const DURATION_SECONDS_MAX: i64 = 100 * 365 * 24 * 3600;
 
-/// An id, name or type of a request: not empty, not too long.
+/// Checks a required id, name or type. `what` names the field in the error message.
+///
+/// # Errors
+/// The value is empty, or longer than `limit.maxIDLength`.
 pub fn required(value: &str, what: &str, limits: &Limits) -> Result<(), String> {
     if value.is_empty() {
         return Err(format!("{what} is not set on request."));
@@ -41,12 +45,18 @@ pub fn required(value: &str, what: &str, limits: &Limits) -> Result<(), String> 
     length(value, what, limits)
 }
 
-/// An id, name or type of a request that may be empty.
+/// Checks the length of an optional id, name or type. `what` names the field in the error message.
+///
+/// # Errors
+/// The value is longer than `limit.maxIDLength`.
 pub fn length(value: &str, what: &str, limits: &Limits) -> Result<(), String> {
     if value.len() > limits.id_bytes_max { Err(format!("{what} length exceeds limit.")) } else { Ok(()) }
 }
 
-/// The request of an update, complete.
+/// Checks an update request, and returns it.
+///
+/// # Errors
+/// The request or its metadata, id, input or name is missing, the id is too long, or the arguments are too large.
 pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a Request, String> {
     let Some((request, meta)) = request.and_then(|request| Some((request, request.meta.as_ref()?))) else {
         return Err("Update meta is not set on request.".into());
@@ -65,7 +75,10 @@ pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a R
     Ok(request)
 }
 
-/// A duration that is not negative, cut to a hundred years.
+/// Checks a duration, and returns it capped at 100 years.
+///
+/// # Errors
+/// The duration is negative, or its seconds and nanoseconds have different signs.
 pub fn duration(value: Option<&Duration>) -> Result<Option<Duration>, &'static str> {
     let Some(value) = value else { return Ok(None) };
     if (value.seconds > 0 && value.nanos < 0) || (value.seconds < 0 && value.nanos > 0) {
@@ -80,7 +93,10 @@ pub fn duration(value: Option<&Duration>) -> Result<Option<Duration>, &'static s
     Ok(Some(*value))
 }
 
-/// The queue that a request or command names; `default_name` stands in for an empty name.
+/// Checks a task queue, and returns it with its kind filled in and `default_name` in place of an empty name.
+///
+/// # Errors
+/// The queue is missing, or its name is empty, too long or has the reserved prefix `/_sys/`.
 pub fn task_queue(queue: Option<&TaskQueue>, default_name: &str, limits: &Limits) -> Result<TaskQueue, String> {
     let Some(queue) = queue else { return Err("taskQueue is not set".to_owned()) };
     let mut queue = queue.clone();
@@ -100,18 +116,22 @@ pub fn task_queue(queue: Option<&TaskQueue>, default_name: &str, limits: &Limits
     Ok(queue)
 }
 
-/// The queue that a user names for a workflow or an activity; `parent`, the queue of who asks, stands in for an empty
-/// name.
+/// Checks the task queue of a workflow or activity that is started from task queue `parent`. An empty name defaults to
+/// `parent`.
 pub(crate) fn inherited_queue(queue: Option<&TaskQueue>, parent: &str, limits: &Limits) -> Result<TaskQueue, String> {
     let queue = task_queue(queue, parent, limits)?;
     own_queue(&queue.name, parent)?;
     Ok(queue)
 }
 
-/// The queue of the server's own workers, in every namespace.
+/// The task queue of the server's internal workers, which exists in every namespace.
 pub const OWN_QUEUE: &str = "temporal-sys-per-ns-tq";
 
-/// Only what is on the server's own queue may have its work done there; `parent` is the queue of who asks, if any.
+/// Checks that only internal workflows use the internal task queue. `parent` is the task queue of the requesting
+/// workflow, or empty for a client request.
+///
+/// # Errors
+/// `name` is [`OWN_QUEUE`] and `parent` is not.
 pub fn own_queue(name: &str, parent: &str) -> Result<(), String> {
     if name != OWN_QUEUE || parent == OWN_QUEUE {
         return Ok(());
@@ -133,6 +153,7 @@ fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks the sizes of a user metadata's summary and details.
 pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) -> Result<(), String> {
     let Some(UserMetadata { summary, details }) = metadata else { return Ok(()) };
     for (name, payload, most) in
@@ -146,9 +167,9 @@ pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) ->
     Ok(())
 }
 
-/// An override stays in the run's head, and every workflow task reads it.
+/// Checks the size of a versioning override. It is stored in the run's head record, which every workflow task reads.
 pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &Limits) -> Result<(), String> {
-    // SDKs send a version in several spellings at once.
+    // SDKs send the same version in several fields, so allow for four ids.
     let (bytes, limit) = (encoded_len(wanted), limits.id_bytes_max.saturating_mul(4));
     if bytes > limit {
         return Err(format!("VersioningOverride exceeds size limit. Length={bytes} Limit={limit}"));
@@ -156,6 +177,7 @@ pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &
     Ok(())
 }
 
+/// Checks that the priority key and fairness weight are not negative, and that the fairness key is not too long.
 pub(crate) fn priority(priority: Option<&Priority>) -> Result<(), &'static str> {
     const FAIRNESS_KEY_BYTES_MAX: usize = 64;
     let Some(priority) = priority else { return Ok(()) };
@@ -175,6 +197,7 @@ pub(crate) fn blob_fits(bytes: usize, limits: &Limits) -> bool {
     bytes <= limits.blob_bytes_max
 }
 
+/// Returns whether the encoded payloads are within `limit.blobSize.error`.
 pub fn payloads_fit(payloads: Option<&Payloads>, limits: &Limits) -> bool {
     blob_fits(encoded_len(payloads), limits)
 }
@@ -187,6 +210,7 @@ pub(crate) fn encoded_len<M: Message>(message: Option<&M>) -> usize {
     message.map_or(0, Message::encoded_len)
 }
 
+/// Checks the number of links, and the size and required fields of each.
 pub(crate) fn links(links: &[Link], limits: &Limits) -> Result<(), String> {
     if links.len() > limits.links_max {
         return Err(format!("cannot attach more than {} links per request, got {}", limits.links_max, links.len()));

@@ -1,4 +1,4 @@
-//! Which attributes executions have: the server's own, and how a name in a query finds one.
+//! The built-in search attributes, and the resolution of names in a query to attributes.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +6,16 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::FilterError;
 
-/// A search attribute that a filter tests.
+/// A search attribute that a filter refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attribute {
+    /// The canonical name, after aliases are resolved.
     pub name: String,
+    /// The type of the attribute's values.
     pub kind: Kind,
 }
 
-/// Attributes that every execution has or may have; users cannot set them.
+/// Attributes that the server derives from the execution itself. Users cannot set them.
 pub const SYSTEM: [(&str, Kind); 16] = [
     ("WorkflowId", Kind::Keyword),
     ("RunId", Kind::Keyword),
@@ -33,7 +35,7 @@ pub const SYSTEM: [(&str, Kind); 16] = [
     ("RootRunId", Kind::Keyword),
 ];
 
-/// Attributes with a meaning to server or SDKs that are kept among an execution's search attributes.
+/// Attributes that the server or the SDKs define. They are stored with an execution's custom search attributes.
 pub const PREDEFINED: [(&str, Kind); 17] = [
     ("TemporalChangeVersion", Kind::KeywordList),
     ("BinaryChecksums", Kind::KeywordList),
@@ -54,36 +56,41 @@ pub const PREDEFINED: [(&str, Kind); 17] = [
     ("TemporalExternalPayloadSizeBytes", Kind::Int),
 ];
 
-/// Set on executions that are the server's own, which users don't see unless they ask.
+/// Attribute that marks internal executions, such as schedules and batch jobs. They are hidden from queries that do not
+/// mention it.
 pub const NAMESPACE_DIVISION: &str = "TemporalNamespaceDivision";
 
-/// What a query for standalone activities calls the part of the chain's id that is the activity's.
+/// The name for the activity id in queries for standalone activities.
 const ACTIVITY_ID: &str = "ActivityId";
 
 const RESERVED_PREFIX: &str = "Temporal";
 const RESERVED: [&str; 4] = ["NamespaceId", "MemoEncoding", "Memo", "VisibilityTaskKey"];
 
-/// Type of one of the server's own attributes.
+/// Returns the type of a built-in (system or predefined) attribute, or `None` for any other name.
 pub fn type_of(name: &str) -> Option<Kind> {
     SYSTEM.iter().chain(&PREDEFINED).find(|(known, _)| *known == name).map(|(_, kind)| *kind)
 }
 
-/// Whether users may not define a search attribute of this name.
+/// Returns whether `name` is reserved, so that it cannot be used for a custom search attribute.
 pub fn is_reserved(name: &str) -> bool {
     name.starts_with(RESERVED_PREFIX) || type_of(name).is_some() || RESERVED.contains(&name)
 }
 
-/// What a name in a query means.
+/// The rules for resolving attribute names in a query.
 pub(super) enum Names<'a> {
-    /// As users write them; the map holds the namespace's own attributes, name to type.
+    /// A user's query for workflows. The map holds the type of each custom attribute of the namespace.
     Namespace(&'a BTreeMap<String, i32>),
-    /// The same in queries for standalone activities.
+    /// A user's query for standalone activities, which may also use `ActivityId` and `ActivityType`.
     Activities(&'a BTreeMap<String, i32>),
-    /// As filters are printed: a namespace's own attribute carries its type.
+    /// A printed filter, in which each custom attribute is prefixed with its type.
     Typed,
 }
 
 impl Names<'_> {
+    /// Returns the attribute that `name` refers to.
+    ///
+    /// # Errors
+    /// [`FilterError::Invalid`] if there is no such attribute.
     pub fn find(&self, name: &str) -> Result<Attribute, FilterError> {
         let found = match self {
             Self::Namespace(custom) => custom_attribute(custom, name).or_else(|| own_attribute(name)),
@@ -101,7 +108,7 @@ impl Names<'_> {
     }
 }
 
-/// A name as filters are printed.
+/// Returns the attribute's name in a printed filter: `TYPE:name` for a custom attribute, otherwise the plain name.
 pub(super) fn typed_name(attribute: &Attribute) -> String {
     match type_of(&attribute.name) {
         Some(_) => attribute.name.clone(),
@@ -125,8 +132,8 @@ fn custom_attribute(custom: &BTreeMap<String, i32>, name: &str) -> Option<Attrib
     Some(Attribute { name: name.to_owned(), kind })
 }
 
-/// The server's own, also by their other names: the id of a schedule is that of its workflow, and the
-/// prefix may be left out or added.
+/// Resolves a built-in attribute or one of its aliases: `ScheduleId` means `WorkflowId`, and the `Temporal` prefix may
+/// be added or omitted.
 fn own_attribute(name: &str) -> Option<Attribute> {
     let stripped = name.strip_prefix(RESERVED_PREFIX);
     let candidates = [

@@ -1,4 +1,4 @@
-//! Filters as text that [`Filter::from_text`] reads back.
+//! Prints a filter as text that [`Filter::from_text`] can parse.
 
 use std::fmt::{Display, Formatter, Result, Write};
 
@@ -106,11 +106,11 @@ impl Display for Value {
         match self {
             Self::Text(text) => quoted(f, text),
             Self::Int(int) => int.fmt(f),
-            // Always with a point or an exponent: a double stays a double.
+            // `Debug` always prints a decimal point or an exponent, so the value is parsed as a double again.
             Self::Double(double) => write!(f, "{double:?}"),
             Self::Bool(bool) => bool.fmt(f),
             Self::Time(nanos) if i64::try_from(*nanos).is_ok() => nanos.fmt(f),
-            // An integer literal has 64 bits.
+            // Quoted, because an integer literal must fit in 64 bits.
             Self::Time(nanos) => write!(f, "'{nanos}'"),
             Self::Status(status) => write!(f, "'{}'", status_name(*status)),
         }

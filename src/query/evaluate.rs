@@ -1,4 +1,4 @@
-//! Whether an execution passes a filter's condition.
+//! Evaluates conditions and sort keys against a visibility record.
 
 use std::cmp::Ordering;
 
@@ -20,7 +20,7 @@ pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
     }
 }
 
-/// The execution's place in an order: equal to the order of the keys, byte by byte.
+/// Appends the execution's sort key to `key`. Comparing two keys as bytes gives the order that `order_by` describes.
 pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut Vec<u8>) {
     for sort in order_by {
         let Some(value) = values(&sort.attribute, execution).into_iter().next() else {
@@ -35,7 +35,7 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
         };
         // -0.0 equals 0.0, and must not sort before it.
         index_value(if value == Value::Double(0.0) { Value::Double(0.0) } else { value }).write(key);
-        // Times that the index cannot tell apart are ordered by their full value.
+        // Times outside the index's range are clamped, so their full value breaks the tie.
         key.extend(exact.into_iter().flat_map(|nanos| (nanos.cast_unsigned() ^ (1 << 127)).to_be_bytes()));
         if sort.descending {
             key.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
@@ -43,7 +43,7 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
     }
 }
 
-/// A value as it is stored in keys. Times before 1678 or after 2262 share the first or last key.
+/// Converts a value to its form in index keys. Times before 1678 or after 2262 are clamped.
 pub fn index_value(value: Value) -> IndexValue<'static> {
     match value {
         Value::Text(text) => IndexValue::Keyword { value: text.into() },
@@ -51,13 +51,13 @@ pub fn index_value(value: Value) -> IndexValue<'static> {
         Value::Double(value) => IndexValue::Double { value: Double(value) },
         Value::Bool(value) => IndexValue::Bool { value },
         Value::Time(nanos) => IndexValue::Datetime { value: saturate(nanos) },
-        // Statuses are keywords: they sort by name.
+        // Statuses are indexed as keywords, so they sort by name.
         Value::Status(status) => IndexValue::Keyword { value: status_name(status).into() },
     }
 }
 
 fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
-    // The strings that are tested most are not copied.
+    // Fast path: compares the most commonly tested strings without copying them.
     if let (Some(text), Check::Equal(Value::Text(wanted))) = (own_text(&attribute.name, execution), check) {
         return text == wanted && !text.is_empty();
     }
@@ -84,7 +84,7 @@ pub(super) fn passes(value: &Value, check: &Check) -> bool {
     }
 }
 
-/// What the execution has of an attribute: nothing, one value, or several.
+/// Returns the execution's values for an attribute: none if it is unset, and possibly several for a list.
 fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
     let closed = execution.close_time.is_some();
     let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time).into()));
@@ -115,7 +115,7 @@ fn searched(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
     }
 }
 
-/// The attributes that are plain strings of the record; `None` for all others.
+/// Returns a system attribute that is a string field of the record, or `None` for any other attribute.
 fn own_text<'a>(name: &str, execution: &'a Visibility) -> Option<&'a str> {
     let or = |text: &'a str, otherwise: &'a str| if text.is_empty() { otherwise } else { text };
     Some(match name {

@@ -1,10 +1,10 @@
-//! Words of the query language, with their positions.
+//! The lexer, which splits a query into tokens and records their positions.
 
 use super::FilterError;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Word {
-    /// A column name, quoted by back ticks or not.
+    /// A column name, with or without backticks.
     Name(String),
     Keyword(Keyword),
     Text(String),
@@ -20,7 +20,7 @@ pub(super) enum Word {
     Close,
     Comma,
     Semicolon,
-    /// Arithmetic, which the language lacks, and a star.
+    /// An arithmetic operator or `*`. Only the sign of a number is valid; the parser rejects the rest.
     Sign(char),
     End,
 }
@@ -71,7 +71,7 @@ const KEYWORDS: [(&str, Keyword); 19] = [
 ];
 
 impl Word {
-    /// Of words that a sentence demands in a place.
+    /// Returns the token's text for an "expected ..." message. Empty for tokens that the parser never requires.
     pub fn text(&self) -> &'static str {
         match self {
             Self::Keyword(keyword) => keyword.text(),
@@ -88,23 +88,23 @@ impl Keyword {
     }
 }
 
-/// Whether a name has to be quoted to be read as a name.
+/// Returns whether `name` must be put in backticks to be parsed as a column name.
 pub(super) fn needs_quotes(name: &str) -> bool {
     let mut chars = name.chars();
     let plain = chars.next().is_some_and(starts_name) && chars.all(continues_name);
     !plain || keyword(name).is_some()
 }
 
-/// Where a word ends.
+/// The position just after a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// As the API counts: in bytes from 1, with the statement that a server with an SQL parser makes of the query.
+    /// Byte position, from 1, in the SQL statement that Temporal builds around the query. Its errors report this.
     pub of_statement: usize,
-    /// Characters of the query, as its author counts.
+    /// Number of characters from the start of the query.
     pub of_query: usize,
 }
 
-/// Splits a query into words, each with the position behind it; the last one is `End`.
+/// Splits a query into at most `words_max` tokens, followed by `End`. Each comes with the position just after it.
 pub(super) fn words(query: &str, words_max: usize) -> Result<Vec<(Position, Word)>, FilterError> {
     let spaces = query.chars().take_while(|c| c.is_whitespace()).count();
     let query = query.trim();
@@ -129,7 +129,7 @@ pub(super) fn words(query: &str, words_max: usize) -> Result<Vec<(Position, Word
     }
 }
 
-/// Bytes that a statement has before the query, which is its WHERE clause or what follows one.
+/// Returns the length in bytes of the SQL that Temporal puts before the query.
 fn before(query: &str) -> usize {
     const STATEMENT: &str = "select * from table1 ";
     const WHERE: &str = "where ";
@@ -245,7 +245,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// The rest of a string; the quote itself is written twice or after a backslash.
+    /// Reads the rest of a string literal. A quote is escaped by doubling it or with a backslash.
     fn quoted(&mut self, quote: char) -> Result<String, FilterError> {
         let mut text = String::new();
         while let Some(c) = self.next() {
@@ -283,13 +283,13 @@ impl Lexer<'_> {
         Err(self.error(&name))
     }
 
-    /// The word that ends here is none.
+    /// Returns a syntax error for the invalid token that ends at the current position.
     fn error(&self, word: &str) -> FilterError {
         malformed("syntax error", self.position, word, "")
     }
 }
 
-/// `near` is cut to a few words' length: it goes into an error message.
+/// Builds a [`FilterError::Malformed`]. `near` is truncated to keep the message short.
 pub(super) fn malformed(reason: &'static str, position: Position, near: &str, expected: &str) -> FilterError {
     const NEAR_CHARS: usize = 60;
     let near = if near.is_empty() {

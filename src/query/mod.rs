@@ -1,19 +1,14 @@
-//! Filters of listings: the query language of list and count calls, parsed, resolved and evaluated.
+//! The visibility query language of the list and count APIs: parsing, name resolution, planning and evaluation.
 //!
 //! # Contract
-//! [`Filter::parse`] takes what a user wrote, [`Filter::matches`] decides about one execution.
-//! A filter prints as text that [`Filter::from_text`] reads back to the same filter on any node,
-//! whatever that node knows of the namespace's search attributes: names in it carry their types.
+//! [`Filter::parse`] parses a user's query, [`Filter::plans`] proposes index scans for it, and [`Filter::matches`]
+//! evaluates it against one visibility record.
 //!
-//! An attribute that an execution lacks matches no test; `!=`, `NOT IN` and the like are the opposite
-//! of the positive test, so they include the executions without it.
+//! A filter is sent to other nodes as text. The text includes the type of each attribute, so [`Filter::from_text`]
+//! restores the same filter even on a node whose view of the namespace's search attributes is stale.
 //!
-//! # Depends on
-//! Message types, and how values stand in keys.
-//!
-//! # Used by
-//! `src/frontend` (parses), `src/shard/search.rs` (chooses among [`Filter::plans`], evaluates),
-//! `src/shard/visibility.rs` (writes what plans read).
+//! A missing attribute fails every positive test. Negative tests (`!=`, `NOT IN` and so on) negate the positive test,
+//! so they match executions that lack the attribute.
 
 mod attribute;
 mod display;
@@ -43,49 +38,69 @@ pub use time::{parse_datetime, parse_duration};
 pub use value::{Value, decode_payload, status_name};
 pub use weigh::parsing_bytes;
 
-/// What a list or count call asks for.
+/// A visibility query whose names and types have been resolved.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Filter {
-    /// `None`: every execution.
+    /// The `WHERE` condition. `None` matches every execution.
     pub condition: Option<Condition>,
-    /// Count by status instead of in all.
+    /// Whether counts are grouped by execution status.
     pub group_by_status: bool,
-    /// The order of a listing, before the order that it has anyway.
+    /// The `ORDER BY` keys. The default order breaks ties.
     pub order_by: Vec<Sort>,
 }
 
-/// Why a query is refused, in the words of the API.
+/// The reason why a query is rejected. Where Temporal has a message for the case, the text is the same.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// Not a sentence of the language. Positions are those that the API names: behind what cannot be read, in
-    /// bytes, the statement counted in that a server with an SQL parser would make of the query. `help` says where that
-    /// is in the query, and what could stand there.
+    /// A syntax error.
     #[error("malformed SQL query: {reason} at position {position}{near}{help}")]
-    Malformed { reason: &'static str, position: usize, near: String, help: String },
+    Malformed {
+        /// The kind of error, such as `syntax error`.
+        reason: &'static str,
+        /// Byte position after the offending token, in the SQL statement that Temporal builds around the query.
+        position: usize,
+        /// ` near '<token>'`, or empty.
+        near: String,
+        /// The position in the query itself, and what was expected there.
+        help: String,
+    },
+    /// The query is valid SQL, but uses an unsupported feature.
     #[error("operation is not supported: {0}")]
     NotSupported(String),
     /// The query exceeds one of the limits on its size.
     #[error("query is too large: the limit is {limit} {what}")]
-    TooLarge { what: &'static str, limit: usize },
+    TooLarge {
+        /// The unit of the limit, such as `bytes` or `tokens`.
+        what: &'static str,
+        /// The limit that was exceeded.
+        limit: usize,
+    },
+    /// The query names an unknown attribute, has a value of the wrong type, or is incomplete.
     #[error("invalid expression: {0}")]
     Invalid(String),
 }
 
 impl Filter {
-    /// A user's query. `custom` holds the namespace's own search attributes, name to `IndexedValueType`.
-    /// Executions of the server's own (a namespace division) are left out unless the query mentions them.
+    /// Parses a user's query for workflows. `custom` maps the namespace's custom search attributes to their
+    /// `IndexedValueType`. Internal executions are excluded unless the query mentions [`NAMESPACE_DIVISION`].
+    ///
+    /// # Errors
+    /// The query is malformed, unsupported, too large or invalid; see [`FilterError`].
     pub fn parse(query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
         let query = Query::parse(query)?;
         resolve::resolve(&query, &attribute::Names::Namespace(custom))
     }
 
-    /// A user's query for standalone activities, which have names of their own for some attributes.
+    /// Parses a user's query for standalone activities, which may also use the names `ActivityId` and `ActivityType`.
+    ///
+    /// # Errors
+    /// The same as for [`Filter::parse`].
     pub fn parse_for_activities(query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
         let query = Query::parse(query)?;
         resolve::resolve(&query, &attribute::Names::Activities(custom))
     }
 
-    /// Executions that satisfy all the conditions, without the server's own.
+    /// Returns a filter for executions that satisfy all of `conditions`. Internal executions are excluded.
     pub fn all_of(conditions: Vec<Condition>) -> Self {
         let condition = match conditions.len() {
             0 | 1 => conditions.into_iter().next(),
@@ -94,7 +109,7 @@ impl Filter {
         Self { condition: Some(resolve::without_divisions(condition)), ..Self::default() }
     }
 
-    /// This filter, restricted to executions whose system attribute `name` passes `check`.
+    /// Restricts this filter to executions whose built-in attribute `name` passes `check`.
     pub fn and(mut self, name: &str, check: Check) -> Self {
         let kind = type_of(name).unwrap_or_default();
         let test = Condition::Test(Attribute { name: name.to_owned(), kind }, check);
@@ -105,20 +120,25 @@ impl Filter {
         self
     }
 
-    /// The text of a filter (its `Display`).
+    /// Parses a filter that was printed with `Display`.
+    ///
+    /// # Errors
+    /// `text` is not a valid printed filter; see [`FilterError`].
     pub fn from_text(text: &str) -> Result<Self, FilterError> {
         let query = Query::parse_printed(text)?;
         resolve::resolve(&query, &attribute::Names::Typed)
     }
 
+    /// Returns whether `execution` satisfies the filter's condition.
     pub fn matches(&self, execution: &Visibility) -> bool {
         self.condition.as_ref().is_none_or(|condition| evaluate::matches(condition, execution))
     }
 
-    /// Ways to find all that match, and perhaps more, without looking at everything. Each is a union of
-    /// index ranges.
+    /// Returns alternative plans for finding the matches without a full scan, or none if a full scan is required.
+    ///
+    /// Each plan is a union of index ranges that contains every match. It may contain other records too.
     pub fn plans(&self) -> Vec<Vec<Access>> {
-        // Every plan is sampled, so a long AND must not offer one for each of its parts.
+        // The search samples every plan, so a long AND must not produce one plan for each of its operands.
         const PLANS_MAX: usize = 64;
         let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= weigh::PLAN_BYTES_MAX) else {
             return Vec::new();
@@ -128,8 +148,8 @@ impl Filter {
         plans
     }
 
-    /// The way that meets what matches in the order that is asked for, when that is the order of start times or
-    /// of ascending workflow ids.
+    /// Returns a plan that yields the matches in the requested order. One exists only if the sole sort key is the start
+    /// time or the ascending workflow id.
     pub fn plan_in_order(&self) -> Option<Vec<Access>> {
         if self.is_ordered_by_workflow_id() {
             return Some(plan::by_workflow_id());
@@ -138,23 +158,23 @@ impl Filter {
         (sort.attribute.name == "StartTime").then(|| plan::by_start(self.condition.as_ref(), sort.descending))
     }
 
-    /// Whether the only sort key is the workflow id, ascending: the order of that attribute's index.
+    /// Returns whether the only sort key is the workflow id, ascending, which is the order of that attribute's index.
     pub fn is_ordered_by_workflow_id(&self) -> bool {
         matches!(self.order_by.as_slice(), [sort] if sort.attribute.name == "WorkflowId" && !sort.descending)
     }
 
-    /// Whether how many match follows from the counters alone, which know status, type and division.
+    /// Returns whether the matches can be counted from the counters alone, which are kept by status, type and division.
     pub fn is_about_counters(&self) -> bool {
         const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
         self.condition.as_ref().is_none_or(|condition| condition.is_about(&COUNTED))
     }
 
-    /// Whether nothing matches that stands in a division of the namespace.
+    /// Returns whether the filter excludes every execution that has a [`NAMESPACE_DIVISION`].
     pub fn is_without_divisions(&self) -> bool {
         self.condition.as_ref().is_some_and(Condition::is_without_divisions)
     }
 
-    /// The execution's place in the order that the filter asks for; nothing when it asks for none.
+    /// Returns a key whose byte order is the filter's `ORDER BY` order. It is empty if the filter has no `ORDER BY`.
     pub fn sort_values(&self, execution: &Visibility) -> Vec<u8> {
         let mut key = Vec::new();
         evaluate::sort_values(&self.order_by, execution, &mut key);

@@ -1,19 +1,18 @@
-//! Which index rows hold all that a condition can match.
+//! The query planner, which finds index ranges that contain every match of a condition.
 //!
 //! # Contract
-//! | test | rows |
+//! | attribute | rows scanned |
 //! | --- | --- |
-//! | RunId | the record itself |
-//! | WorkflowId, WorkflowType, ParentWorkflowId, RootWorkflowId | of the value; of the prefix; between two |
-//! | ExecutionStatus | of each closed status; open runs for Running and Paused |
-//! | CloseTime, StartTime from a time on | all runs, from the latest down to that time |
-//! | search attributes | of the value, of each word of a text, between two, or all that have it |
+//! | RunId | the visibility record itself |
+//! | WorkflowId, WorkflowType, ParentWorkflowId, RootWorkflowId | by value, prefix or range |
+//! | ExecutionStatus | the index of each closed status; all open runs for Running and Paused |
+//! | CloseTime, or StartTime with a lower bound | all runs, from the latest back to that time |
+//! | other search attributes | by value, word (for Text), range or presence |
 //!
-//! An AND offers the ways of each of its parts, an OR one way of every part together, a NOT none. What is listed in the
-//! order of start times can be found in that order, too: open runs, and those of each closed status, apart.
+//! An AND yields the plans of all its operands. An OR yields one plan, the union of the first plan of each operand.
+//! A NOT yields none.
 //!
-//! # Used by
-//! [`super::Filter::plans`].
+//! For `ORDER BY StartTime`, open runs and the runs of each closed status are scanned separately, each in that order.
 
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
@@ -23,54 +22,69 @@ use super::resolve::{Check, Condition, Order};
 use super::time::saturate;
 use super::value::{self, Value};
 
-/// Index rows of one attribute, or the record of one run.
+/// One range of visibility rows to scan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Access {
+    /// The record of the run with this id.
     Run(String),
-    /// By the name that the filter has for the attribute.
+    /// Rows of one attribute's index.
     Index {
+        /// The attribute's canonical name.
         name: String,
+        /// The values to look up.
         probe: Probe,
     },
-    /// All runs that are open, from the latest start down to `start_from` (Unix nanoseconds).
+    /// Open runs, from the most recently started back to `start_from`.
     Open {
+        /// Earliest start time, in Unix nanoseconds.
         start_from: i64,
     },
-    /// All runs that closed between the two times (Unix nanoseconds, inclusive).
+    /// Runs that closed within a time range.
     Closed {
+        /// Earliest close time, in Unix nanoseconds, inclusive.
         from: i64,
+        /// Latest close time, in Unix nanoseconds, inclusive.
         to: i64,
     },
-    /// All runs of a closed status, or all open ones, that started between the two times (Unix nanoseconds, inclusive),
-    /// in the order of their starts.
+    /// Runs in one state that started within a time range, ordered by start time.
     Started {
+        /// A closed status, or `None` for open runs.
         status: Option<Status>,
+        /// Earliest start time, in Unix nanoseconds, inclusive.
         from: i64,
+        /// Latest start time, in Unix nanoseconds, inclusive.
         to: i64,
+        /// Whether the most recently started run comes first.
         descending: bool,
     },
 }
 
+/// A lookup in one attribute's index.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Probe {
+    /// Exactly this value.
     Is(Value),
-    /// One word of a text.
+    /// One word of a Text value.
     Word(String),
-    /// The words from `first` up to all that begin with `last`.
+    /// A range of words of Text values.
     Words {
+        /// The first word of the range.
         first: String,
+        /// The range ends after all words with this prefix.
         last: String,
     },
+    /// Keywords with this prefix.
     StartsWith(String),
-    /// Inclusive; without an end on a side, all values of the attribute's type.
+    /// An inclusive range of values of one type. A bound of `None` leaves that side open.
     Between(Kind, Option<Value>, Option<Value>),
+    /// Any value.
     Present,
 }
 
-/// How exactly the words of Text comparisons are looked up: the more there are, the fewer lookups each one gets.
+/// The lookup budget for each word of a Text comparison. The more words a query has, the fewer lookups each one gets.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WordLookups {
-    /// Leading letters of a word that have lookups of their own. One range covers the others.
+    /// Number of leading letters that get separate lookups. A single range covers the rest of the word.
     pub letters: usize,
 }
 
@@ -81,7 +95,7 @@ impl WordLookups {
         Self { letters: (LETTERS_IN_ALL / super::weigh::sum(condition, &count).max(1)).clamp(4, 24) }
     }
 
-    /// The most lookups for one word.
+    /// Returns the maximum number of lookups for one word.
     pub fn per_word(self) -> usize {
         3 * self.letters + 1
     }
@@ -104,19 +118,19 @@ pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access
     }
 }
 
-/// All that can match in the order of start times.
+/// Returns a plan with one range, ordered by start time, for each state that can match.
 pub(super) fn by_start(condition: Option<&Condition>, descending: bool) -> Vec<Access> {
     let (from, to) = condition.map_or((i64::MIN, i64::MAX), started);
     let states = STATES.into_iter().filter(|state| condition.is_none_or(|condition| may_be(condition, *state)));
     states.map(|status| Access::Started { status, from, to, descending }).collect()
 }
 
-/// All runs in the order of their workflow ids.
+/// Returns a plan that scans all runs in order of workflow id.
 pub(super) fn by_workflow_id() -> Vec<Access> {
     vec![Access::Index { name: "WorkflowId".into(), probe: Probe::Between(Kind::Keyword, None, None) }]
 }
 
-/// Open (`None`), and the closed statuses.
+/// The states that runs are indexed by: open (`None`), or one of the closed statuses.
 const STATES: [Option<Status>; 7] = [
     None,
     Some(Status::Completed),
@@ -127,7 +141,7 @@ const STATES: [Option<Status>; 7] = [
     Some(Status::TimedOut),
 ];
 
-/// Whether the statuses that are tested leave room for runs in this state.
+/// Returns `false` if the condition's tests of `ExecutionStatus` rule out every run in `state`.
 fn may_be(condition: &Condition, state: Option<Status>) -> bool {
     let named = |attribute: &Attribute, check: &Check| {
         (attribute.name == "ExecutionStatus").then(|| passing(check).any(|status| closed(status) == state))
@@ -136,7 +150,7 @@ fn may_be(condition: &Condition, state: Option<Status>) -> bool {
         Condition::And(all) => all.iter().all(|part| may_be(part, state)),
         Condition::Or(any) => any.iter().any(|part| may_be(part, state)),
         Condition::Not(inner) => match &**inner {
-            // Who asks for none that run may mean those that are paused.
+            // Open runs are never ruled out: `!= 'Running'` still matches paused ones.
             Condition::Test(attribute, check) => state.is_none() || named(attribute, check) != Some(true),
             _ => true,
         },
@@ -144,7 +158,7 @@ fn may_be(condition: &Condition, state: Option<Status>) -> bool {
     }
 }
 
-/// Between which times (Unix nanoseconds, inclusive) all that match have started.
+/// Returns an inclusive range, in Unix nanoseconds, that contains the start time of every match.
 fn started(condition: &Condition) -> (i64, i64) {
     match condition {
         Condition::And(all) => all
@@ -163,7 +177,7 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
     match name {
         "RunId" => texts(check)?.into_iter().map(|text| Some(Access::Run(text))).collect(),
         "RootWorkflowId" => {
-            // A run that is its own root stands under its workflow id alone.
+            // A run that is its own root is indexed only under its workflow id.
             let own = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
             Some([searched(attribute, check)?, searched(&own, check)?].concat())
         }
@@ -173,7 +187,7 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
             let (from, to) = times(check)?;
             Some(vec![Access::Closed { from, to }])
         }
-        // What started later closed later.
+        // A run that started after `from` is either open or closed after `from`.
         "StartTime" => {
             let (from, _) = times(check).filter(|(from, _)| *from != i64::MIN)?;
             Some(vec![Access::Open { start_from: from }, Access::Closed { from, to: i64::MAX }])
@@ -204,12 +218,12 @@ fn statuses(check: &Check) -> Vec<Access> {
     STATES.into_iter().filter(|state| passing(check).any(|status| closed(status) == *state)).map(access).collect()
 }
 
-/// The statuses that pass.
+/// Returns the statuses that pass `check`.
 fn passing(check: &Check) -> impl Iterator<Item = Status> {
     value::statuses().filter(move |status| passes(&Value::Status(*status), check))
 }
 
-/// `None` for those of open runs.
+/// Returns the status if it is a closed one, or `None` for the status of an open run.
 fn closed(status: Status) -> Option<Status> {
     match status {
         Status::Unspecified | Status::Running | Status::Paused => None,
@@ -217,7 +231,7 @@ fn closed(status: Status) -> Option<Status> {
     }
 }
 
-/// The times that pass, as an inclusive range.
+/// Returns an inclusive range that contains every time that passes `check`.
 fn times(check: &Check) -> Option<(i64, i64)> {
     let time = |value: &Value| match value {
         Value::Time(nanos) => Some(saturate(*nanos)),
@@ -237,7 +251,7 @@ fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
     let access = |probe| Access::Index { name: attribute.name.clone(), probe };
     let kind = attribute.kind;
     let between = |from: Option<&Value>, to: Option<&Value>| {
-        // An end that cannot be found by the index makes it no way at all.
+        // The index is unusable if either bound has no stored form.
         let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored(kind, value).map(Some));
         Some(vec![access(range(kind, known(from)?, known(to)?))])
     };
@@ -253,18 +267,18 @@ fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         Check::Order(Order::Greater | Order::GreaterEqual, value) => between(Some(value), None),
         Check::Between(from, to) => between(Some(from), Some(to)),
         Check::StartsWith(prefix) => Some(vec![access(Probe::StartsWith(prefix.clone()))]),
-        // A text may be without words.
+        // A Text value without words has no index rows.
         Check::Present => (kind != Kind::Text).then(|| vec![access(Probe::Present)]),
     }
 }
 
-/// The values between two. -0.0 equals 0.0, but is stored under a key of its own just before it.
+/// Returns a probe for an inclusive range. -0.0 equals 0.0 but has its own key just before it, so a zero covers both.
 fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
     let with_zero = |zero| move |value| if value == Value::Double(0.0) { Value::Double(zero) } else { value };
     Probe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))
 }
 
-/// The value as executions with this type of attribute store it; `None` when no stored value equals it exactly.
+/// Converts a value to its stored form for an attribute of type `kind`. Returns `None` if it has no such form.
 fn stored(kind: Kind, value: &Value) -> Option<Value> {
     match (kind, value) {
         (Kind::Keyword | Kind::KeywordList, Value::Text(_))

@@ -1,5 +1,5 @@
-//! From a query as it is written to a filter that can be evaluated: names become attributes, literals
-//! values, and every operator is checked against its attribute's type.
+//! Resolves a parsed query into a filter: looks up attribute names, converts literals to values, and checks each
+//! operator against its attribute's type.
 
 use std::cmp::Ordering;
 
@@ -12,38 +12,48 @@ use super::text::TextQuery;
 use super::value::{Value, value};
 use super::{Filter, FilterError};
 
-/// Comparisons in one query, which every candidate record is tested with. A list of values counts as one, a Text
-/// comparison as one for each of its words. Elasticsearch's default limit on clauses is the same.
+/// Maximum comparisons in one query, which bounds the cost of testing a record. An IN list counts as one, and a Text
+/// comparison as one per word. Elasticsearch has the same default limit on clauses.
 const COMPARISONS_MAX: usize = 1_024;
-/// Distinct attributes in ORDER BY. Each adds to the sort key of every row.
+/// Maximum distinct attributes in ORDER BY. Each one lengthens the sort key of every row.
 const SORT_KEYS_MAX: usize = 10;
-/// Bytes of the right-hand side of a Text comparison.
+/// Maximum size of the right-hand side of a Text comparison.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
+/// A boolean expression over search attributes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Condition {
+    /// True if all operands are true.
     And(Vec<Condition>),
+    /// True if any operand is true.
     Or(Vec<Condition>),
+    /// True if the operand is false.
     Not(Box<Condition>),
+    /// True if any value of the attribute passes the check.
     Test(Attribute, Check),
 }
 
-/// A positive test; negative ones stand within [`Condition::Not`].
+/// A positive test of a value. A negative operator is represented by wrapping the test in [`Condition::Not`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Check {
+    /// `=` on any attribute that is not of type Text.
     Equal(Value),
     /// `=` on a Text attribute.
     Matches(TextQuery),
+    /// `<`, `<=`, `>` or `>=`.
     Order(Order, Value),
-    /// Sorted and without duplicates: see [`Check::any_of`].
+    /// `IN`. The values must be sorted and distinct; use [`Check::any_of`].
     In(Vec<Value>),
+    /// `BETWEEN`, including both bounds.
     Between(Value, Value),
+    /// `STARTS_WITH`.
     StartsWith(String),
+    /// `IS NOT NULL`.
     Present,
 }
 
 impl Check {
-    /// `IN` with these values of one attribute.
+    /// Builds an `IN` check from values of one attribute, sorting them and removing duplicates.
     pub fn any_of(mut values: Vec<Value>) -> Self {
         values.sort_by(|a, b| a.order(b).unwrap_or(Ordering::Equal));
         values.dedup_by(|a, b| a.order(b) == Some(Ordering::Equal));
@@ -51,18 +61,25 @@ impl Check {
     }
 }
 
+/// An ordering operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
+    /// `<`
     Less,
+    /// `<=`
     LessEqual,
+    /// `>`
     Greater,
+    /// `>=`
     GreaterEqual,
 }
 
-/// One attribute that a listing is sorted by. Executions without it come last.
+/// One `ORDER BY` key. Executions that lack the attribute come last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sort {
+    /// The attribute to sort by.
     pub attribute: Attribute,
+    /// Whether larger values come first.
     pub descending: bool,
 }
 
@@ -71,7 +88,7 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, Filter
     let order_by = order_by(query, names)?;
     let mut resolver = Resolver { names, mentions_division: false, words: 0 };
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
-    // A printed filter has been through this, and has the server's own conditions on top.
+    // A printed filter was already merged and checked, and the server's added conditions could push it over the limit.
     let condition = match condition {
         Some(condition) if !matches!(names, Names::Typed) => Some(limited(merge_lists(condition))?),
         condition => condition,
@@ -113,6 +130,7 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
     Ok(sorts)
 }
 
+/// Restricts `condition` to executions that have no namespace division.
 pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
     let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
     let absent = not(Condition::Test(division, Check::Present));
@@ -122,7 +140,7 @@ pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
     }
 }
 
-/// Standalone activities that satisfy the condition.
+/// Restricts `condition` to standalone activities.
 fn of_activities(condition: Option<Condition>) -> Condition {
     let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
     let own = Condition::Test(division, Check::Equal(Value::Text(standalone::DIVISION.to_owned())));
@@ -132,7 +150,7 @@ fn of_activities(condition: Option<Condition>) -> Condition {
     }
 }
 
-/// An activity's id as part of its chain's.
+/// Rewrites a check of activity ids as a check of the workflow ids under which the activities are stored.
 fn in_entity_id(check: Check) -> Check {
     let whole = |value: Value| match value {
         Value::Text(id) => Value::Text(standalone::entity_workflow_id(&id)),
@@ -152,7 +170,7 @@ fn in_entity_id(check: Check) -> Check {
 struct Resolver<'a> {
     names: &'a Names<'a>,
     mentions_division: bool,
-    /// Words in the Text comparisons so far.
+    /// Number of words in the Text comparisons resolved so far.
     words: usize,
 }
 
@@ -224,7 +242,7 @@ fn merge_lists(condition: Condition) -> Condition {
     .unwrap_single()
 }
 
-/// Joins consecutive equality tests of one attribute; with `negated`, consecutive negations of such tests.
+/// Merges consecutive equality tests of one attribute, or consecutive inequality tests if `negated`.
 fn merge_adjacent(parts: Vec<Condition>, negated: bool) -> Vec<Condition> {
     let parts: Vec<Condition> = parts.into_iter().map(merge_lists).collect();
     let same = |a: &Condition, b: &Condition| match (a.as_list(negated), b.as_list(negated)) {
@@ -247,7 +265,7 @@ fn merge_adjacent(parts: Vec<Condition>, negated: bool) -> Vec<Condition> {
 }
 
 impl Condition {
-    /// The attribute and values of an `=` or `IN` test; with `negated`, of a `!=` or `NOT IN` test.
+    /// Returns the attribute and values of an `=` or `IN` test, or of a `!=` or `NOT IN` test if `negated`.
     fn as_list(&self, negated: bool) -> Option<(&Attribute, &[Value])> {
         match self {
             Self::Not(inner) if negated => inner.as_list(false),
@@ -310,7 +328,7 @@ fn is_negative(operator: Operator) -> bool {
 fn prefix(attribute: &Attribute, test: &Test) -> Result<String, FilterError> {
     match test.literals.as_slice() {
         [Literal::Text(text)] if attribute.name == "ExecutionStatus" => Ok(text.clone()),
-        // An id of a schedule may be written as a number.
+        // Only a schedule id may be written as a number.
         [Literal::Int(_) | Literal::Float(_)] if test.name != "ScheduleId" => Err(FilterError::Invalid(format!(
             "right-hand side of operator '{}' must be a string",
             test.operator.text()
@@ -323,6 +341,8 @@ fn prefix(attribute: &Attribute, test: &Test) -> Result<String, FilterError> {
     }
 }
 
+/// Checks that the attribute's type supports the test's operator.
+///
 /// | type | operators |
 /// | --- | --- |
 /// | Keyword | all |
@@ -331,7 +351,7 @@ fn prefix(attribute: &Attribute, test: &Test) -> Result<String, FilterError> {
 /// | Int, Double, Datetime | = != < <= > >= IN, NOT IN, BETWEEN, NOT BETWEEN |
 /// | Bool | = != < <= > >= IN, NOT IN |
 ///
-/// and each of them IS NULL and IS NOT NULL.
+/// Every type also supports IS NULL and IS NOT NULL.
 fn check_operator(attribute: &Attribute, test: &Test) -> Result<(), FilterError> {
     let kind = attribute.kind;
     let ordered = matches!(kind, Kind::Keyword | Kind::Int | Kind::Double | Kind::Datetime);

@@ -1,4 +1,4 @@
-//! Queries as they are written: a parser without knowledge of attributes.
+//! The query parser. It builds a syntax tree and does not look up attribute names or types.
 //!
 //! ```text
 //! query := [expr] [GROUP BY name] [ORDER BY name [ASC|DESC] {, name [ASC|DESC]}]
@@ -7,8 +7,7 @@
 //!        | name [NOT] BETWEEN value AND value      | name [NOT] STARTS_WITH value          | name IS [NOT] NULL
 //! ```
 //!
-//! # Used by
-//! `resolve.rs` (executions), and the listing of workers, which has attributes of its own.
+//! The worker list and workflow rules have their own attributes, and evaluate this tree directly.
 
 use super::FilterError;
 use super::lex::{Keyword, Position, Word, malformed, words};
@@ -16,80 +15,117 @@ use super::lex::{Keyword, Position, Word, malformed, words};
 /// Limits on the size of a query's text.
 struct Limits {
     bytes: usize,
-    /// Names, values, keywords and punctuation. They bound the parser's memory.
+    /// Maximum number of names, values, keywords and punctuation marks. This bounds the parser's memory.
     tokens: usize,
-    /// Brackets and negations within each other.
+    /// Maximum nesting of parentheses and negations.
     depth: usize,
 }
 
-/// Tokens of a user's query.
+/// Maximum tokens in a user's query.
 pub(super) const TOKENS_MAX: usize = 128 << 10;
-/// Room for an IN list of 50,000 UUIDs.
+/// Large enough for an IN list of 50,000 UUIDs.
 const QUERY: Limits = Limits { bytes: 2 << 20, tokens: TOKENS_MAX, depth: 200 };
-/// Predicates are evaluated as written, without an index.
+/// Predicates have a lower limit because they are evaluated as written, without an index.
 const PREDICATE: Limits = Limits { bytes: 256 << 10, ..QUERY };
-/// A filter that is printed has a type with each name, a bracket around each AND and OR, and a NOT for each negative test.
+/// Printing a filter adds a type to each name, parentheses around each AND and OR, and a NOT to each negative test.
 const PRINTED: Limits = Limits { bytes: 4 * QUERY.bytes, tokens: 2 * QUERY.tokens, depth: 3 * QUERY.depth };
 
+/// The syntax tree of a query.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Query {
+    /// The `WHERE` condition, if any.
     pub condition: Option<Expr>,
+    /// The column names after `GROUP BY`.
     pub group_by: Vec<String>,
+    /// The keys after `ORDER BY`.
     pub order_by: Vec<OrderBy>,
 }
 
+/// One `ORDER BY` key, as written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrderBy {
+    /// The column name.
     pub name: String,
+    /// Whether `DESC` follows the name.
     pub descending: bool,
 }
 
+/// A boolean expression, as written.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
+    /// Two or more operands joined by `AND`.
     And(Vec<Expr>),
+    /// Two or more operands joined by `OR`.
     Or(Vec<Expr>),
+    /// `NOT` and its operand.
     Not(Box<Expr>),
+    /// A single comparison.
     Test(Test),
 }
 
+/// A comparison of one column with literals.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Test {
+    /// The column name, as written.
     pub name: String,
+    /// The comparison operator.
     pub operator: Operator,
-    /// One for a comparison, any number for `In`, two for `Between`, none for `IsNull`.
+    /// The operands: one or more for `IN`, two for `BETWEEN`, none for `IS NULL`, and otherwise one.
     pub literals: Vec<Literal>,
 }
 
+/// A constant in a query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Literal {
+    /// A quoted string, with its escapes decoded.
     Text(String),
+    /// An integer that fits in 64 bits.
     Int(i64),
+    /// Any other finite number.
     Float(f64),
+    /// `true` or `false`.
     Bool(bool),
 }
 
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operator {
+    /// `=`
     Equal,
+    /// `!=` or `<>`
     NotEqual,
+    /// `<`
     Less,
+    /// `<=`
     LessEqual,
+    /// `>`
     Greater,
+    /// `>=`
     GreaterEqual,
+    /// `IN`
     In,
+    /// `NOT IN`
     NotIn,
+    /// `BETWEEN`
     Between,
+    /// `NOT BETWEEN`
     NotBetween,
+    /// `STARTS_WITH`
     StartsWith,
+    /// `NOT STARTS_WITH`
     NotStartsWith,
+    /// `LIKE`, which visibility queries do not support.
     Like,
+    /// `NOT LIKE`, which visibility queries do not support.
     NotLike,
+    /// `IS NULL`
     IsNull,
+    /// `IS NOT NULL`
     IsNotNull,
 }
 
 impl Operator {
-    /// As error messages spell it.
+    /// Returns the operator's spelling in error messages.
     pub fn text(self) -> &'static str {
         match self {
             Self::Equal => "=",
@@ -113,17 +149,23 @@ impl Operator {
 }
 
 impl Query {
-    /// What a user wrote.
+    /// Parses a user's query of at most 2 MiB.
+    ///
+    /// # Errors
+    /// The query is malformed, incomplete, too large, or uses unsupported SQL; see [`FilterError`].
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         Self::within(text, &QUERY)
     }
 
-    /// The condition of a workflow rule or of a worker listing, which has a lower limit on its size.
+    /// Parses the condition of a workflow rule or a worker query, which may have at most 256 KiB.
+    ///
+    /// # Errors
+    /// The same as for [`Query::parse`].
     pub fn parse_predicate(text: &str) -> Result<Self, FilterError> {
         Self::within(text, &PREDICATE)
     }
 
-    /// What a filter printed.
+    /// Parses a printed filter.
     pub(super) fn parse_printed(text: &str) -> Result<Self, FilterError> {
         Self::within(text, &PRINTED)
     }
@@ -158,7 +200,7 @@ impl Query {
 }
 
 struct Parser {
-    /// Ends with `Word::End`, which is never taken off.
+    /// The remaining tokens. The last one is `Word::End`.
     words: std::iter::Peekable<std::vec::IntoIter<(Position, Word)>>,
     depth_left: usize,
 }
@@ -335,7 +377,7 @@ impl Parser {
         }
     }
 
-    /// The rest of a number whose first sign has been read.
+    /// Parses the rest of a signed number, after its first sign.
     fn signed(&mut self, mut negative: bool) -> Result<Literal, FilterError> {
         loop {
             return match self.next().1 {
@@ -372,7 +414,7 @@ impl Parser {
     }
 }
 
-/// Clients know what stands in the place of a column or a value by the names that the API has for it.
+/// Returns Temporal's error for a misplaced expression. `found` is the name of that node type in Temporal's SQL parser.
 fn no_column(found: &str) -> FilterError {
     FilterError::Invalid(format!("must be a column name but was {found}"))
 }
@@ -381,7 +423,7 @@ fn no_value(found: &str) -> FilterError {
     FilterError::Invalid(format!("unexpected value type {found}"))
 }
 
-/// Signs are not repeated.
+/// Returns a syntax error for an unexpected token. The message quotes the token unless it is punctuation.
 fn unexpected(position: Position, word: &Word, expected: &str) -> FilterError {
     let near = match word {
         Word::Name(text) | Word::Text(text) => text.clone(),

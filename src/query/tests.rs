@@ -1,4 +1,4 @@
-//! Queries against one execution, errors in the API's words, and the round trip through text.
+//! Tests of evaluation, error messages, limits, planning, and the round trip of filters through text.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ fn at(seconds: i64) -> Option<Timestamp> {
     Some(Timestamp { seconds, nanos: 0 })
 }
 
-/// Closed after 90 seconds, with every custom attribute but `odd name: x`y` and `Due`.
+/// Returns an execution that closed after 90 seconds. It has every custom attribute except `Due` and the odd name.
 fn execution() -> Visibility {
     let fields = [
         ("CustomerId", json("\"c-7\"")),
@@ -404,7 +404,7 @@ fn ways_to_find_are_those_that_every_match_satisfies() {
     let amount = |from, to| vec![Access::Index { name: "Amount".into(), probe: Probe::Between(Kind::Int, from, to) }];
     assert_eq!(plans("Amount > 3"), [amount(Some(Value::Int(3)), None)]);
     assert_eq!(plans("Amount BETWEEN 1 AND 2"), [amount(Some(Value::Int(1)), Some(Value::Int(2)))]);
-    assert!(plans("Amount > 3.5").is_empty(), "whole numbers stand in no order with others");
+    assert!(plans("Amount > 3.5").is_empty(), "an Int index cannot be searched with a Double bound");
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn condition() -> impl Strategy<Value = Condition> {
 }
 
 fn sort() -> impl Strategy<Value = Sort> {
-    let sortable = attribute().prop_filter("texts have no order", |attribute| attribute.kind != Kind::Text);
+    let sortable = attribute().prop_filter("Text is not sortable", |attribute| attribute.kind != Kind::Text);
     (sortable, any::<bool>()).prop_map(|(attribute, descending)| Sort { attribute, descending })
 }
 

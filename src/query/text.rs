@@ -5,8 +5,8 @@
 //! tokens: runs of letters and digits, in lower case, without Latin diacritics. A query is split at spaces into terms.
 //! A term matches if its tokens occur in the value consecutively; the query matches if any term does.
 //!
-//! The index stores [`words`], which keep their diacritics. That form is part of the storage format, so a lookup covers
-//! every spelling of a token instead: see [`probes`].
+//! The index stores [`words`], which keep their diacritics. That form is part of the storage format, so a lookup has to
+//! cover every spelling of a token; see [`probes`].
 
 use std::ops::RangeInclusive;
 
@@ -16,10 +16,10 @@ use super::plan::Probe;
 const MARKS: RangeInclusive<char> = '\u{300}'..='\u{331}';
 /// `İ` is the only letter whose lower case contains a mark, so this one can occur inside an index word.
 const DOT_ABOVE: char = '\u{307}';
-/// Where Latin Extended Additional begins. Most other alphabets lie between it and the first Latin blocks.
+/// Start of the Latin Extended Additional block. Most other alphabets lie between it and the first Latin blocks.
 const LATIN_ADDITIONAL: char = '\u{1e00}';
 
-/// Each letter with the lower-case letters that fold to it, in ascending order.
+/// Each base letter, with the lowercase letters that fold to it in ascending order.
 const FOLDS: [(char, &str); 35] = [
     ('a', "àáâãäåāăąǎǟǡǻȁȃȧḁạảấầẩẫậắằẳẵặ"),
     ('b', "ḃḅḇ"),
@@ -62,17 +62,18 @@ const FOLDS: [(char, &str); 35] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TextQuery {
     source: String,
-    /// The tokens of each term that has any.
+    /// The tokens of each term. Terms without tokens are omitted.
     terms: Vec<Vec<String>>,
 }
 
 impl TextQuery {
+    /// Tokenizes the right-hand side of a Text comparison.
     pub fn new(source: String) -> Self {
         let terms = source.split(' ').map(tokens).filter(|term| !term.is_empty()).collect();
         Self { source, terms }
     }
 
-    /// The query as it was written.
+    /// Returns the query as it was written.
     pub fn source(&self) -> &str {
         &self.source
     }
@@ -86,8 +87,8 @@ impl TextQuery {
         self.terms.iter().any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
     }
 
-    /// Index lookups that together find every value that matches. A token's letters beyond the first `letters` are
-    /// covered by one range.
+    /// Returns index lookups that together find every matching value. A single range covers everything after the first
+    /// `letters` letters of a token.
     pub(super) fn probes(&self, letters: usize) -> Vec<Probe> {
         // A match contains every token of a term. The longest one is likely to be the rarest.
         let longest = self.terms.iter().filter_map(|term| term.iter().max_by_key(|token| token.len()));
@@ -95,9 +96,9 @@ impl TextQuery {
     }
 }
 
-/// The words under which a value is indexed: runs of letters and digits, in lower case.
+/// Returns the words under which a value is indexed: runs of letters and digits, in lower case.
 ///
-/// Index rows are removed by computing them again, so this must not change for stored data.
+/// Index rows are deleted by recomputing their keys, so the result must not change for stored data.
 pub fn words(text: &str) -> Vec<String> {
     text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
 }
@@ -123,8 +124,10 @@ fn fold(c: char) -> char {
     FOLDS.iter().find(|(_, variants)| variants.contains(c)).map_or(c, |(base, _)| *base)
 }
 
-/// Lookups for every index word that a value with this token can have: the token itself; words that first differ from
-/// it in a letter with a diacritic; and its prefixes, because a combining mark ends an index word.
+/// Returns lookups for every index word that a value containing `token` can have:
+/// - the token itself;
+/// - words whose first difference from the token is a letter with a diacritic;
+/// - the token's prefixes, because a combining mark ends an index word.
 fn probes(token: &str, letters: usize) -> Vec<Probe> {
     let mut probes = Vec::new();
     for (count, (at, letter)) in token.char_indices().enumerate() {
@@ -137,7 +140,7 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
             probes.push(Probe::Word(prefix.to_owned()));
         }
         let variants = FOLDS.iter().find(|(base, _)| *base == letter).map_or("", |(_, variants)| variants);
-        // After a Latin prefix other alphabets are rare, so one range does for both blocks.
+        // Other alphabets rarely follow a Latin prefix, so after the first letter one range covers both Latin blocks.
         let split = variants.find(|c| at == 0 && c >= LATIN_ADDITIONAL).unwrap_or(0);
         let blocks = [variants.get(..split), variants.get(split..)];
         for block in blocks.into_iter().flatten() {
@@ -160,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// The expected answers are those of Temporal 1.31 on SQLite.
+    /// The expected results are those of Temporal 1.31 on SQLite.
     #[test]
     fn a_term_matches_as_a_phrase_and_any_term_is_enough() {
         let cases = [

@@ -1,4 +1,4 @@
-//! Values: what a query compares with, and what a search attribute holds.
+//! Typed values, converted from query literals and from search attribute payloads.
 
 use std::cmp::Ordering;
 
@@ -11,20 +11,25 @@ use super::attribute::Attribute;
 use super::syntax::Literal;
 use super::time::parse_duration;
 
+/// A value of a search attribute, or an operand that it is compared with.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Of keywords, keyword lists and texts.
+    /// A `Keyword` or `Text` value, or one element of a `KeywordList`.
     Text(String),
+    /// An `Int` value. Durations are in nanoseconds.
     Int(i64),
+    /// A `Double` value.
     Double(f64),
+    /// A `Bool` value.
     Bool(bool),
-    /// Unix nanoseconds.
+    /// A `Datetime` value, in Unix nanoseconds.
     Time(i128),
+    /// A value of `ExecutionStatus`.
     Status(Status),
 }
 
 impl Value {
-    /// `None`: the two cannot be compared.
+    /// Compares two values. Returns `None` if they are not comparable.
     pub(super) fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Text(a), Self::Text(b)) => Some(a.cmp(b)),
@@ -47,17 +52,17 @@ impl Value {
     }
 }
 
-/// The name of a status as queries spell it.
+/// Returns the name of a status in queries, such as `ContinuedAsNew`.
 pub fn status_name(status: Status) -> String {
     format!("{status:?}")
 }
 
-/// Every status, by number.
+/// Returns every status, in numeric order.
 pub(super) fn statuses() -> impl Iterator<Item = Status> {
     (0..).map_while(|number: i32| Status::try_from(number).ok())
 }
 
-/// What a literal means for an attribute.
+/// Converts a literal to a value of the attribute's type. `written_as` is the attribute's name in the query.
 pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) -> Result<Value, FilterError> {
     match attribute.name.as_str() {
         "ExecutionStatus" => return status(literal),
@@ -86,12 +91,12 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
     }
 }
 
-/// A time outside the range of integer literals, as a filter prints it.
+/// Parses a time that does not fit in an integer literal, which a filter prints as quoted nanoseconds.
 fn printed_time(text: &str) -> Option<i128> {
     text.parse().ok().filter(|nanos| i64::try_from(*nanos).is_err())
 }
 
-/// A keyword may be written as a number, a number within quotes, and a boolean as 1 or 0 or within quotes.
+/// Applies the implicit conversions: number to keyword, quoted number to number, and 0, 1 or a string to boolean.
 fn suited(kind: Kind, literal: &Literal) -> Literal {
     match (kind, literal) {
         (Kind::Keyword, Literal::Int(int)) => Literal::Text(int.to_string()),
@@ -128,7 +133,7 @@ fn status(literal: &Literal) -> Result<Value, FilterError> {
             .find(|status| status_name(*status) == *name || status.as_str_name() == name)
             .map(Value::Status)
             .ok_or_else(|| invalid(format!("'{name}'"))),
-        // A number that is no status is still a bound for comparisons.
+        // A number that is not a status can still be the bound of a comparison.
         Literal::Int(number) => Ok(i32::try_from(*number)
             .ok()
             .and_then(|number| Status::try_from(number).ok())
@@ -171,7 +176,7 @@ fn type_name(literal: &Literal) -> &'static str {
     }
 }
 
-/// The values that a search attribute holds: several for a list, none when it is unset or doesn't fit its type.
+/// Decodes a search attribute's payload into its values. Nulls and values that are not of type `kind` are skipped.
 pub fn decode_payload(payload: &Payload, kind: Kind) -> Vec<Value> {
     match serde_json::from_slice(&payload.data) {
         Ok(serde_json::Value::Array(items)) => items.iter().filter_map(|item| decode_one(item, kind)).collect(),

@@ -1,32 +1,32 @@
-//! Estimates of the memory that a query takes while it is parsed, kept and searched for.
+//! Estimates the memory needed to parse, hold and execute a query.
 
 use super::plan::WordLookups;
 use super::value::Value;
 use super::{Check, Condition, Filter};
 
-/// A token's place in the lexer's list, in the syntax tree and in the filter.
+/// Memory per token: its entries in the lexer's output, the syntax tree and the filter.
 const TOKEN_BYTES: usize = 128;
-/// A token of a Text value, with the list of its term.
+/// Memory per word of a Text value, including the list that holds its term.
 const WORD_BYTES: usize = 160;
-/// An index lookup without its text: its place in the plan and its key ranges.
+/// Memory per index lookup, excluding its strings: its entry in the plan and its key ranges.
 const LOOKUP_BYTES: usize = 384;
 /// Allocator overhead of a short string.
 const STRING_BYTES: usize = 16;
-/// Plans that would take more are not made: the search reads every record instead.
+/// Maximum memory for a filter's plans. Above this, the search does a full scan instead.
 pub(super) const PLAN_BYTES_MAX: usize = 48 << 20;
 
-/// The most bytes that parsing a query takes at a time.
+/// Estimates the peak memory, in bytes, needed to parse `query`.
 pub fn parsing_bytes(query: &str) -> usize {
     query.len().min(super::syntax::TOKENS_MAX) * TOKEN_BYTES + 3 * query.len()
 }
 
 impl Filter {
-    /// Bytes that the filter takes in memory.
+    /// Estimates the filter's size in memory, in bytes.
     pub fn bytes(&self) -> usize {
         self.condition.as_ref().map_or(0, |condition| sum(condition, &test_bytes))
     }
 
-    /// The most bytes that one shard's search takes for its copies of the filter and for its plans.
+    /// Estimates the peak memory, in bytes, that one shard's search needs for its copies of the filter and its plans.
     pub fn search_bytes(&self) -> usize {
         let plans = self.plan_bytes();
         3 * self.bytes() + if plans > PLAN_BYTES_MAX { 0 } else { plans }
@@ -41,14 +41,15 @@ impl Filter {
                 Check::In(values) => (values.len(), values.iter().map(text_bytes).sum()),
                 _ => (1, test_bytes(name, check)),
             };
-            // Name and value are in the plan, and at both ends of a key range. A root is looked up in two indexes.
+            // Name and value are each held three times: in the plan and in both bounds of a key range.
+            // `RootWorkflowId` is looked up in two indexes.
             let indexes = if name == "RootWorkflowId" { 2 } else { 1 };
             indexes * (lookups * (LOOKUP_BYTES + 3 * name.len()) + 3 * text)
         })
     }
 }
 
-/// The sum of `weigh` over all tests, which it is given as attribute name and check.
+/// Sums `weigh(attribute name, check)` over all tests in `condition`.
 pub(super) fn sum(condition: &Condition, weigh: &impl Fn(&str, &Check) -> usize) -> usize {
     match condition {
         Condition::And(parts) | Condition::Or(parts) => parts.iter().map(|part| sum(part, weigh)).sum(),

@@ -1,4 +1,4 @@
-//! The forms that files in use have, and what is said about each.
+//! Tests of the file formats found in practice, and of the problems reported for each.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! What a scheduled activity asks for: its names, timeouts and retry policy, made complete.
+//! Validates a `ScheduleActivityTask` command, and fills in its default timeouts and retry policy.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -10,10 +10,10 @@ use prost_types::Duration;
 use super::{duration, own_queue, priority, retry_policy, task_queue};
 use crate::context::{self, Limits};
 
-/// The command with every timeout and the retry policy filled in, or what is wrong with it.
+/// Validates the command, and returns it with all timeouts and the retry policy filled in.
 ///
-/// `run_timeout` (nanoseconds, 0: none) caps every timeout. The workflow's queue does not stand in for one that has no
-/// name: it only says whether the server's own queue may be used.
+/// `run_timeout` (nanoseconds, 0 for none) caps every timeout. `workflow_queue` only decides whether the internal task
+/// queue may be used; it is not a default for the activity's task queue.
 pub(crate) fn complete(
     command: &ScheduleActivityTaskCommandAttributes,
     run_timeout: i64,
@@ -54,7 +54,7 @@ pub(crate) fn complete(
             command.activity_id
         ));
     };
-    // All four are always present: some SDKs rely on it.
+    // Always set all four timeouts, because some SDKs rely on them being present.
     command.schedule_to_close_timeout = Some(context::duration(timeouts.schedule_to_close));
     command.schedule_to_start_timeout = Some(context::duration(timeouts.schedule_to_start));
     command.start_to_close_timeout = Some(context::duration(timeouts.start_to_close));
@@ -67,7 +67,7 @@ fn checked(timeout: Option<&Duration>, what: &str) -> Result<i64, String> {
     Ok(context::duration_nanos(timeout.as_ref()))
 }
 
-/// Nanoseconds; 0 is none.
+/// An activity's timeouts in nanoseconds. Zero means unset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Timeouts {
     schedule_to_close: i64,
@@ -77,7 +77,7 @@ struct Timeouts {
 }
 
 impl Timeouts {
-    /// Fills in what is missing from what is there; `None` when nothing says how long the activity may take.
+    /// Derives the unset timeouts from the others. Returns `None` if neither schedule-to-close nor start-to-close is set.
     fn complete(mut self, run_timeout: i64) -> Option<Self> {
         if self.schedule_to_close > 0 {
             self.schedule_to_start = at_most(self.schedule_to_start, self.schedule_to_close);
@@ -100,7 +100,7 @@ impl Timeouts {
     }
 }
 
-/// The timeout, or the limit when there is none or it is longer.
+/// Returns `timeout` capped at `limit`, or `limit` if the timeout is unset.
 fn at_most(timeout: i64, limit: i64) -> i64 {
     if timeout == 0 { limit } else { timeout.min(limit) }
 }
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn missing_timeouts_follow_from_the_others() {
         let cases = [
-            // Given, run timeout, completed.
+            // (given timeouts, run timeout, expected timeouts)
             (timeouts(9, 0, 0, 0), 0, Some(timeouts(9, 9, 9, 0))),
             (timeouts(9, 20, 20, 20), 0, Some(timeouts(9, 9, 9, 9))),
             (timeouts(9, 2, 3, 1), 0, Some(timeouts(9, 2, 3, 1))),

@@ -1,4 +1,4 @@
-//! Failures that the server makes, and failures that are too large to keep.
+//! Builds the failures that the server reports, and truncates oversized failures from workers.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
@@ -18,10 +18,10 @@ pub(crate) const RESULT_TOO_LARGE: &str = "Complete result exceeds size limit.";
 pub(crate) const CANCEL_DETAILS_TOO_LARGE: &str = "Cancel details exceed size limit.";
 pub(crate) const HEARTBEAT_TOO_LARGE: &str = "Heartbeat details exceed size limit.";
 
-/// Causes that are kept of a truncated failure.
+/// Maximum length of the chain of causes in a truncated failure.
 const CAUSES_MAX: usize = 20;
 
-/// A failure that the server itself reports.
+/// Returns a failure with `ServerFailureInfo`.
 pub(crate) fn server(message: &str, non_retryable: bool) -> Failure {
     Failure {
         message: message.to_owned(),
@@ -30,6 +30,7 @@ pub(crate) fn server(message: &str, non_retryable: bool) -> Failure {
     }
 }
 
+/// Returns a failure with `TimeoutFailureInfo`.
 pub(crate) fn timeout(message: String, timeout_type: TimeoutType) -> Failure {
     let info = TimeoutFailureInfo { timeout_type: timeout_type.into(), last_heartbeat_details: None };
     Failure {
@@ -40,7 +41,7 @@ pub(crate) fn timeout(message: String, timeout_type: TimeoutType) -> Failure {
     }
 }
 
-/// What goes to history in place of a failure that a worker sent: `None` when it fits.
+/// Returns the replacement to record in history for an oversized failure, or `None` if the failure is within the limit.
 pub(crate) fn replaced_in_history(failure: &Failure, limits: &Limits) -> Option<Failure> {
     const KEPT_PART: usize = 4;
     if failure.encoded_len() <= limits.blob_bytes_max {
@@ -50,7 +51,7 @@ pub(crate) fn replaced_in_history(failure: &Failure, limits: &Limits) -> Option<
     Some(Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, true) })
 }
 
-/// What is kept with a pending activity of the failure of its last attempt.
+/// Returns the failure to store with a pending activity as its last failure, truncated if it is too large.
 pub(crate) fn kept_for_retry(failure: &Failure, limits: &Limits) -> Failure {
     if failure.encoded_len() <= limits.activity_failure_bytes_max {
         return failure.clone();
@@ -59,7 +60,7 @@ pub(crate) fn kept_for_retry(failure: &Failure, limits: &Limits) -> Failure {
     Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, false) }
 }
 
-/// About the first `bytes` of a failure: type, source, message, stack trace, then the same of its causes.
+/// Truncates a failure to about `bytes`. Keeps its type, source, message, stack trace and causes, in that priority.
 fn truncated(failure: &Failure, bytes: usize) -> Failure {
     truncated_to_depth(failure, bytes, CAUSES_MAX)
 }
@@ -94,14 +95,14 @@ fn truncated_to_depth(failure: &Failure, bytes: usize, depth: usize) -> Failure 
     Failure { message, source, stack_trace, cause, failure_info, ..Failure::default() }
 }
 
-/// Bytes that a field takes beside its content, roughly.
+/// Approximate encoding overhead of a field, in bytes.
 const FIELD_OVERHEAD: usize = 4;
 
-/// Bytes that may still be kept.
+/// The number of bytes that a truncated failure may still use.
 struct Left(usize);
 
 impl Left {
-    /// As much of the text as fits, cut between characters.
+    /// Returns the longest prefix of `text` that fits and ends on a character boundary, and deducts its size.
     fn take(&mut self, text: &str) -> String {
         let kept = text.get(..text.floor_char_boundary(self.0)).unwrap_or_default();
         self.spend(kept.len());

@@ -1,4 +1,4 @@
-//! Retry policies: unset fields get their defaults, then everything is checked.
+//! Fills in the defaults of a retry policy and validates it.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -9,19 +9,18 @@ use bristlecone_proto::temporal::api::common::v1::RetryPolicy;
 use super::duration;
 use crate::context::{self, RetryDefaults};
 
-/// Begins the names of timeouts among the error types that are not retried.
+/// Prefix of the entries in `non_retryable_error_types` that name a timeout type.
 pub(crate) const TIMEOUT_PREFIX: &str = "TemporalTimeout:";
 
-/// The policy with its defaults filled in, or what is wrong with it.
+/// Fills in the policy's unset fields from `defaults`, validates the result and returns it.
 pub(crate) fn complete(policy: &RetryPolicy, defaults: &RetryDefaults) -> Result<RetryPolicy, String> {
     let policy = with_defaults(policy, defaults);
     if policy.maximum_attempts == 1 {
-        // Nothing is ever retried, so the rest does not matter.
+        // There are no retries, so the other fields do not matter.
         return Ok(policy);
     }
     let initial_interval = duration(policy.initial_interval.as_ref())
         .map_err(|error| format!("invalid InitialInterval set on retry policy: {error}"))?;
-    // Written so that «not a number» is refused too.
     if policy.backoff_coefficient.is_nan() || policy.backoff_coefficient < 1.0 {
         return Err("BackoffCoefficient cannot be less than 1 on retry policy.".to_owned());
     }
@@ -142,6 +141,6 @@ mod tests {
             "Invalid timeout type value: Nap."
         );
         let once = RetryPolicy { maximum_attempts: 1, backoff_coefficient: 0.5, ..base };
-        assert!(complete(&once).is_ok(), "without retries the rest is not looked at");
+        assert!(complete(&once).is_ok(), "other fields are not validated if there are no retries");
     }
 }

@@ -1,4 +1,4 @@
-//! Search attributes: known names, values of the registered type, sizes.
+//! Validates the names, types and sizes of search attributes.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -13,10 +13,10 @@ use super::json::{self, Value};
 use crate::context::{Limits, StepContext};
 use crate::time;
 
-/// The type of a value that is over its size limit is checked only up to this length; [`check_size`] rejects it anyway.
+/// An oversized value is type-checked only if it is at most this large. [`check_size`] rejects it in any case.
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;
 
-/// Attributes that the server fills in itself.
+/// Attributes that the server derives from the execution itself.
 const SYSTEM: [&str; 16] = [
     "WorkflowId",
     "RunId",
@@ -36,7 +36,7 @@ const SYSTEM: [&str; 16] = [
     "RootRunId",
 ];
 
-/// Attributes of the server's making that no request may set.
+/// Other attributes that only the server may set.
 const INTERNAL: [&str; 6] = [
     "TemporalWorkerDeploymentVersion",
     "TemporalWorkflowVersioningBehavior",
@@ -46,8 +46,10 @@ const INTERNAL: [&str; 6] = [
     "TemporalExternalPayloadSizeBytes",
 ];
 
-/// Drops what a run was given under names that its namespace has forgotten since, or has for values of another type by
-/// now. SDKs hand on all that a run has, and no worker can take a name out of the history.
+/// Removes attributes inherited from `had` that have since been unregistered or re-registered with another type.
+///
+/// SDKs pass all of a run's attributes on to the next run, and a worker cannot remove one from the history. Rejecting
+/// them would leave the workflow stuck.
 pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &StepContext<'_>) {
     attributes.indexed_fields.retain(|name, payload| {
         let had = had.indexed_fields.get(name);
@@ -63,11 +65,10 @@ pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttr
     });
 }
 
-/// Whether the attributes may be set: their names, how many they are, and their types. [`check_size`] must
-/// follow.
+/// Checks the names, number and types of the attributes. The caller must also call [`check_size`].
 pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
-    // What a namespace does not know is said first, as by a server that stores attributes under other names.
+    // Temporal maps names to their stored form before it validates, so it reports an unknown name first.
     if let Some(name) = attributes.indexed_fields.keys().find(|name| !is_ours(name) && type_of(name, at).is_none()) {
         at.namespaces.note_missing();
         let namespace = &at.namespace.name;
@@ -83,7 +84,7 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>)
         };
         let is_parsed = payload.data.len() <= at.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
         if is_parsed && !fits(payload, value_type) {
-            // It may have been defined again with another type.
+            // The cached namespace may be stale: the attribute may have been re-registered with another type.
             at.namespaces.note_missing();
             let type_name = type_name(value_type);
             let text = String::from_utf8_lossy(&payload.data);
@@ -94,7 +95,7 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>)
     Ok(())
 }
 
-/// Whether the attributes are small enough, one by one and together.
+/// Checks the size of each attribute, and their total size.
 pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     for (name, payload) in &attributes.indexed_fields {
@@ -110,8 +111,8 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
     Ok(())
 }
 
-/// The registered types of the attributes whose payloads name another type or none. An attribute that is no longer
-/// registered keeps its entry from `previous`.
+/// Returns the registered type of each attribute whose payload metadata names a different type or none. An attribute
+/// that is no longer registered keeps its entry from `previous`.
 pub(crate) fn registered_types(
     attributes: Option<&SearchAttributes>,
     previous: &BTreeMap<String, i32>,
@@ -128,7 +129,7 @@ pub(crate) fn registered_types(
     attributes.iter().flat_map(|attributes| &attributes.indexed_fields).filter_map(entry).collect()
 }
 
-/// The attributes as visibility stores them: each payload names its registered type.
+/// Returns the attributes as stored in visibility records, with the registered type in each payload's metadata.
 pub(crate) fn with_registered_types(
     attributes: Option<&SearchAttributes>,
     types: &BTreeMap<String, i32>,
@@ -143,7 +144,7 @@ pub(crate) fn with_registered_types(
     Some(attributes)
 }
 
-/// The type as payload metadata and error messages spell it.
+/// Returns the type's name in payload metadata and error messages.
 fn type_name(kind: IndexedValueType) -> &'static str {
     match kind {
         IndexedValueType::Unspecified => "Unspecified",
@@ -174,7 +175,7 @@ fn type_of(name: &str, at: &StepContext<'_>) -> Option<IndexedValueType> {
     }
 }
 
-/// Whether the payload is nothing, a value of the type, or a list of such values.
+/// Returns whether the payload is null, a value of `value_type`, or a list of such values.
 fn fits(payload: &Payload, value_type: IndexedValueType) -> bool {
     match payload.metadata.get("encoding").map(|encoding| &**encoding) {
         Some(b"binary/null") => return true,
@@ -185,7 +186,7 @@ fn fits(payload: &Payload, value_type: IndexedValueType) -> bool {
     match &value {
         Value::Null => true,
         Value::Array(items) => items.iter().all(|item| *item == Value::Null || is(item, value_type)),
-        // A list is one even when it has one value.
+        // A `KeywordList` must be a JSON array, even if it has only one element.
         value => value_type != IndexedValueType::KeywordList && is(value, value_type),
     }
 }
@@ -202,7 +203,7 @@ fn is(value: &Value<'_>, value_type: IndexedValueType) -> bool {
     }
 }
 
-/// An attribute as SDKs send it.
+/// Returns a JSON payload like those that SDKs send.
 #[cfg(test)]
 pub(crate) fn json_payload(text: &str) -> Payload {
     let encoding = (String::from("encoding"), Bytes::from_static(b"json/plain"));
@@ -317,7 +318,7 @@ mod tests {
         };
         assert!(!is_kept("\"5\"", "\"5\""));
         assert!(is_kept("5", "5"));
-        // A new value that is wrong is the worker's mistake.
+        // A new value of the wrong type is kept, so that validation reports the worker's mistake.
         assert!(is_kept("\"6\"", "\"5\""));
     }
 
