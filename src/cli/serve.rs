@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::Outcome;
 use super::signals::Signals;
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::node::{self, Ending, Env, Node, NodeConfig};
 
 /// How long a start may continue after a signal. A node that is nearly up already has roles in the cluster, and can give
@@ -76,7 +76,7 @@ pub(super) async fn node(
     }
 }
 
-async fn reload_on_request(signals: &Signals, dynamic: &Dynamic) -> Infallible {
+async fn reload_on_request(signals: &Signals, dynamic: &DynamicConfig) -> Infallible {
     loop {
         signals.reload_requested().await;
         tracing::info!("SIGHUP: reloading the dynamic configuration file, if there is one");

@@ -14,7 +14,7 @@ use std::fmt::Display;
 use serde_json::Value;
 
 use super::keys::{Key, Scope};
-use super::names::{self, Meaning};
+use super::names::{self, KeyKind};
 use super::problem::{Problem, Severity};
 use super::yaml::{self, Field, Node};
 use super::{Settings, value};
@@ -98,10 +98,10 @@ struct Reader {
     /// The current key, as spelled in the file.
     name: String,
     /// Whether the current key is supported. Mistakes in an unsupported key are only warnings.
-    acts: bool,
+    is_supported: bool,
     unknown_keys: usize,
     /// The line of the accepted entry for each combination of key and constraints.
-    taken: BTreeMap<(&'static str, Constraints), usize>,
+    accepted_lines: BTreeMap<(&'static str, Constraints), usize>,
 }
 
 impl Reader {
@@ -111,39 +111,39 @@ impl Reader {
             return self.file.problems.push(problem);
         };
         let last: HashMap<String, usize> =
-            fields.iter().enumerate().map(|(at, field)| (field.name.to_ascii_lowercase(), at)).collect();
+            fields.iter().enumerate().map(|(index, field)| (field.name.to_ascii_lowercase(), index)).collect();
         let mut keys: Vec<_> =
-            fields.iter().enumerate().map(|(at, field)| (at, field, names::meaning(&field.name))).collect();
+            fields.iter().enumerate().map(|(index, field)| (index, field, names::classify(&field.name))).collect();
         // A key's canonical name wins over an alias.
-        keys.sort_by_key(|(.., meaning)| matches!(meaning, Meaning::Alias(_)));
-        for (at, field, meaning) in keys {
-            (self.name, self.acts) = (field.name.to_string(), meaning.key().is_some());
+        keys.sort_by_key(|(.., kind)| matches!(kind, KeyKind::Alias(_)));
+        for (index, field, kind) in keys {
+            (self.name, self.is_supported) = (field.name.to_string(), kind.key().is_some());
             match last
                 .get(&field.name.to_ascii_lowercase())
-                .filter(|last| **last != at)
+                .filter(|last| **last != index)
                 .and_then(|last| fields.get(*last))
             {
                 Some(last) => {
                     self.warn(field.line, format_args!("ignored: the key is set again on line {}", last.line));
                 }
-                None => self.key(field, meaning),
+                None => self.key(field, kind),
             }
         }
     }
 
-    fn key(&mut self, field: &Field, meaning: Meaning) {
+    fn key(&mut self, field: &Field, kind: KeyKind) {
         // The list is null if all of its items are commented out.
         let items = field.value.items();
         let mut values = Vec::new();
         for item in items.unwrap_or_default() {
             let Some((value, constraints)) = self.item(item) else { continue };
-            match meaning.key() {
+            match kind.key() {
                 Some(key) => self.entry(key, item.line, &value, constraints),
                 None => values.push(value),
             }
         }
-        self.unknown_keys += usize::from(matches!(meaning, Meaning::Unknown));
-        if let Some((severity, message)) = meaning.remark(&field.name, &values, self.unknown_keys <= SUGGESTIONS_MAX) {
+        self.unknown_keys += usize::from(matches!(kind, KeyKind::Unknown));
+        if let Some((severity, message)) = kind.diagnostic(&field.name, &values, self.unknown_keys <= SUGGESTIONS_MAX) {
             self.report(severity, field.line, message);
         }
         if items.is_none() {
@@ -208,7 +208,7 @@ impl Reader {
             "tasktype" => self.reject(line, format_args!("constraint {name} must be Workflow, Activity or Nexus")),
             _ if !OTHER_CONSTRAINTS.contains(&lower) => self
                 .reject(line, format_args!("unknown constraint {name}: expected namespace, taskQueueName or taskType")),
-            _ if self.acts => {
+            _ if self.is_supported => {
                 self.warn(line, format_args!("entry ignored: constraint {name} does not apply to this key"));
             }
             _ => {}
@@ -224,12 +224,12 @@ impl Reader {
             Ok(value) => value,
             Err(error) => return self.warn(line, format_args!("entry ignored: {}", error.root_cause())),
         };
-        if let Some(first) = self.taken.get(&(key.name, constraints.clone())).copied() {
+        if let Some(first) = self.accepted_lines.get(&(key.name, constraints.clone())).copied() {
             // A file that is shared by several Temporal releases may set both a key and its alias.
             let severity = if key.name.eq_ignore_ascii_case(&self.name) { Severity::Warning } else { Severity::Note };
             return self.report(severity, line, format_args!("entry ignored: line {first} has the same constraints"));
         }
-        self.taken.insert((key.name, constraints.clone()), line);
+        self.accepted_lines.insert((key.name, constraints.clone()), line);
         self.file.entries.push(Entry { key, value, constraints });
     }
 
@@ -247,7 +247,7 @@ impl Reader {
     }
 
     fn reject(&mut self, line: usize, message: impl Display) {
-        self.report(if self.acts { Severity::Error } else { Severity::Warning }, line, message);
+        self.report(if self.is_supported { Severity::Error } else { Severity::Warning }, line, message);
     }
 
     fn warn(&mut self, line: usize, message: impl Display) {

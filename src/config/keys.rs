@@ -90,11 +90,11 @@ pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for Setting { key: name, value } in given {
         let mut report = |severity, message: String| problems.push(Problem::new(severity, None, name, message));
-        let meaning = names::meaning(name);
-        if let Some((severity, message)) = meaning.remark(name, std::slice::from_ref(value), true) {
+        let kind = names::classify(name);
+        if let Some((severity, message)) = kind.diagnostic(name, std::slice::from_ref(value), true) {
             report(severity, message);
         }
-        let Some(key) = meaning.key() else { continue };
+        let Some(key) = kind.key() else { continue };
         if let Err(error) = value::accept(key, value, &mut report).and_then(|value| key.set(settings, &value)) {
             report(Severity::Error, error.root_cause().to_string());
         }
@@ -144,12 +144,12 @@ const KEYS: &[Key] = &[
     key!("history.maxInFlightUpdates", Namespace, number, core.updates_in_flight_max),
     key!("history.maxInFlightUpdatePayloads", Namespace, number, core.updates_in_flight_bytes_max),
     key!("history.maxTotalUpdates", Namespace, number, core.updates_max),
-    key!("history.maxTotalUpdates.suggestContinueAsNewThreshold", Namespace, share, core.updates_suggest),
+    key!("history.maxTotalUpdates.suggestContinueAsNewThreshold", Namespace, fraction, core.updates_suggest),
     key!("history.discardSpeculativeWorkflowTaskMaximumEventsCount", Cluster, number, core.speculative_events_max),
     key!("history.historyMaxAutoResetPoints", Namespace, number, core.reset_points_max),
     key!("history.defaultWorkflowTaskTimeout", Namespace, milliseconds, core.workflow_task_timeout_ms_default),
-    key!("history.defaultActivityRetryPolicy", Namespace, retries, core.activity_retries),
-    key!("history.defaultWorkflowRetryPolicy", Namespace, retries, core.workflow_retries),
+    key!("history.defaultActivityRetryPolicy", Namespace, retry_defaults, core.activity_retries),
+    key!("history.defaultWorkflowRetryPolicy", Namespace, retry_defaults, core.workflow_retries),
     key!("history.workflowTaskRetryMaxInterval", Cluster, milliseconds, core.workflow_task_retry_ms_max),
     key!("history.workflowTaskHeartbeatTimeout", Namespace, milliseconds, core.workflow_task_heartbeat_ms_max),
     key!(
@@ -176,14 +176,14 @@ const KEYS: &[Key] = &[
     key!("matching.maxFairnessKeyWeightOverrides", Queue, number, frontend.weight_overrides_max),
     key!("history.longPollExpirationInterval", Namespace, milliseconds, frontend.history_wait_ms),
     key!("activity.longPollTimeout", Namespace, milliseconds, frontend.activity_wait_ms),
-    key!("activity.longPollBuffer", Namespace, milliseconds, frontend.activity_wait_tail_ms),
+    key!("activity.longPollBuffer", Namespace, milliseconds, frontend.activity_wait_buffer_ms),
     key!("frontend.shutdownFailHealthCheckDuration", Cluster, milliseconds, frontend.shutdown_delay_ms),
     key!("frontend.historyMaxPageSize", Namespace, number, frontend.history_page_default),
     key!("limit.historyMaxPageSize", Namespace, number, frontend.workflow_task_page_max),
     key!("matching.historyMaxPageSize", Namespace, number, frontend.query_task_page_max),
     key!("frontend.sendRawWorkflowHistory", Namespace, flag, frontend.raw_history),
     key!("system.enableCrossNamespaceCommands", Cluster, flag, core.cross_namespace_commands),
-    key!("frontend.visibilityMaxPageSize", Namespace, number, frontend.listing_page_max),
+    key!("frontend.visibilityMaxPageSize", Namespace, number, frontend.visibility_page_max),
     key!("system.namespaceMinRetentionLocal", Cluster, milliseconds, frontend.retention_ms_min),
     key!("frontend.maxBadBinaries", Namespace, number, frontend.bad_binaries_max),
     key!("limit.workerBuildIdSize", Cluster, number, frontend.build_id_bytes_max),
@@ -211,10 +211,10 @@ const KEYS: &[Key] = &[
     key!("frontend.namespaceBurstRatio.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_burst),
     key!("frontend.namespaceCount", Namespace, rate, frontend.waits.node),
     key!("frontend.globalNamespaceCount", Namespace, rate, frontend.waits.cluster),
-    key!("system.disallowQuery", Namespace, no_flag, frontend.queries),
+    key!("system.disallowQuery", Namespace, inverted_flag, frontend.queries),
     key!("frontend.enableUpdateWorkflowExecution", Namespace, flag, frontend.updates),
     key!("frontend.enableUpdateWorkflowExecutionAsyncAccepted", Namespace, flag, frontend.async_updates),
-    key!("frontend.disableListVisibilityByFilter", Namespace, no_flag, frontend.filtered_lists),
+    key!("frontend.disableListVisibilityByFilter", Namespace, inverted_flag, frontend.filtered_lists),
     key!("frontend.WorkerHeartbeatsEnabled", Namespace, flag, frontend.worker_heartbeats),
     key!("worker.protectedNamespaces", Cluster, names, frontend.protected_namespaces),
     key!("frontend.deleteNamespaceNamespaceDeleteDelay", Cluster, milliseconds, frontend.delete_delay_ms),
@@ -276,7 +276,7 @@ fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Resul
     Ok(())
 }
 
-fn no_flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
+fn inverted_flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
     flag(limit, value)?;
     *limit = !*limit;
     Ok(())
@@ -289,8 +289,8 @@ fn rate(limit: &mut f64, value: &Value) -> anyhow::Result<()> {
 }
 
 /// Parses a fraction from 0 to 1 into thousandths.
-fn share(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
-    let given = value.as_f64().filter(|share| (0.0..=1.0).contains(share));
+fn fraction(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
+    let given = value.as_f64().filter(|fraction| (0.0..=1.0).contains(fraction));
     let given = given.ok_or_else(|| anyhow!("{value} is not a number from 0 to 1"))?;
     *limit = (given * 1_000.0) as u32;
     Ok(())
@@ -317,7 +317,7 @@ fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
 }
 
 /// Parses a map of retry policy defaults. Missing fields get their built-in defaults.
-fn retries(defaults: &mut RetryDefaults, value: &Value) -> anyhow::Result<()> {
+fn retry_defaults(defaults: &mut RetryDefaults, value: &Value) -> anyhow::Result<()> {
     let fields = value.as_object().ok_or_else(|| anyhow!("{value} is not a map"))?;
     let mut given = RetryDefaults::default();
     for (name, value) in fields {
@@ -368,12 +368,12 @@ mod tests {
         assert_eq!(set.core.updates_suggest, 500);
         assert_eq!(set.core.successor_spacing_ms_min, 1);
         assert!(!set.core.eager_activities && !set.frontend.queries);
-        let retries = RetryDefaults { initial_interval_ms: 3_000, attempts_max: 5, ..RetryDefaults::default() };
-        assert_eq!((set.core.activity_retries, set.core.workflow_retries), (retries, RetryDefaults::default()));
+        let retry_defaults = RetryDefaults { initial_interval_ms: 3_000, attempts_max: 5, ..RetryDefaults::default() };
+        assert_eq!((set.core.activity_retries, set.core.workflow_retries), (retry_defaults, RetryDefaults::default()));
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_by_name() {
+    fn rejects_invalid_values_and_names_the_key() {
         for (setting, reason) in [
             ("limit.blobSize.error=many", "limit.blobSize.error: \"many\" is not a whole number"),
             ("limit.blobSize.error=-1", "limit.blobSize.error: -1 is not a whole number"),
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_have_the_names_that_are_known() {
+    fn all_supported_keys_exist_in_temporal() {
         let unknown: Vec<&str> = KEYS.iter().map(|key| key.name).filter(|name| !names::is_known(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }

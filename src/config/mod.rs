@@ -42,12 +42,12 @@ pub struct Settings {
     /// Settings for the frontend.
     pub frontend: FrontendSettings,
     /// Sizes above which a warning is logged.
-    pub warn: Thresholds,
+    pub warn: WarnThresholds,
 }
 
 /// Sizes above which a warning is logged for a workflow, well before it reaches the corresponding hard limit.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Thresholds {
+pub struct WarnThresholds {
     /// Size of a payload (`limit.blobSize.warn`).
     pub blob_bytes: i64,
     /// Size of a memo (`limit.memoSize.warn`).
@@ -62,7 +62,7 @@ pub struct Thresholds {
     pub activity_failure_bytes: i64,
 }
 
-impl Default for Thresholds {
+impl Default for WarnThresholds {
     fn default() -> Self {
         Self {
             blob_bytes: 512 << 10,
@@ -87,7 +87,7 @@ pub struct FrontendSettings {
     /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
     pub activity_wait_ms: i64,
     /// How long before the caller's deadline that long poll returns (`activity.longPollBuffer`).
-    pub activity_wait_tail_ms: i64,
+    pub activity_wait_buffer_ms: i64,
     /// How long a stopping node fails readiness checks before it drains connections
     /// (`frontend.shutdownFailHealthCheckDuration`). `--shutdown-delay` overrides it.
     pub shutdown_delay_ms: i64,
@@ -100,7 +100,7 @@ pub struct FrontendSettings {
     /// Whether histories are returned as encoded batches in `raw_history` (`frontend.sendRawWorkflowHistory`).
     pub raw_history: bool,
     /// Maximum rows per page of a visibility query (`frontend.visibilityMaxPageSize`).
-    pub listing_page_max: u32,
+    pub visibility_page_max: u32,
     /// Minimum retention period of a namespace (`system.namespaceMinRetentionLocal`).
     pub retention_ms_min: i64,
     /// Maximum bad binaries per namespace (`frontend.maxBadBinaries`).
@@ -122,22 +122,22 @@ pub struct FrontendSettings {
     /// Whether standalone activities are enabled (`activity.enableStandalone`).
     pub standalone_activities: bool,
     /// Requests per second across all namespaces (`frontend.rps`, `frontend.globalRPS`).
-    pub rps: Allowance,
+    pub rps: DistributedLimit,
     /// Requests per second for one namespace (`frontend.namespaceRPS`, `frontend.globalNamespaceRPS`).
-    pub namespace_rps: Allowance,
+    pub namespace_rps: DistributedLimit,
     /// Burst size for `namespace_rps`, in seconds of that rate (`frontend.namespaceBurstRatio`).
     pub namespace_burst: f64,
     /// List and count requests per second for one namespace (the namespace keys with the suffix `.visibility`).
-    pub visibility_rps: Allowance,
+    pub visibility_rps: DistributedLimit,
     /// Burst size for `visibility_rps`, in seconds of that rate.
     pub visibility_burst: f64,
     /// Changes per second to a namespace or its task queue configuration (the namespace keys with the suffix
     /// `.namespaceReplicationInducingAPIs`).
-    pub metadata_rps: Allowance,
+    pub metadata_rps: DistributedLimit,
     /// Burst size for `metadata_rps`, in seconds of that rate.
     pub metadata_burst: f64,
     /// Concurrent long-running calls per namespace and RPC (`frontend.namespaceCount`, `frontend.globalNamespaceCount`).
-    pub waits: Allowance,
+    pub waits: DistributedLimit,
     /// Whether the response to a start may include the first workflow task (`system.enableEagerWorkflowStart`).
     pub eager_start: bool,
     /// Whether `ShutdownWorker` ends the worker's polls. This is advertised to workers, which then wait for their polls to
@@ -174,16 +174,16 @@ pub struct FrontendSettings {
 
 /// A limit that can be set per node or for the whole cluster. Zero means unset.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub struct Allowance {
+pub struct DistributedLimit {
     /// The limit for each node.
     pub node: f64,
     /// The limit for the whole cluster, divided evenly among the nodes. If set, it overrides `node`.
     pub cluster: f64,
 }
 
-impl Allowance {
+impl DistributedLimit {
     /// Returns the limit for one node, or `None` if there is no limit. `nodes` returns the number of nodes.
-    pub fn of_node(self, nodes: impl FnOnce() -> usize) -> Option<f64> {
+    pub fn per_node(self, nodes: impl FnOnce() -> usize) -> Option<f64> {
         let limit = if self.cluster > 0.0 { self.cluster / nodes().max(1) as f64 } else { self.node };
         (limit > 0.0).then_some(limit)
     }
@@ -197,13 +197,13 @@ impl Default for FrontendSettings {
             poll_ms: 55_000,
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
-            activity_wait_tail_ms: 1_000,
+            activity_wait_buffer_ms: 1_000,
             shutdown_delay_ms: 0,
             history_page_default: 256,
             workflow_task_page_max: 256,
             query_task_page_max: 256,
             raw_history: false,
-            listing_page_max: 1_000,
+            visibility_page_max: 1_000,
             retention_ms_min: 3_600_000,
             bad_binaries_max: 10,
             batch_executions_max: 1_000,
@@ -214,14 +214,14 @@ impl Default for FrontendSettings {
             async_updates: true,
             schedules: true,
             standalone_activities: true,
-            rps: Allowance::default(),
-            namespace_rps: Allowance::default(),
+            rps: DistributedLimit::default(),
+            namespace_rps: DistributedLimit::default(),
             namespace_burst: 2.0,
-            visibility_rps: Allowance::default(),
+            visibility_rps: DistributedLimit::default(),
             visibility_burst: 1.0,
-            metadata_rps: Allowance::default(),
+            metadata_rps: DistributedLimit::default(),
             metadata_burst: 10.0,
-            waits: Allowance { node: 20_000.0, cluster: 0.0 },
+            waits: DistributedLimit { node: 20_000.0, cluster: 0.0 },
             eager_start: true,
             polls_end_at_shutdown: false,
             filtered_lists: true,
@@ -242,21 +242,21 @@ impl Default for FrontendSettings {
 
 /// The current settings, which change when the dynamic configuration file is reloaded.
 #[derive(Debug)]
-pub struct Dynamic {
+pub struct DynamicConfig {
     /// The defaults with the command line applied. The file overrides them.
     base: Settings,
     /// The file to watch.
     file: Option<reload::Source>,
-    now: RwLock<Arc<Loaded>>,
+    current: RwLock<Arc<Snapshot>>,
     reload_requested: Notify,
 }
 
 /// The settings that result from one version of the file.
 #[derive(Debug, PartialEq)]
-struct Loaded {
+struct Snapshot {
     /// Number of warnings about the file.
     warnings: usize,
-    all: Arc<Settings>,
+    global: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
     queues: QueueEntries,
 }
@@ -264,29 +264,29 @@ struct Loaded {
 /// The entries that have a task queue constraint, by queue name. Later entries override earlier ones.
 type QueueEntries = HashMap<String, Vec<Entry>>;
 
-impl Dynamic {
+impl DynamicConfig {
     /// Creates a configuration without a file, which never changes.
     pub fn fixed(base: Settings) -> Self {
-        let now = RwLock::new(Arc::new(loaded(&base, &File::default())));
-        Self { base, file: None, now, reload_requested: Notify::new() }
+        let current = RwLock::new(Arc::new(build_snapshot(&base, &File::default())));
+        Self { base, file: None, current, reload_requested: Notify::new() }
     }
 
     /// Returns the cluster-wide settings.
-    pub fn all(&self) -> Arc<Settings> {
-        Arc::clone(&self.now.read().all)
+    pub fn global(&self) -> Arc<Settings> {
+        Arc::clone(&self.current.read().global)
     }
 
     /// Returns the settings for a namespace.
-    pub fn of(&self, namespace: &str) -> Arc<Settings> {
-        let now = self.now.read();
-        Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all))
+    pub fn for_namespace(&self, namespace: &str) -> Arc<Settings> {
+        let current = self.current.read();
+        Arc::clone(current.namespaces.get(namespace).unwrap_or(&current.global))
     }
 
     /// Returns the settings for a task queue. For each key, the most specific entry wins.
-    pub fn of_queue(&self, namespace: &str, queue: &str, task_type: TaskType) -> Arc<Settings> {
-        let now = self.now.read();
-        let mut settings = Arc::clone(now.namespaces.get(namespace).unwrap_or(&now.all));
-        let entries = now.queues.get(queue).into_iter().flatten();
+    pub fn for_task_queue(&self, namespace: &str, queue: &str, task_type: TaskType) -> Arc<Settings> {
+        let current = self.current.read();
+        let mut settings = Arc::clone(current.namespaces.get(namespace).unwrap_or(&current.global));
+        let entries = current.queues.get(queue).into_iter().flatten();
         for entry in entries.filter(|entry| entry.applies_to(Some(namespace), task_type)) {
             entry.set(Arc::make_mut(&mut settings));
         }
@@ -294,14 +294,14 @@ impl Dynamic {
     }
 
     /// Returns the long-poll timeout for a task queue.
-    pub fn poll_time(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
-        Duration::from_millis(self.of_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
+    pub fn poll_timeout(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
+        Duration::from_millis(self.for_task_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
     }
 
-    fn take(&self, file: &File) {
-        let next = Arc::new(loaded(&self.base, file));
+    fn install(&self, file: &File) {
+        let next = Arc::new(build_snapshot(&self.base, file));
         // Compare and free the old settings outside the lock, because every request takes it.
-        let previous = std::mem::replace(&mut *self.now.write(), Arc::clone(&next));
+        let previous = std::mem::replace(&mut *self.current.write(), Arc::clone(&next));
         if previous != next {
             tracing::info!("the dynamic configuration has changed");
         }
@@ -317,8 +317,8 @@ pub fn check_file(path: &Path) -> Vec<Problem> {
 }
 
 /// Applies `file` on top of `base`. If entries have the same key and constraints, the first one wins.
-fn loaded(base: &Settings, file: &File) -> Loaded {
-    let mut all = base.clone();
+fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
+    let mut global = base.clone();
     let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
     let mut queues = QueueEntries::new();
     for entry in file.entries.iter().rev() {
@@ -327,14 +327,14 @@ fn loaded(base: &Settings, file: &File) -> Loaded {
         match (&entry.constraints.task_queue, of_namespace) {
             (Some(queue), _) => queues.entry(queue.clone()).or_default().push(entry.clone()),
             (None, Some(entries)) => entries.push(entry),
-            (None, None) => entry.set(&mut all),
+            (None, None) => entry.set(&mut global),
         }
     }
     for entries in queues.values_mut() {
         entries.sort_by_key(|entry| (entry.constraints.namespace.is_some(), entry.constraints.task_type.is_some()));
     }
     let of_namespace = |(name, entries): (&str, Vec<&Entry>)| {
-        let mut settings = all.clone();
+        let mut settings = global.clone();
         for entry in entries {
             entry.set(&mut settings);
         }
@@ -342,9 +342,9 @@ fn loaded(base: &Settings, file: &File) -> Loaded {
         (name.to_owned(), Arc::new(settings))
     };
     let namespaces = by_namespace.into_iter().map(of_namespace).collect();
-    set_queue_levels(&mut all, None, &queues);
+    set_queue_levels(&mut global, None, &queues);
     let warnings = file.problems.iter().filter(|problem| problem.severity == Severity::Warning).count();
-    Loaded { warnings, all: Arc::new(all), namespaces, queues }
+    Snapshot { warnings, global: Arc::new(global), namespaces, queues }
 }
 
 /// Copies the per-queue priority levels into `settings`, because the state machine sees only its namespace's limits.
@@ -368,27 +368,27 @@ fn set_queue_levels(settings: &mut Settings, namespace: Option<&str>, queues: &Q
 mod tests {
     use super::*;
 
-    fn dynamic(text: &str) -> Dynamic {
+    fn dynamic(text: &str) -> DynamicConfig {
         let mut base = Settings::default();
         base.core.callbacks_max = 7;
-        let dynamic = Dynamic::fixed(base);
-        dynamic.take(&file::parse(text));
+        let dynamic = DynamicConfig::fixed(base);
+        dynamic.install(&file::parse(text));
         dynamic
     }
 
     #[test]
-    fn the_narrowest_value_holds() {
+    fn most_specific_value_wins() {
         let dynamic = dynamic(
             "limit.blobSize.error:\n- value: 100\n- value: 200\n  constraints: {namespace: a}\n- value: 300\n\
              limit.memoSize.error:\n- value: 50\n  constraints:\n    namespace: a\n",
         );
         let of = |name: &str| {
-            let settings = dynamic.of(name);
+            let settings = dynamic.for_namespace(name);
             (settings.core.blob_bytes_max, settings.core.memo_bytes_max, settings.core.callbacks_max)
         };
         assert_eq!(of("a"), (200, 50, 7));
         assert_eq!(of("b"), (100, 2 << 20, 7));
-        assert_eq!(dynamic.all().core.blob_bytes_max, 100);
+        assert_eq!(dynamic.global().core.blob_bytes_max, 100);
     }
 
     #[test]
@@ -398,14 +398,14 @@ mod tests {
     }
 
     #[test]
-    fn polls_are_set_by_queue() {
+    fn poll_timeout_is_set_by_queue() {
         let dynamic = dynamic(
             "matching.longPollExpirationInterval:\n- value: 10s\n- value: 9s\n  constraints: {namespace: a}\n\
              - value: 8s\n  constraints: {taskQueueName: q}\n\
              - value: 7s\n  constraints: {namespace: a, taskQueueName: q}\n\
              - value: 6s\n  constraints: {namespace: a, taskQueueName: q, taskType: Activity}\n",
         );
-        let time = |namespace: &str, queue: &str, kind| dynamic.poll_time(namespace, queue, kind).as_secs();
+        let time = |namespace: &str, queue: &str, kind| dynamic.poll_timeout(namespace, queue, kind).as_secs();
         assert_eq!(time("a", "q", TaskType::Activity), 6);
         assert_eq!(time("a", "q", TaskType::Workflow), 7);
         assert_eq!(time("b", "q", TaskType::Workflow), 8);
@@ -420,12 +420,13 @@ mod tests {
              - {value: 9, constraints: {namespace: a, taskQueueName: q, taskType: Activity}}\n\
              matching.maxFairnessKeyWeightOverrides: [{value: 2, constraints: {namespace: a, taskQueueName: p}}]\n",
         );
-        let levels = |namespace: &str| dynamic.of(namespace).core.queue_priority_levels.clone();
+        let levels = |namespace: &str| dynamic.for_namespace(namespace).core.queue_priority_levels.clone();
         assert_eq!(levels("a"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 9 })].into());
         assert_eq!(levels("b"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 7 })].into());
-        assert_eq!(dynamic.of("a").core.priority_levels, 3);
-        let overrides =
-            |namespace, queue| dynamic.of_queue(namespace, queue, TaskType::Activity).frontend.weight_overrides_max;
+        assert_eq!(dynamic.for_namespace("a").core.priority_levels, 3);
+        let overrides = |namespace, queue| {
+            dynamic.for_task_queue(namespace, queue, TaskType::Activity).frontend.weight_overrides_max
+        };
         assert_eq!([overrides("a", "p"), overrides("a", "q"), overrides("b", "p")], [2, 1_000, 1_000]);
     }
 }

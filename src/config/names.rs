@@ -34,7 +34,7 @@ const ALWAYS_ON: [(&str, &str); 10] = [
 
 /// What a key name refers to.
 #[derive(Debug, Clone, Copy)]
-pub enum Meaning {
+pub enum KeyKind {
     /// A supported setting.
     Setting(&'static Key),
     /// Another release's name for a supported setting.
@@ -50,26 +50,26 @@ pub enum Meaning {
 }
 
 /// Classifies a key name, ignoring case.
-pub fn meaning(name: &str) -> Meaning {
+pub fn classify(name: &str) -> KeyKind {
     let lookup = |table: &[(&str, &'static str)]| {
-        table.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, meaning)| *meaning)
+        table.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, kind)| *kind)
     };
     if let Some(key) = keys::find(name) {
-        Meaning::Setting(key)
+        KeyKind::Setting(key)
     } else if let Some(key) = lookup(&ALIASES).and_then(keys::find) {
-        Meaning::Alias(key)
+        KeyKind::Alias(key)
     } else if let Some(feature) = lookup(&ALWAYS_ON) {
-        Meaning::AlwaysOn(feature)
+        KeyKind::AlwaysOn(feature)
     } else if is_known(name) {
-        Meaning::NoEffect
-    } else if lists(OTHER_RELEASES, name) {
-        Meaning::OtherRelease
+        KeyKind::NoEffect
+    } else if contains_key(OTHER_RELEASES, name) {
+        KeyKind::OtherRelease
     } else {
-        Meaning::Unknown
+        KeyKind::Unknown
     }
 }
 
-impl Meaning {
+impl KeyKind {
     /// Returns the setting that the name refers to, if it is supported.
     pub fn key(self) -> Option<&'static Key> {
         match self {
@@ -80,7 +80,7 @@ impl Meaning {
 
     /// Returns the note or warning, if any, for setting this key to `values`. If `suggest` is set, the warning for an
     /// unknown key includes the nearest known key.
-    pub fn remark(self, name: &str, values: &[Value], suggest: bool) -> Option<(Severity, String)> {
+    pub fn diagnostic(self, name: &str, values: &[Value], suggest: bool) -> Option<(Severity, String)> {
         let is_on = |value: &Value| *value == true || value.as_str().is_some_and(|on| on.eq_ignore_ascii_case("true"));
         Some(match self {
             Self::Setting(_) => return None,
@@ -105,7 +105,7 @@ impl Meaning {
 
 /// Returns whether Temporal v1.31 has this key.
 pub fn is_known(name: &str) -> bool {
-    lists(KNOWN, name)
+    contains_key(KNOWN, name)
 }
 
 /// Returns the candidate with the smallest edit distance to `name`, ignoring case.
@@ -130,7 +130,7 @@ fn distance(a: &[u8], b: &[u8], row: &mut Vec<usize>) -> usize {
     row.last().copied().unwrap_or(a.len())
 }
 
-fn lists(list: &str, name: &str) -> bool {
+fn contains_key(list: &str, name: &str) -> bool {
     list.lines().any(|known| known.eq_ignore_ascii_case(name))
 }
 
@@ -139,10 +139,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tables_name_real_keys() {
+    fn alias_and_always_on_tables_use_temporal_keys() {
         for (name, _) in ALIASES.iter().chain(&ALWAYS_ON) {
-            assert!(is_known(name) || lists(OTHER_RELEASES, name), "{name}");
-            assert!(matches!(meaning(name), Meaning::Alias(_) | Meaning::AlwaysOn(_)), "{name}");
+            assert!(is_known(name) || contains_key(OTHER_RELEASES, name), "{name}");
+            assert!(matches!(classify(name), KeyKind::Alias(_) | KeyKind::AlwaysOn(_)), "{name}");
         }
     }
 }

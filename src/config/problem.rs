@@ -32,8 +32,8 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem. Truncates the key and the message, because both may quote the input.
     pub fn new(severity: Severity, line: Option<usize>, key: &str, message: impl Display) -> Self {
-        let cut = |text: &str, chars| text.chars().take(chars).collect();
-        Self { severity, line, key: cut(key, 200), message: cut(&message.to_string(), 500) }
+        let truncate = |text: &str, chars| text.chars().take(chars).collect();
+        Self { severity, line, key: truncate(key, 200), message: truncate(&message.to_string(), 500) }
     }
 
     /// Logs the problem as a warning. This includes notes, because an operator who sets a key expects an effect.

@@ -16,17 +16,17 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
 use super::file::{self, File};
-use super::{Dynamic, Settings, Severity, loaded, problem};
+use super::{DynamicConfig, Settings, Severity, build_snapshot, problem};
 
-const READ_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive reads that must return the same new content before it is applied: two seconds.
 const STABLE_READS: u32 = 3;
 /// Replaces `STABLE_READS` for an empty file: ten seconds. A writer may truncate the file and then wait for its input.
 const STABLE_READS_EMPTY: u32 = 11;
 /// Timeout of the first read. If it expires, startup fails.
-const LOAD_TIME_MAX: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of each later read.
-const READ_TIME_MAX: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum reads in flight. A hung read cannot be cancelled, so it keeps its thread.
 const HUNG_READS_MAX: usize = 4;
 
@@ -34,32 +34,32 @@ const HUNG_READS_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct Source {
     path: PathBuf,
-    first: Content,
+    initial: Content,
 }
 
 /// The text of the file, or the error from reading it.
 type Content = Result<Arc<str>, String>;
 
-impl Dynamic {
-    /// Runs [`Dynamic::of_file`] on a blocking thread.
+impl DynamicConfig {
+    /// Runs [`DynamicConfig::from_file`] on a blocking thread.
     ///
     /// # Errors
-    /// [`Dynamic::of_file`] fails, or does not finish within 30 seconds.
+    /// [`DynamicConfig::from_file`] fails, or does not finish within 30 seconds.
     pub async fn load(base: Settings, path: PathBuf, tasks: &Tasks) -> anyhow::Result<Self> {
-        let hung = format!("cannot read {}: timed out after {LOAD_TIME_MAX:?}", path.display());
-        timeout(LOAD_TIME_MAX, tasks.blocking(move || Self::of_file(base, path))).await.ok().context(hung)?
+        let hung = format!("cannot read {}: timed out after {LOAD_TIMEOUT:?}", path.display());
+        timeout(LOAD_TIMEOUT, tasks.blocking(move || Self::from_file(base, path))).await.ok().context(hung)?
     }
 
     /// Loads a file on top of `base`, and logs its warnings. Blocks the calling thread.
     ///
     /// # Errors
     /// The file cannot be read or is invalid; the message names every error with its line.
-    pub fn of_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
+    pub fn from_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
         let text = super::read_file(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let now = RwLock::new(Arc::new(loaded(&base, &parse(&path, &text)?)));
+        let current = RwLock::new(Arc::new(build_snapshot(&base, &parse(&path, &text)?)));
         // A pipe, such as a shell's `<(command)`, can be read only once.
-        let file = (!is_special(&path)).then(|| Source { path, first: Ok(text.into()) });
-        Ok(Self { base, file, now, reload_requested: Notify::new() })
+        let file = (!is_special(&path)).then(|| Source { path, initial: Ok(text.into()) });
+        Ok(Self { base, file, current, reload_requested: Notify::new() })
     }
 
     /// Requests an immediate reload, which does not wait for the file's content to be stable.
@@ -68,21 +68,23 @@ impl Dynamic {
     }
 
     /// Reloads the file whenever its content changes. Returns immediately if there is no file to watch.
-    pub async fn follow(self: Arc<Self>, tasks: Tasks) {
-        let Some(Source { path, first }) = &self.file else { return };
+    pub async fn watch(self: Arc<Self>, tasks: Tasks) {
+        let Some(Source { path, initial }) = &self.file else { return };
         let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
-        let mut changes = Changes::after(first.clone());
+        let mut debouncer = Debouncer::after(initial.clone());
         let mut is_rejected = false;
         loop {
             metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
-            metrics::gauge!("dynamic_config_warnings").set(self.now.read().warnings as f64);
-            let is_requested = timeout(READ_EVERY, self.reload_requested.notified()).await.is_ok();
+            metrics::gauge!("dynamic_config_warnings").set(self.current.read().warnings as f64);
+            let is_requested = timeout(POLL_INTERVAL, self.reload_requested.notified()).await.is_ok();
             let file = path.clone();
-            let content = read_bounded(&tasks, &threads, move || read_regular(&file)).await;
+            let content = read_with_timeout(&tasks, &threads, move || read_regular(&file)).await;
             if is_requested {
-                changes = Changes::after(content.clone());
+                debouncer = Debouncer::after(content.clone());
             }
-            let Some(content) = (if is_requested { Some(content) } else { changes.observe(content) }) else { continue };
+            let Some(content) = (if is_requested { Some(content) } else { debouncer.observe(content) }) else {
+                continue;
+            };
             let (dynamic, file) = (Arc::clone(&self), path.clone());
             let outcome = tasks.blocking(move || dynamic.reload(&file, content)).await;
             match &outcome {
@@ -100,23 +102,23 @@ impl Dynamic {
 
     fn reload(&self, path: &Path, content: Content) -> anyhow::Result<()> {
         let text = content.map_err(anyhow::Error::msg).with_context(|| format!("cannot read {}", path.display()))?;
-        self.take(&parse(path, &text)?);
+        self.install(&parse(path, &text)?);
         Ok(())
     }
 }
 
 /// Debounces a series of reads, reporting only changes that are stable.
 #[derive(Debug)]
-struct Changes {
+struct Debouncer {
     reported: Content,
     latest: Content,
     /// Consecutive reads that returned `latest`.
     reads: u32,
 }
 
-impl Changes {
-    fn after(first: Content) -> Self {
-        Self { reported: first.clone(), latest: first, reads: 0 }
+impl Debouncer {
+    fn after(initial: Content) -> Self {
+        Self { reported: initial.clone(), latest: initial, reads: 0 }
     }
 
     /// Records a read. Returns its content if it has just become stable and differs from the content last returned.
@@ -134,19 +136,19 @@ impl Changes {
     }
 }
 
-/// Runs `read` on a blocking thread, with a timeout of [`READ_TIME_MAX`].
-async fn read_bounded(
+/// Runs `read` on a blocking thread, with a timeout of [`READ_TIMEOUT`].
+async fn read_with_timeout(
     tasks: &Tasks,
     threads: &Arc<Semaphore>,
     read: impl FnOnce() -> Content + Send + 'static,
 ) -> Content {
-    let hung = || format!("the file system does not respond within {READ_TIME_MAX:?}");
+    let hung = || format!("the file system does not respond within {READ_TIMEOUT:?}");
     let permit = Arc::clone(threads).try_acquire_owned().map_err(|_| hung())?;
     let work = tasks.blocking(move || {
         let _permit = permit;
         read()
     });
-    timeout(READ_TIME_MAX, work).await.map_err(|_| hung())?
+    timeout(READ_TIMEOUT, work).await.map_err(|_| hung())?
 }
 
 fn read_regular(path: &Path) -> Content {
@@ -183,40 +185,45 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_content_that_lasts_and_is_valid_is_applied() {
+    async fn applies_only_stable_and_valid_content() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("dynamic.yaml");
         std::fs::write(&path, "limit.maxIDLength:\n- value: 10\n").expect("written");
-        let dynamic = Arc::new(Dynamic::of_file(Settings::default(), path.clone()).expect("valid"));
-        let following = tokio::spawn(Arc::clone(&dynamic).follow(Tasks::single_threaded()));
+        let dynamic = Arc::new(DynamicConfig::from_file(Settings::default(), path.clone()).expect("valid"));
+        let watcher = tokio::spawn(Arc::clone(&dynamic).watch(Tasks::single_threaded()));
         // Offset the test's writes so that they fall between two reads.
-        sleep(READ_EVERY / 2).await;
+        sleep(POLL_INTERVAL / 2).await;
         let after = async |text: &str, reads: u32| {
             std::fs::write(&path, text).expect("written");
-            sleep(READ_EVERY * reads).await;
-            dynamic.all().core.id_bytes_max
+            sleep(POLL_INTERVAL * reads).await;
+            dynamic.global().core.id_bytes_max
         };
         assert_eq!(after("limit.maxIDLength:\n- value: 12", 2).await, 10, "half-written");
         assert_eq!(after("limit.maxIDLength:\n- value: 1234\n", 3).await, 1234);
         assert_eq!(after("limit.maxIDLength:\n- value: 4321\n", 3).await, 4321, "the same length");
         assert_eq!(after("limit.maxIDLength: 5\n", 3).await, 4321, "a rejected file changes nothing");
-        assert_eq!(after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await, 77, "warnings do not block a reload");
+        assert_eq!(
+            after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await,
+            77,
+            "warnings do not block a reload"
+        );
         assert_eq!(after("", 10).await, 77, "a briefly empty file is ignored");
         assert_eq!(after("", 1).await, 1000, "a file that stays empty is applied");
-        following.abort();
+        watcher.abort();
     }
 
     #[tokio::test(start_paused = true)]
     async fn hung_reads_time_out_and_their_threads_are_limited() {
         let (tasks, threads) = (Tasks::threaded(), Arc::new(Semaphore::new(1)));
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let hung = read_bounded(&tasks, &threads, move || released.recv().map(|()| "".into()).map_err(|_| "".into()));
+        let hung =
+            read_with_timeout(&tasks, &threads, move || released.recv().map(|()| "".into()).map_err(|_| "".into()));
         // A paused clock does not advance by itself while a blocking thread runs.
-        let (hung, ()) = tokio::join!(biased; hung, tokio::time::advance(READ_TIME_MAX));
+        let (hung, ()) = tokio::join!(biased; hung, tokio::time::advance(READ_TIMEOUT));
         assert!(hung.expect_err("timed out").contains("does not respond"));
-        assert!(read_bounded(&tasks, &threads, || Ok("text".into())).await.is_err(), "no thread is left");
+        assert!(read_with_timeout(&tasks, &threads, || Ok("text".into())).await.is_err(), "no thread is left");
         drop(release);
         drop(threads.acquire().await);
-        assert_eq!(read_bounded(&tasks, &threads, || Ok("text".into())).await, Ok("text".into()));
+        assert_eq!(read_with_timeout(&tasks, &threads, || Ok("text".into())).await, Ok("text".into()));
     }
 }

@@ -120,7 +120,7 @@ impl Frontend {
         let settings = self.settings_of(&entity.namespace);
         let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
         let longest = call.started + time(settings.frontend.activity_wait_ms);
-        let tail = time(settings.frontend.activity_wait_tail_ms);
+        let tail = time(settings.frontend.activity_wait_buffer_ms);
         match call.deadline.and_then(|deadline| deadline.checked_sub(tail)) {
             Some(deadline) => deadline.min(longest),
             None => longest,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
-use crate::config::{Dynamic, Settings};
+use crate::config::{DynamicConfig, Settings};
 use crate::health::Health;
 use crate::memory::Budget;
 use crate::metadata::{Meta, MetaView};
@@ -39,7 +39,7 @@ pub struct Backends {
     /// Seals and opens task and page tokens.
     pub tokens: Arc<Tokens>,
     /// The dynamic configuration.
-    pub dynamic: Arc<Dynamic>,
+    pub dynamic: Arc<DynamicConfig>,
     /// The readiness and load-shedding state of this node.
     pub health: Arc<Health>,
     /// The memory budget of this node.
@@ -112,7 +112,7 @@ impl Frontend {
     }
 
     /// Returns the dynamic configuration.
-    pub fn dynamic(&self) -> &Arc<Dynamic> {
+    pub fn dynamic(&self) -> &Arc<DynamicConfig> {
         &self.backends().dynamic
     }
 
@@ -138,12 +138,12 @@ impl Frontend {
 
     /// Returns the settings that apply outside any namespace.
     pub fn settings(&self) -> Arc<Settings> {
-        self.dynamic().all()
+        self.dynamic().global()
     }
 
     /// Returns the settings of a namespace.
     pub fn settings_of(&self, namespace: &str) -> Arc<Settings> {
-        self.dynamic().of(namespace)
+        self.dynamic().for_namespace(namespace)
     }
 
     /// Returns a random UUID.

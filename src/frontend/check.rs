@@ -70,7 +70,7 @@ pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueu
 
 /// Nobody but the server starts workflows on its own queue.
 pub fn start_queue(queue: Option<&TaskQueue>) -> Result<()> {
-    validate::own_queue(queue.map_or("", |queue| &queue.name), "").map_err(reply::invalid_argument)
+    validate::internal_queue_access(queue.map_or("", |queue| &queue.name), "").map_err(reply::invalid_argument)
 }
 
 /// What a worker says of its version: `(build id, whether it uses versioning)`, and its deployment.
@@ -214,7 +214,7 @@ mod tests {
         let error = task_queue(Some(&queue(TaskQueueKind::Normal)), &limits).expect_err("it is not sticky");
         assert_eq!(error.message, "only sticky queues can have normal name. tq: a, normal name: b");
         assert_eq!(start_queue(Some(&queue(TaskQueueKind::Normal))), Ok(()));
-        let own = TaskQueue { name: validate::OWN_QUEUE.into(), ..TaskQueue::default() };
+        let own = TaskQueue { name: validate::INTERNAL_TASK_QUEUE.into(), ..TaskQueue::default() };
         let error = start_queue(Some(&own)).expect_err("it is the server's");
         assert_eq!(error.message, "cannot use internal per-namespace task queue:temporal-sys-per-ns-tq");
     }

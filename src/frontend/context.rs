@@ -108,7 +108,7 @@ impl Frontend {
     /// A place for a client's call that is about to wait, to be kept as long as it does.
     pub(super) fn wait_in(&self, namespace: &str) -> Result<Option<Place>> {
         let Some(call) = &self.call else { return Ok(None) };
-        let limit = self.settings_of(namespace).frontend.waits.of_node(|| self.nodes());
+        let limit = self.settings_of(namespace).frontend.waits.per_node(|| self.nodes());
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 

@@ -58,7 +58,7 @@ impl Frontend {
     ) -> Result<Page> {
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
         let after = if token.is_empty() { Bytes::new() } else { self.open_place(namespace, query_hash, token)? };
-        let most = self.settings_of(&namespace.name).frontend.listing_page_max.clamp(1, PAGE_ROWS_MAX);
+        let most = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=most).contains(size)).unwrap_or(most);
         let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
         // As the API has it, a full page has a next one, which may be empty.

@@ -56,7 +56,7 @@ impl Frontend {
         let latest = call.poll_until()?;
         let queue = check::task_queue(polled.queue.as_ref(), limits)?;
         check::identity(&polled.identity, limits)?;
-        let longest = self.dynamic().poll_time(&polled.namespace, &queue.name, polled.task_type);
+        let longest = self.dynamic().poll_timeout(&polled.namespace, &queue.name, polled.task_type);
         let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));
         check::versioning(build, polled.deployment.as_ref(), Some(&queue), &settings)?;
         let poll = Poll {

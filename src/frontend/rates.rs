@@ -104,14 +104,14 @@ impl Rates {
             Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
             Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
         };
-        let of_namespace = namespace.zip(rate.of_node(&nodes)).map(|(namespace, rate)| {
+        let of_namespace = namespace.zip(rate.per_node(&nodes)).map(|(namespace, rate)| {
             self.take(self.buckets(namespace), quota, rate, burst).ok_or_else(|| {
                 metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
                 errors::namespace_rate_exceeded()
             })
         });
         let of_namespace = of_namespace.transpose()?;
-        let Some(rate) = settings.rps.of_node(&nodes) else { return Ok(Tokens([of_namespace, None])) };
+        let Some(rate) = settings.rps.per_node(&nodes) else { return Ok(Tokens([of_namespace, None])) };
         let Some(of_node) = self.take(Arc::clone(&self.node), node_quota, rate, NODE_BURST) else {
             Tokens([of_namespace, None]).refund();
             metrics::counter!("service_rate_limited", "scope" => "node").increment(1);
@@ -164,12 +164,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::Allowance;
+    use crate::config::DistributedLimit;
     use crate::frontend::rpcs::{RPCS, policy};
 
     fn settings() -> FrontendSettings {
         FrontendSettings {
-            namespace_rps: Allowance { node: 10.0, cluster: 0.0 },
+            namespace_rps: DistributedLimit { node: 10.0, cluster: 0.0 },
             namespace_burst: 2.0,
             ..FrontendSettings::default()
         }
@@ -190,7 +190,7 @@ mod tests {
         assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
         assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
         // Another rate holds at once.
-        let more = FrontendSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 0.0 }, ..settings };
+        let more = FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 0.0 }, ..settings };
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(count(&rates, 1, &more) >= 990);
         assert_eq!(count(&rates, 1, &FrontendSettings::default()), 1_000, "no limit by default");
@@ -209,13 +209,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_node_has_its_share_of_what_the_cluster_takes() {
         let rates = Rates::default();
-        let of_cluster = FrontendSettings { namespace_rps: Allowance { node: 1_000.0, cluster: 30.0 }, ..settings() };
+        let of_cluster =
+            FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 30.0 }, ..settings() };
         assert_eq!(count(&rates, 1, &of_cluster), 20, "of 30 a second a third, two seconds' worth at once");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_has_a_rate_for_all_namespaces() {
-        let settings = FrontendSettings { rps: Allowance { node: 5.0, cluster: 0.0 }, ..FrontendSettings::default() };
+        let settings =
+            FrontendSettings { rps: DistributedLimit { node: 5.0, cluster: 0.0 }, ..FrontendSettings::default() };
         let rates = Rates::default();
         assert_eq!(count(&rates, 1, &settings), 10);
         let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
@@ -225,8 +227,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_over_a_namespaces_limit_cost_the_node_nothing() {
-        let (node, cluster) = (Allowance { node: 30.0, cluster: 0.0 }, Allowance { node: 0.0, cluster: 90.0 });
-        let one = Allowance { node: 1.0, cluster: 0.0 };
+        let (node, cluster) =
+            (DistributedLimit { node: 30.0, cluster: 0.0 }, DistributedLimit { node: 0.0, cluster: 90.0 });
+        let one = DistributedLimit { node: 1.0, cluster: 0.0 };
         for (rps, quota, admitted) in
             [(node, Quota::Execution(1), 20), (cluster, Quota::Visibility, 1), (node, Quota::Metadata, 10)]
         {
@@ -242,14 +245,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_over_the_nodes_limit_cost_their_namespace_nothing() {
         let rates = Rates::default();
-        assert_eq!(count(&rates, 1, &FrontendSettings { rps: Allowance { node: 2.0, cluster: 0.0 }, ..settings() }), 4);
+        assert_eq!(
+            count(&rates, 1, &FrontendSettings { rps: DistributedLimit { node: 2.0, cluster: 0.0 }, ..settings() }),
+            4
+        );
         assert_eq!(count(&rates, 4, &settings()), 16);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_refund_returns_only_what_was_taken() {
         let rates = Rates::default();
-        let settings = FrontendSettings { rps: Allowance { node: 10.0, cluster: 0.0 }, ..settings() };
+        let settings = FrontendSettings { rps: DistributedLimit { node: 10.0, cluster: 0.0 }, ..settings() };
         assert_eq!(count(&rates, 4, &settings), 20);
         for _ in 0..100 {
             rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect("the last one was refunded").refund();

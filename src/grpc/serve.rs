@@ -27,7 +27,7 @@ use tonic::body::Body;
 use super::ApiService;
 use super::connections::{Client, Socket};
 use super::lifetime::{Lifetime, Step, drain_time, limit};
-use crate::config::{ConnectionSettings, Dynamic};
+use crate::config::{ConnectionSettings, DynamicConfig};
 use crate::listen::{FileBudget, Pool, Slot};
 
 /// Calls under way on one connection. A worker has one connection and as many calls as pollers and
@@ -80,7 +80,7 @@ pub(super) async fn serve_with<S: GrpcService>(
     listener: TcpListener,
     service: S,
     connections_max: usize,
-    dynamic: Arc<Dynamic>,
+    dynamic: Arc<DynamicConfig>,
     tasks: &Tasks,
     shutdown: impl Future<Output = ()>,
 ) {
@@ -128,7 +128,7 @@ pub(super) async fn serve_with<S: GrpcService>(
 /// What the task of one connection needs.
 struct Connection<S> {
     service: S,
-    dynamic: Arc<Dynamic>,
+    dynamic: Arc<DynamicConfig>,
     is_reserved: bool,
     /// When the listener stopped.
     stopping: watch::Receiver<Option<Instant>>,
@@ -196,7 +196,7 @@ impl<S: GrpcService> Connection<S> {
     }
 
     fn settings(&self) -> ConnectionSettings {
-        let settings = self.dynamic.all().frontend.connections;
+        let settings = self.dynamic.global().frontend.connections;
         if self.is_reserved { ConnectionSettings { age_ms: RESERVED_AGE_MS, ..settings } } else { settings }
     }
 }

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::serve::serve_with;
 use super::service::OTHER_REQUEST_BYTES_MAX;
-use crate::config::{Dynamic, Settings};
+use crate::config::{DynamicConfig, Settings};
 
 /// Connections at one time: only operators have a reason to connect.
 const CONNECTIONS_MAX: usize = 48;
@@ -34,7 +34,7 @@ pub async fn serve(listener: TcpListener) -> anyhow::Result<String> {
         seed = seeds.recv().await;
         seeds.close();
     };
-    let dynamic = Arc::new(Dynamic::fixed(Settings::default()));
+    let dynamic = Arc::new(DynamicConfig::fixed(Settings::default()));
     serve_with(listener, service, CONNECTIONS_MAX, dynamic, &Tasks::threaded(), was_told).await;
     seed.context("nobody can name a seed any more")
 }

@@ -120,24 +120,24 @@ pub fn task_queue(queue: Option<&TaskQueue>, default_name: &str, limits: &Limits
 /// `parent`.
 pub(crate) fn inherited_queue(queue: Option<&TaskQueue>, parent: &str, limits: &Limits) -> Result<TaskQueue, String> {
     let queue = task_queue(queue, parent, limits)?;
-    own_queue(&queue.name, parent)?;
+    internal_queue_access(&queue.name, parent)?;
     Ok(queue)
 }
 
 /// The task queue of the server's internal workers, which exists in every namespace.
-pub const OWN_QUEUE: &str = "temporal-sys-per-ns-tq";
+pub const INTERNAL_TASK_QUEUE: &str = "temporal-sys-per-ns-tq";
 
 /// Checks that only internal workflows use the internal task queue. `parent` is the task queue of the requesting
 /// workflow, or empty for a client request.
 ///
 /// # Errors
-/// `name` is [`OWN_QUEUE`] and `parent` is not.
-pub fn own_queue(name: &str, parent: &str) -> Result<(), String> {
-    if name != OWN_QUEUE || parent == OWN_QUEUE {
+/// `name` is [`INTERNAL_TASK_QUEUE`] and `parent` is not.
+pub fn internal_queue_access(name: &str, parent: &str) -> Result<(), String> {
+    if name != INTERNAL_TASK_QUEUE || parent == INTERNAL_TASK_QUEUE {
         return Ok(());
     }
-    let asks = if parent.is_empty() { String::new() } else { format!(" (in parent component task queue: {parent})") };
-    Err(format!("cannot use internal per-namespace task queue:{name}{asks}"))
+    let suffix = if parent.is_empty() { String::new() } else { format!(" (in parent component task queue: {parent})") };
+    Err(format!("cannot use internal per-namespace task queue:{name}{suffix}"))
 }
 
 const QUEUE_TOO_LONG: &str = "taskQueue length exceeds limit";
@@ -156,12 +156,12 @@ fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
 /// Checks the sizes of a user metadata's summary and details.
 pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) -> Result<(), String> {
     let Some(UserMetadata { summary, details }) = metadata else { return Ok(()) };
-    for (name, payload, most) in
+    for (name, payload, limit) in
         [("summary", summary, limits.summary_bytes_max), ("details", details, limits.details_bytes_max)]
     {
         let bytes = payload.as_ref().map_or(0, Message::encoded_len);
-        if bytes > most {
-            return Err(format!("user_metadata.{name} exceeds size limit. Length={bytes} Limit={most}"));
+        if bytes > limit {
+            return Err(format!("user_metadata.{name} exceeds size limit. Length={bytes} Limit={limit}"));
         }
     }
     Ok(())
@@ -257,7 +257,7 @@ mod tests {
     use alloc::vec::Vec;
 
     #[test]
-    fn durations_are_cut_and_never_negative() {
+    fn caps_durations_and_rejects_negative_ones() {
         let years = Duration { seconds: i64::MAX, nanos: 5 };
         assert_eq!(duration(Some(&years)), Ok(Some(Duration { seconds: DURATION_SECONDS_MAX, nanos: 0 })));
         assert_eq!(duration(Some(&Duration { seconds: 0, nanos: 7 })), Ok(Some(Duration { seconds: 0, nanos: 7 })));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn links_name_what_they_point_to() {
+    fn rejects_excess_and_incomplete_links() {
         let limits = Limits::default();
         let event = link::WorkflowEvent {
             namespace: "n".to_string(),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn priorities_are_not_negative() {
+    fn rejects_negative_priority() {
         let keys: Vec<_> = [-1, 0, 9]
             .map(|priority_key| priority(Some(&Priority { priority_key, ..Priority::default() })))
             .into_iter()

@@ -424,7 +424,7 @@ impl Queues {
     fn take_offer(&self, from: u64, offer: Offer) {
         let Some(queue) = offer.queue.clone() else { return };
         let group_id = offer.group_id;
-        if queue.name == bristlecone_machine::validate::OWN_QUEUE
+        if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
             && !offer.tasks.is_empty()
             && let Some(own_work) = self.inner.own_work.get()
         {

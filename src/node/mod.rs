@@ -44,7 +44,7 @@ use tonic::service::Routes;
 pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::grpc::{self, ApiService};
 use crate::health::{Disk, Health};
 use crate::in_flight::InFlight;
@@ -165,8 +165,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     };
     let api_address = advertised(&config.advertise, &api_listens.to_string());
     let dynamic = Arc::new(match config.dynamic_config.clone() {
-        Some(path) => Dynamic::load(config.settings.clone(), path, &env.tasks).await?,
-        None => Dynamic::fixed(config.settings.clone()),
+        Some(path) => DynamicConfig::load(config.settings.clone(), path, &env.tasks).await?,
+        None => DynamicConfig::fixed(config.settings.clone()),
     });
     let server = PeerHandler::default();
     peers.hold();
@@ -271,7 +271,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
-    env.tasks.spawn(dynamic.follow(env.tasks.clone()));
+    env.tasks.spawn(dynamic.watch(env.tasks.clone()));
     // Before the first call: a client that connects at once finds them.
     namespaces::ensure(&config, &env, meta.clone()).await;
     let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
@@ -364,7 +364,7 @@ impl Node {
     }
 
     /// Returns the dynamic configuration.
-    pub fn dynamic(&self) -> &Arc<Dynamic> {
+    pub fn dynamic(&self) -> &Arc<DynamicConfig> {
         self.service.frontend().dynamic()
     }
 

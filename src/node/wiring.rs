@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, watch};
 use super::Env;
 use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
 use crate::health::{Clocks, Disk, Health, ReadFailures};
@@ -33,7 +33,7 @@ pub(super) struct Foundation {
     pub tokens: Tokens,
     pub disk: Disk,
     pub memory: Arc<Budget>,
-    pub dynamic: Arc<Dynamic>,
+    pub dynamic: Arc<DynamicConfig>,
     pub groups: Groups,
     pub peers: Peers,
     pub view: watch::Receiver<Arc<MetaView>>,

@@ -93,14 +93,14 @@ impl Names<'_> {
     /// [`FilterError::Invalid`] if there is no such attribute.
     pub fn find(&self, name: &str) -> Result<Attribute, FilterError> {
         let found = match self {
-            Self::Namespace(custom) => custom_attribute(custom, name).or_else(|| own_attribute(name)),
+            Self::Namespace(custom) => custom_attribute(custom, name).or_else(|| builtin_attribute(name)),
             Self::Activities(custom) => {
-                let own = match name {
+                let builtin = match name {
                     ACTIVITY_ID => "WorkflowId",
                     "ActivityType" => "WorkflowType",
                     name => name,
                 };
-                custom_attribute(custom, name).or_else(|| own_attribute(own))
+                custom_attribute(custom, name).or_else(|| builtin_attribute(builtin))
             }
             Self::Typed => typed_attribute(name),
         };
@@ -134,7 +134,7 @@ fn custom_attribute(custom: &BTreeMap<String, i32>, name: &str) -> Option<Attrib
 
 /// Resolves a built-in attribute or one of its aliases: `ScheduleId` means `WorkflowId`, and the `Temporal` prefix may
 /// be added or omitted.
-fn own_attribute(name: &str) -> Option<Attribute> {
+fn builtin_attribute(name: &str) -> Option<Attribute> {
     let stripped = name.strip_prefix(RESERVED_PREFIX);
     let candidates = [
         Some(name.to_owned()),

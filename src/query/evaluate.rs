@@ -58,7 +58,7 @@ pub fn index_value(value: Value) -> IndexValue<'static> {
 
 fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
     // Fast path: compares the most commonly tested strings without copying them.
-    if let (Some(text), Check::Equal(Value::Text(wanted))) = (own_text(&attribute.name, execution), check) {
+    if let (Some(text), Check::Equal(Value::Text(wanted))) = (string_field(&attribute.name, execution), check) {
         return text == wanted && !text.is_empty();
     }
     values(attribute, execution).iter().any(|value| passes(value, check))
@@ -89,7 +89,7 @@ fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
     let closed = execution.close_time.is_some();
     let time = |time: Option<&prost_types::Timestamp>| time.map(|time| Value::Time(nanos(time).into()));
     let at_close = |value: i64| closed.then_some(Value::Int(value));
-    let own = match attribute.name.as_str() {
+    let builtin = match attribute.name.as_str() {
         "ExecutionStatus" => Some(Value::Status(execution.status())),
         "StartTime" => time(execution.start_time.as_ref()),
         "ExecutionTime" => time(execution_time(execution)),
@@ -98,16 +98,16 @@ fn values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
         "HistorySizeBytes" => at_close(execution.history_size),
         "StateTransitionCount" => at_close(execution.transitions),
         "ExecutionDuration" => duration(execution).map(Value::Int),
-        name => match own_text(name, execution) {
+        name => match string_field(name, execution) {
             Some("") => None,
             Some(text) => Some(Value::Text(text.to_owned())),
-            None => return searched(attribute, execution),
+            None => return decoded_values(attribute, execution),
         },
     };
-    own.into_iter().collect()
+    builtin.into_iter().collect()
 }
 
-fn searched(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
+fn decoded_values(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
     let fields = execution.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
     match fields.and_then(|fields| fields.get(&attribute.name)) {
         Some(payload) => decode_payload(payload, attribute.kind),
@@ -116,7 +116,7 @@ fn searched(attribute: &Attribute, execution: &Visibility) -> Vec<Value> {
 }
 
 /// Returns a system attribute that is a string field of the record, or `None` for any other attribute.
-fn own_text<'a>(name: &str, execution: &'a Visibility) -> Option<&'a str> {
+fn string_field<'a>(name: &str, execution: &'a Visibility) -> Option<&'a str> {
     let or = |text: &'a str, otherwise: &'a str| if text.is_empty() { otherwise } else { text };
     Some(match name {
         "WorkflowId" => &execution.workflow_id,

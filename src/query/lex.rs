@@ -3,7 +3,7 @@
 use super::FilterError;
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Word {
+pub(super) enum Token {
     /// A column name, with or without backticks.
     Name(String),
     Keyword(Keyword),
@@ -70,7 +70,7 @@ const KEYWORDS: [(&str, Keyword); 19] = [
     ("false", Keyword::False),
 ];
 
-impl Word {
+impl Token {
     /// Returns the token's text for an "expected ..." message. Empty for tokens that the parser never requires.
     pub fn text(&self) -> &'static str {
         match self {
@@ -99,41 +99,41 @@ pub(super) fn needs_quotes(name: &str) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     /// Byte position, from 1, in the SQL statement that Temporal builds around the query. Its errors report this.
-    pub of_statement: usize,
+    pub statement_bytes: usize,
     /// Number of characters from the start of the query.
-    pub of_query: usize,
+    pub query_chars: usize,
 }
 
-/// Splits a query into at most `words_max` tokens, followed by `End`. Each comes with the position just after it.
-pub(super) fn words(query: &str, words_max: usize) -> Result<Vec<(Position, Word)>, FilterError> {
+/// Splits a query into at most `tokens_max` tokens, followed by `End`. Each comes with the position just after it.
+pub(super) fn tokenize(query: &str, tokens_max: usize) -> Result<Vec<(Position, Token)>, FilterError> {
     let spaces = query.chars().take_while(|c| c.is_whitespace()).count();
     let query = query.trim();
-    let position = Position { of_statement: 1 + before(query), of_query: spaces };
+    let position = Position { statement_bytes: 1 + sql_prefix_len(query), query_chars: spaces };
     let mut lexer = Lexer { rest: query.chars().peekable(), position };
-    let mut words = Vec::new();
+    let mut tokens = Vec::new();
     loop {
         lexer.skip_space()?;
-        let word = lexer.word()?;
-        let last = word == Word::End;
-        if last && words.is_empty() && !query.is_empty() {
+        let token = lexer.token()?;
+        let last = token == Token::End;
+        if last && tokens.is_empty() && !query.is_empty() {
             // A condition that was commented out must not select everything.
             return Err(malformed("syntax error", lexer.position, "", "the name of an attribute"));
         }
-        if !last && words.len() == words_max {
-            return Err(FilterError::TooLarge { what: "tokens", limit: words_max });
+        if !last && tokens.len() == tokens_max {
+            return Err(FilterError::TooLarge { what: "tokens", limit: tokens_max });
         }
-        words.push((lexer.position, word));
+        tokens.push((lexer.position, token));
         if last {
-            return Ok(words);
+            return Ok(tokens);
         }
     }
 }
 
 /// Returns the length in bytes of the SQL that Temporal puts before the query.
-fn before(query: &str) -> usize {
+fn sql_prefix_len(query: &str) -> usize {
     const STATEMENT: &str = "select * from table1 ";
     const WHERE: &str = "where ";
-    let begins = |words: &str| query.get(..words.len()).is_some_and(|start| start.eq_ignore_ascii_case(words));
+    let begins = |clause: &str| query.get(..clause.len()).is_some_and(|start| start.eq_ignore_ascii_case(clause));
     let has_condition = !query.is_empty() && !begins("order by") && !begins("group by");
     STATEMENT.len() + if has_condition { WHERE.len() } else { 0 }
 }
@@ -146,8 +146,8 @@ struct Lexer<'a> {
 impl Lexer<'_> {
     fn next(&mut self) -> Option<char> {
         let next = self.rest.next()?;
-        self.position.of_statement += next.len_utf8();
-        self.position.of_query += 1;
+        self.position.statement_bytes += next.len_utf8();
+        self.position.query_chars += 1;
         Some(next)
     }
 
@@ -191,45 +191,45 @@ impl Lexer<'_> {
         Err(malformed("syntax error", self.position, "", "*/"))
     }
 
-    fn word(&mut self) -> Result<Word, FilterError> {
-        let Some(first) = self.next() else { return Ok(Word::End) };
+    fn token(&mut self) -> Result<Token, FilterError> {
+        let Some(first) = self.next() else { return Ok(Token::End) };
         Ok(match first {
-            '(' => Word::Open,
-            ')' => Word::Close,
-            ',' => Word::Comma,
-            '=' => Word::Equal,
-            '!' if self.eat('=') => Word::NotEqual,
-            '<' if self.eat('=') => Word::LessEqual,
-            '<' if self.eat('>') => Word::NotEqual,
-            '<' => Word::Less,
-            '>' if self.eat('=') => Word::GreaterEqual,
-            '>' => Word::Greater,
-            '&' if self.eat('&') => Word::Keyword(Keyword::And),
-            '|' if self.eat('|') => Word::Keyword(Keyword::Or),
-            '\'' | '"' => Word::Text(self.quoted(first)?),
-            '`' => Word::Name(self.back_ticked()?),
+            '(' => Token::Open,
+            ')' => Token::Close,
+            ',' => Token::Comma,
+            '=' => Token::Equal,
+            '!' if self.eat('=') => Token::NotEqual,
+            '<' if self.eat('=') => Token::LessEqual,
+            '<' if self.eat('>') => Token::NotEqual,
+            '<' => Token::Less,
+            '>' if self.eat('=') => Token::GreaterEqual,
+            '>' => Token::Greater,
+            '&' if self.eat('&') => Token::Keyword(Keyword::And),
+            '|' if self.eat('|') => Token::Keyword(Keyword::Or),
+            '\'' | '"' => Token::Text(self.quoted(first)?),
+            '`' => Token::Name(self.back_ticked()?),
             '-' if self.rest.peek().is_some_and(|c| c.is_ascii_digit() || *c == '.') => {
                 self.number(String::from('-'))?
             }
             '.' if self.rest.peek().is_some_and(char::is_ascii_digit) => self.number(String::from('.'))?,
             c if c.is_ascii_digit() => self.number(String::from(c))?,
             c if starts_name(c) => self.name(c),
-            '-' | '+' | '*' | '/' | '%' => Word::Sign(first),
-            ';' => Word::Semicolon,
+            '-' | '+' | '*' | '/' | '%' => Token::Sign(first),
+            ';' => Token::Semicolon,
             '!' => return Err(self.error("")),
             other => return Err(self.error(&other.to_string())),
         })
     }
 
-    fn name(&mut self, first: char) -> Word {
+    fn name(&mut self, first: char) -> Token {
         let mut name = String::from(first);
         while let Some(c) = self.next_if(continues_name) {
             name.push(c);
         }
-        keyword(&name).map_or(Word::Name(name), Word::Keyword)
+        keyword(&name).map_or(Token::Name(name), Token::Keyword)
     }
 
-    fn number(&mut self, mut text: String) -> Result<Word, FilterError> {
+    fn number(&mut self, mut text: String) -> Result<Token, FilterError> {
         while let Some(c) = self.next_if(|c| c.is_ascii_alphanumeric() || c == '.') {
             text.push(c);
             if matches!(c, 'e' | 'E') && self.rest.peek().is_some_and(|c| matches!(c, '-' | '+')) {
@@ -237,10 +237,10 @@ impl Lexer<'_> {
             }
         }
         if let Ok(int) = text.parse() {
-            return Ok(Word::Int(int));
+            return Ok(Token::Int(int));
         }
         match text.parse::<f64>() {
-            Ok(float) if float.is_finite() => Ok(Word::Float(float)),
+            Ok(float) if float.is_finite() => Ok(Token::Float(float)),
             _ => Err(self.error(&text)),
         }
     }
@@ -284,8 +284,8 @@ impl Lexer<'_> {
     }
 
     /// Returns a syntax error for the invalid token that ends at the current position.
-    fn error(&self, word: &str) -> FilterError {
-        malformed("syntax error", self.position, word, "")
+    fn error(&self, token: &str) -> FilterError {
+        malformed("syntax error", self.position, token, "")
     }
 }
 
@@ -297,10 +297,10 @@ pub(super) fn malformed(reason: &'static str, position: Position, near: &str, ex
     } else {
         format!(" near '{}'", near.chars().take(NEAR_CHARS).collect::<String>())
     };
-    let read = position.of_query;
+    let read = position.query_chars;
     let expected = if expected.is_empty() { String::new() } else { format!(": expected {expected}") };
     let help = format!(" ({read} characters into the query{expected})");
-    FilterError::Malformed { reason, position: position.of_statement, near, help }
+    FilterError::Malformed { reason, position: position.statement_bytes, near, help }
 }
 
 fn keyword(name: &str) -> Option<Keyword> {

@@ -14,6 +14,7 @@ mod attribute;
 mod display;
 mod evaluate;
 mod lex;
+mod memory;
 mod plan;
 mod resolve;
 mod syntax;
@@ -22,7 +23,6 @@ mod tests;
 mod text;
 mod time;
 mod value;
-mod weigh;
 
 use std::collections::BTreeMap;
 
@@ -30,13 +30,13 @@ use bristlecone_proto::record::Visibility;
 
 pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, is_reserved, type_of};
 pub use evaluate::index_value;
+pub use memory::parsing_bytes;
 pub use plan::{Access, Probe};
 pub use resolve::{Check, Condition, Order, Sort};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
 pub use text::{TextQuery, words};
 pub use time::{parse_datetime, parse_duration};
 pub use value::{Value, decode_payload, status_name};
-pub use weigh::parsing_bytes;
 
 /// A visibility query whose names and types have been resolved.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -140,7 +140,7 @@ impl Filter {
     pub fn plans(&self) -> Vec<Vec<Access>> {
         // The search samples every plan, so a long AND must not produce one plan for each of its operands.
         const PLANS_MAX: usize = 64;
-        let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= weigh::PLAN_BYTES_MAX) else {
+        let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= memory::PLAN_BYTES_MAX) else {
             return Vec::new();
         };
         let mut plans = plan::plans(condition, plan::WordLookups::of(condition));
@@ -164,14 +164,14 @@ impl Filter {
     }
 
     /// Returns whether the matches can be counted from the counters alone, which are kept by status, type and division.
-    pub fn is_about_counters(&self) -> bool {
+    pub fn is_countable_from_counters(&self) -> bool {
         const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
-        self.condition.as_ref().is_none_or(|condition| condition.is_about(&COUNTED))
+        self.condition.as_ref().is_none_or(|condition| condition.mentions_only(&COUNTED))
     }
 
     /// Returns whether the filter excludes every execution that has a [`NAMESPACE_DIVISION`].
-    pub fn is_without_divisions(&self) -> bool {
-        self.condition.as_ref().is_some_and(Condition::is_without_divisions)
+    pub fn excludes_divisions(&self) -> bool {
+        self.condition.as_ref().is_some_and(Condition::excludes_divisions)
     }
 
     /// Returns a key whose byte order is the filter's `ORDER BY` order. It is empty if the filter has no `ORDER BY`.
@@ -183,9 +183,9 @@ impl Filter {
 }
 
 impl Condition {
-    fn is_without_divisions(&self) -> bool {
+    fn excludes_divisions(&self) -> bool {
         match self {
-            Self::And(all) => all.iter().any(Self::is_without_divisions),
+            Self::And(all) => all.iter().any(Self::excludes_divisions),
             Self::Not(inner) => {
                 matches!(&**inner, Self::Test(attribute, Check::Present) if attribute.name == NAMESPACE_DIVISION)
             }
@@ -193,10 +193,10 @@ impl Condition {
         }
     }
 
-    fn is_about(&self, names: &[&str]) -> bool {
+    fn mentions_only(&self, names: &[&str]) -> bool {
         match self {
-            Self::And(all) | Self::Or(all) => all.iter().all(|one| one.is_about(names)),
-            Self::Not(inner) => inner.is_about(names),
+            Self::And(all) | Self::Or(all) => all.iter().all(|one| one.mentions_only(names)),
+            Self::Not(inner) => inner.mentions_only(names),
             Self::Test(attribute, _) => names.contains(&attribute.name.as_str()),
         }
     }

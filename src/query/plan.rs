@@ -90,9 +90,9 @@ pub(super) struct WordLookups {
 
 impl WordLookups {
     pub fn of(condition: &Condition) -> Self {
-        const LETTERS_IN_ALL: usize = 4_096;
+        const LETTERS_TOTAL: usize = 4_096;
         let count = |_: &str, check: &Check| if let Check::Matches(query) = check { query.token_count() } else { 0 };
-        Self { letters: (LETTERS_IN_ALL / super::weigh::sum(condition, &count).max(1)).clamp(4, 24) }
+        Self { letters: (LETTERS_TOTAL / super::memory::sum(condition, &count).max(1)).clamp(4, 24) }
     }
 
     /// Returns the maximum number of lookups for one word.
@@ -120,8 +120,9 @@ pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access
 
 /// Returns a plan with one range, ordered by start time, for each state that can match.
 pub(super) fn by_start(condition: Option<&Condition>, descending: bool) -> Vec<Access> {
-    let (from, to) = condition.map_or((i64::MIN, i64::MAX), started);
-    let states = STATES.into_iter().filter(|state| condition.is_none_or(|condition| may_be(condition, *state)));
+    let (from, to) = condition.map_or((i64::MIN, i64::MAX), start_time_range);
+    let states =
+        STATES.into_iter().filter(|state| condition.is_none_or(|condition| can_match_state(condition, *state)));
     states.map(|status| Access::Started { status, from, to, descending }).collect()
 }
 
@@ -142,13 +143,13 @@ const STATES: [Option<Status>; 7] = [
 ];
 
 /// Returns `false` if the condition's tests of `ExecutionStatus` rule out every run in `state`.
-fn may_be(condition: &Condition, state: Option<Status>) -> bool {
+fn can_match_state(condition: &Condition, state: Option<Status>) -> bool {
     let named = |attribute: &Attribute, check: &Check| {
-        (attribute.name == "ExecutionStatus").then(|| passing(check).any(|status| closed(status) == state))
+        (attribute.name == "ExecutionStatus").then(|| passing_statuses(check).any(|status| closed(status) == state))
     };
     match condition {
-        Condition::And(all) => all.iter().all(|part| may_be(part, state)),
-        Condition::Or(any) => any.iter().any(|part| may_be(part, state)),
+        Condition::And(all) => all.iter().all(|part| can_match_state(part, state)),
+        Condition::Or(any) => any.iter().any(|part| can_match_state(part, state)),
         Condition::Not(inner) => match &**inner {
             // Open runs are never ruled out: `!= 'Running'` still matches paused ones.
             Condition::Test(attribute, check) => state.is_none() || named(attribute, check) != Some(true),
@@ -159,14 +160,14 @@ fn may_be(condition: &Condition, state: Option<Status>) -> bool {
 }
 
 /// Returns an inclusive range, in Unix nanoseconds, that contains the start time of every match.
-fn started(condition: &Condition) -> (i64, i64) {
+fn start_time_range(condition: &Condition) -> (i64, i64) {
     match condition {
         Condition::And(all) => all
             .iter()
-            .map(started)
+            .map(start_time_range)
             .fold((i64::MIN, i64::MAX), |(from, to), (later, earlier)| (from.max(later), to.min(earlier))),
         Condition::Test(attribute, check) if attribute.name == "StartTime" => {
-            times(check).unwrap_or((i64::MIN, i64::MAX))
+            time_range(check).unwrap_or((i64::MIN, i64::MAX))
         }
         Condition::Or(_) | Condition::Not(_) | Condition::Test(..) => (i64::MIN, i64::MAX),
     }
@@ -178,23 +179,23 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         "RunId" => texts(check)?.into_iter().map(|text| Some(Access::Run(text))).collect(),
         "RootWorkflowId" => {
             // A run that is its own root is indexed only under its workflow id.
-            let own = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
-            Some([searched(attribute, check)?, searched(&own, check)?].concat())
+            let builtin = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
+            Some([index_lookups(attribute, check)?, index_lookups(&builtin, check)?].concat())
         }
-        "WorkflowId" | "WorkflowType" | "ParentWorkflowId" => searched(attribute, check),
+        "WorkflowId" | "WorkflowType" | "ParentWorkflowId" => index_lookups(attribute, check),
         "ExecutionStatus" => Some(statuses(check)),
         "CloseTime" => {
-            let (from, to) = times(check)?;
+            let (from, to) = time_range(check)?;
             Some(vec![Access::Closed { from, to }])
         }
         // A run that started after `from` is either open or closed after `from`.
         "StartTime" => {
-            let (from, _) = times(check).filter(|(from, _)| *from != i64::MIN)?;
+            let (from, _) = time_range(check).filter(|(from, _)| *from != i64::MIN)?;
             Some(vec![Access::Open { start_from: from }, Access::Closed { from, to: i64::MAX }])
         }
         "ExecutionTime" | "TaskQueue" | "ParentRunId" | "RootRunId" => None,
         "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => None,
-        _ => searched(attribute, check),
+        _ => index_lookups(attribute, check),
     }
 }
 
@@ -215,11 +216,15 @@ fn statuses(check: &Check) -> Vec<Access> {
         None => Access::Open { start_from: i64::MIN },
         Some(status) => Access::Index { name: "ExecutionStatus".into(), probe: Probe::Is(Value::Status(status)) },
     };
-    STATES.into_iter().filter(|state| passing(check).any(|status| closed(status) == *state)).map(access).collect()
+    STATES
+        .into_iter()
+        .filter(|state| passing_statuses(check).any(|status| closed(status) == *state))
+        .map(access)
+        .collect()
 }
 
 /// Returns the statuses that pass `check`.
-fn passing(check: &Check) -> impl Iterator<Item = Status> {
+fn passing_statuses(check: &Check) -> impl Iterator<Item = Status> {
     value::statuses().filter(move |status| passes(&Value::Status(*status), check))
 }
 
@@ -232,7 +237,7 @@ fn closed(status: Status) -> Option<Status> {
 }
 
 /// Returns an inclusive range that contains every time that passes `check`.
-fn times(check: &Check) -> Option<(i64, i64)> {
+fn time_range(check: &Check) -> Option<(i64, i64)> {
     let time = |value: &Value| match value {
         Value::Time(nanos) => Some(saturate(*nanos)),
         _ => None,
@@ -247,15 +252,15 @@ fn times(check: &Check) -> Option<(i64, i64)> {
     })
 }
 
-fn searched(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
+fn index_lookups(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
     let access = |probe| Access::Index { name: attribute.name.clone(), probe };
     let kind = attribute.kind;
     let between = |from: Option<&Value>, to: Option<&Value>| {
         // The index is unusable if either bound has no stored form.
-        let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored(kind, value).map(Some));
+        let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored_form(kind, value).map(Some));
         Some(vec![access(range(kind, known(from)?, known(to)?))])
     };
-    let equal = |value: &Value| match stored(kind, value)? {
+    let equal = |value: &Value| match stored_form(kind, value)? {
         zero @ Value::Double(0.0) => Some(access(range(kind, Some(zero.clone()), Some(zero)))),
         value => Some(access(Probe::Is(value))),
     };
@@ -279,7 +284,7 @@ fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
 }
 
 /// Converts a value to its stored form for an attribute of type `kind`. Returns `None` if it has no such form.
-fn stored(kind: Kind, value: &Value) -> Option<Value> {
+fn stored_form(kind: Kind, value: &Value) -> Option<Value> {
     match (kind, value) {
         (Kind::Keyword | Kind::KeywordList, Value::Text(_))
         | (Kind::Int, Value::Int(_))

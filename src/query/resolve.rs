@@ -90,12 +90,12 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, Filter
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
     // A printed filter was already merged and checked, and the server's added conditions could push it over the limit.
     let condition = match condition {
-        Some(condition) if !matches!(names, Names::Typed) => Some(limited(merge_lists(condition))?),
+        Some(condition) if !matches!(names, Names::Typed) => Some(check_comparison_count(merge_lists(condition))?),
         condition => condition,
     };
     let condition = match names {
         Names::Namespace(_) if !resolver.mentions_division => Some(without_divisions(condition)),
-        Names::Activities(_) => Some(of_activities(condition)),
+        Names::Activities(_) => Some(only_activities(condition)),
         Names::Namespace(_) | Names::Typed => condition,
     };
     Ok(Filter { condition, group_by_status, order_by })
@@ -141,27 +141,27 @@ pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
 }
 
 /// Restricts `condition` to standalone activities.
-fn of_activities(condition: Option<Condition>) -> Condition {
+fn only_activities(condition: Option<Condition>) -> Condition {
     let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
-    let own = Condition::Test(division, Check::Equal(Value::Text(standalone::DIVISION.to_owned())));
+    let is_activity = Condition::Test(division, Check::Equal(Value::Text(standalone::DIVISION.to_owned())));
     match condition {
-        Some(condition) => Condition::And(vec![own, condition]),
-        None => own,
+        Some(condition) => Condition::And(vec![is_activity, condition]),
+        None => is_activity,
     }
 }
 
 /// Rewrites a check of activity ids as a check of the workflow ids under which the activities are stored.
 fn in_entity_id(check: Check) -> Check {
-    let whole = |value: Value| match value {
+    let to_workflow_id = |value: Value| match value {
         Value::Text(id) => Value::Text(standalone::entity_workflow_id(&id)),
         other => other,
     };
     match check {
-        Check::Equal(value) => Check::Equal(whole(value)),
+        Check::Equal(value) => Check::Equal(to_workflow_id(value)),
         Check::Matches(query) => Check::Matches(query),
-        Check::Order(order, value) => Check::Order(order, whole(value)),
-        Check::In(values) => Check::In(values.into_iter().map(whole).collect()),
-        Check::Between(from, to) => Check::Between(whole(from), whole(to)),
+        Check::Order(order, value) => Check::Order(order, to_workflow_id(value)),
+        Check::In(values) => Check::In(values.into_iter().map(to_workflow_id).collect()),
+        Check::Between(from, to) => Check::Between(to_workflow_id(from), to_workflow_id(to)),
         Check::StartsWith(prefix) => Check::StartsWith(standalone::entity_workflow_id(&prefix)),
         Check::Present => Check::Present,
     }
@@ -292,7 +292,7 @@ impl Condition {
     }
 }
 
-fn limited(condition: Condition) -> Result<Condition, FilterError> {
+fn check_comparison_count(condition: Condition) -> Result<Condition, FilterError> {
     if condition.comparisons() > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(condition) }
 }
 

@@ -10,7 +10,7 @@
 //! The worker list and workflow rules have their own attributes, and evaluate this tree directly.
 
 use super::FilterError;
-use super::lex::{Keyword, Position, Word, malformed, words};
+use super::lex::{Keyword, Position, Token, malformed, tokenize};
 
 /// Limits on the size of a query's text.
 struct Limits {
@@ -154,7 +154,7 @@ impl Query {
     /// # Errors
     /// The query is malformed, incomplete, too large, or uses unsupported SQL; see [`FilterError`].
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        Self::within(text, &QUERY)
+        Self::parse_with_limits(text, &QUERY)
     }
 
     /// Parses the condition of a workflow rule or a worker query, which may have at most 256 KiB.
@@ -162,21 +162,22 @@ impl Query {
     /// # Errors
     /// The same as for [`Query::parse`].
     pub fn parse_predicate(text: &str) -> Result<Self, FilterError> {
-        Self::within(text, &PREDICATE)
+        Self::parse_with_limits(text, &PREDICATE)
     }
 
     /// Parses a printed filter.
     pub(super) fn parse_printed(text: &str) -> Result<Self, FilterError> {
-        Self::within(text, &PRINTED)
+        Self::parse_with_limits(text, &PRINTED)
     }
 
-    fn within(text: &str, limits: &Limits) -> Result<Self, FilterError> {
+    fn parse_with_limits(text: &str, limits: &Limits) -> Result<Self, FilterError> {
         if text.len() > limits.bytes {
             return Err(FilterError::TooLarge { what: "bytes", limit: limits.bytes });
         }
-        let mut parser = Parser { words: words(text, limits.tokens)?.into_iter().peekable(), depth_left: limits.depth };
+        let mut parser =
+            Parser { tokens: tokenize(text, limits.tokens)?.into_iter().peekable(), depth_left: limits.depth };
         let mut query = Self::default();
-        if !matches!(parser.peek(), Word::End | Word::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)) {
+        if !matches!(parser.peek(), Token::End | Token::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)) {
             query.condition = Some(parser.expr()?);
         }
         if parser.eat(Keyword::Group) {
@@ -190,35 +191,35 @@ impl Query {
         if parser.eat(Keyword::Limit) {
             return Err(FilterError::NotSupported("'LIMIT' clause".into()));
         }
-        let is_over = parser.eat_word(&Word::Semicolon) || !query.group_by.is_empty() || !query.order_by.is_empty();
-        let expected = if is_over { "the end" } else { "AND, OR, GROUP BY, ORDER BY or the end" };
+        let must_end = parser.eat_token(&Token::Semicolon) || !query.group_by.is_empty() || !query.order_by.is_empty();
+        let expected = if must_end { "the end" } else { "AND, OR, GROUP BY, ORDER BY or the end" };
         match parser.next() {
-            (_, Word::End) => Ok(query),
-            (position, word) => Err(unexpected(position, &word, expected)),
+            (_, Token::End) => Ok(query),
+            (position, token) => Err(unexpected(position, &token, expected)),
         }
     }
 }
 
 struct Parser {
-    /// The remaining tokens. The last one is `Word::End`.
-    words: std::iter::Peekable<std::vec::IntoIter<(Position, Word)>>,
+    /// The remaining tokens. The last one is `Token::End`.
+    tokens: std::iter::Peekable<std::vec::IntoIter<(Position, Token)>>,
     depth_left: usize,
 }
 
 impl Parser {
-    fn peek(&mut self) -> &Word {
-        self.words.peek().map_or(&Word::End, |(_, word)| word)
+    fn peek(&mut self) -> &Token {
+        self.tokens.peek().map_or(&Token::End, |(_, token)| token)
     }
 
-    fn next(&mut self) -> (Position, Word) {
-        self.words.next().unwrap_or((Position { of_statement: 0, of_query: 0 }, Word::End))
+    fn next(&mut self) -> (Position, Token) {
+        self.tokens.next().unwrap_or((Position { statement_bytes: 0, query_chars: 0 }, Token::End))
     }
 
     fn eat(&mut self, keyword: Keyword) -> bool {
-        self.eat_word(&Word::Keyword(keyword))
+        self.eat_token(&Token::Keyword(keyword))
     }
 
-    fn eat_word(&mut self, wanted: &Word) -> bool {
+    fn eat_token(&mut self, wanted: &Token) -> bool {
         let found = self.peek() == wanted;
         if found {
             self.next();
@@ -227,13 +228,13 @@ impl Parser {
     }
 
     fn expect(&mut self, keyword: Keyword) -> Result<(), FilterError> {
-        self.expect_word(&Word::Keyword(keyword))
+        self.expect_token(&Token::Keyword(keyword))
     }
 
-    fn expect_word(&mut self, wanted: &Word) -> Result<(), FilterError> {
+    fn expect_token(&mut self, wanted: &Token) -> Result<(), FilterError> {
         match self.next() {
-            (_, word) if word == *wanted => Ok(()),
-            (position, word) => Err(unexpected(position, &word, wanted.text())),
+            (_, token) if token == *wanted => Ok(()),
+            (position, token) => Err(unexpected(position, &token, wanted.text())),
         }
     }
 
@@ -269,9 +270,9 @@ impl Parser {
         self.depth_left = depth_left;
         let factor = if self.eat(Keyword::Not) {
             Expr::Not(Box::new(self.factor()?))
-        } else if self.eat_word(&Word::Open) {
+        } else if self.eat_token(&Token::Open) {
             let inner = self.expr()?;
-            self.expect_word(&Word::Close)?;
+            self.expect_token(&Token::Close)?;
             inner
         } else {
             Expr::Test(self.test()?)
@@ -283,30 +284,30 @@ impl Parser {
     fn test(&mut self) -> Result<Test, FilterError> {
         let name = self.column()?;
         let not = self.eat(Keyword::Not);
-        let (position, word) = self.next();
+        let (position, token) = self.next();
         let either = |positive, negative| if not { negative } else { positive };
-        let operator = match word {
-            Word::Keyword(Keyword::In) => either(Operator::In, Operator::NotIn),
-            Word::Keyword(Keyword::Between) => either(Operator::Between, Operator::NotBetween),
-            Word::Keyword(Keyword::StartsWith) => either(Operator::StartsWith, Operator::NotStartsWith),
-            Word::Keyword(Keyword::Like) => either(Operator::Like, Operator::NotLike),
-            word if not => return Err(unexpected(position, &word, "IN, BETWEEN, STARTS_WITH or LIKE")),
-            Word::Keyword(Keyword::Is) => return self.null_test(name),
-            Word::Equal => Operator::Equal,
-            Word::NotEqual => Operator::NotEqual,
-            Word::Less => Operator::Less,
-            Word::LessEqual => Operator::LessEqual,
-            Word::Greater => Operator::Greater,
-            Word::GreaterEqual => Operator::GreaterEqual,
-            Word::Open => return Err(FilterError::NotSupported("function expression".into())),
-            Word::Sign(_) => return Err(no_column("*sqlparser.BinaryExpr")),
-            Word::End
-            | Word::Close
-            | Word::Semicolon
-            | Word::Keyword(Keyword::And | Keyword::Or | Keyword::Group | Keyword::Order) => {
+        let operator = match token {
+            Token::Keyword(Keyword::In) => either(Operator::In, Operator::NotIn),
+            Token::Keyword(Keyword::Between) => either(Operator::Between, Operator::NotBetween),
+            Token::Keyword(Keyword::StartsWith) => either(Operator::StartsWith, Operator::NotStartsWith),
+            Token::Keyword(Keyword::Like) => either(Operator::Like, Operator::NotLike),
+            token if not => return Err(unexpected(position, &token, "IN, BETWEEN, STARTS_WITH or LIKE")),
+            Token::Keyword(Keyword::Is) => return self.null_test(name),
+            Token::Equal => Operator::Equal,
+            Token::NotEqual => Operator::NotEqual,
+            Token::Less => Operator::Less,
+            Token::LessEqual => Operator::LessEqual,
+            Token::Greater => Operator::Greater,
+            Token::GreaterEqual => Operator::GreaterEqual,
+            Token::Open => return Err(FilterError::NotSupported("function expression".into())),
+            Token::Sign(_) => return Err(not_a_column("*sqlparser.BinaryExpr")),
+            Token::End
+            | Token::Close
+            | Token::Semicolon
+            | Token::Keyword(Keyword::And | Keyword::Or | Keyword::Group | Keyword::Order) => {
                 return Err(FilterError::Invalid("incomplete expression".into()));
             }
-            word => return Err(unexpected(position, &word, "a comparison")),
+            token => return Err(unexpected(position, &token, "a comparison")),
         };
         let literals = match operator {
             Operator::In | Operator::NotIn => self.list()?,
@@ -340,40 +341,40 @@ impl Parser {
 
     fn column(&mut self) -> Result<String, FilterError> {
         match self.next() {
-            (_, Word::Name(name)) => Ok(name),
-            (_, Word::Text(_) | Word::Int(_) | Word::Float(_)) => Err(no_column("*sqlparser.SQLVal")),
-            (_, Word::Keyword(Keyword::True | Keyword::False)) => Err(no_column("sqlparser.BoolVal")),
-            (_, Word::Keyword(Keyword::Select)) => Err(FilterError::NotSupported("subquery".into())),
-            (position, word) => Err(unexpected(position, &word, "the name of an attribute")),
+            (_, Token::Name(name)) => Ok(name),
+            (_, Token::Text(_) | Token::Int(_) | Token::Float(_)) => Err(not_a_column("*sqlparser.SQLVal")),
+            (_, Token::Keyword(Keyword::True | Keyword::False)) => Err(not_a_column("sqlparser.BoolVal")),
+            (_, Token::Keyword(Keyword::Select)) => Err(FilterError::NotSupported("subquery".into())),
+            (position, token) => Err(unexpected(position, &token, "the name of an attribute")),
         }
     }
 
     fn list(&mut self) -> Result<Vec<Literal>, FilterError> {
-        self.expect_word(&Word::Open)?;
+        self.expect_token(&Token::Open)?;
         let mut literals = vec![self.literal()?];
-        while self.eat_word(&Word::Comma) {
+        while self.eat_token(&Token::Comma) {
             literals.push(self.literal()?);
         }
-        self.expect_word(&Word::Close)?;
+        self.expect_token(&Token::Close)?;
         Ok(literals)
     }
 
     fn literal(&mut self) -> Result<Literal, FilterError> {
         match self.next() {
-            (_, Word::Text(text)) => Ok(Literal::Text(text)),
-            (_, Word::Int(int)) => Ok(Literal::Int(int)),
-            (_, Word::Float(float)) => Ok(Literal::Float(float)),
-            (_, Word::Keyword(Keyword::True)) => Ok(Literal::Bool(true)),
-            (_, Word::Keyword(Keyword::False)) => Ok(Literal::Bool(false)),
-            (_, Word::Name(_)) if *self.peek() == Word::Open => Err(FilterError::NotSupported("nested func".into())),
-            (_, Word::Name(name)) => Err(FilterError::NotSupported(format!(
+            (_, Token::Text(text)) => Ok(Literal::Text(text)),
+            (_, Token::Int(int)) => Ok(Literal::Int(int)),
+            (_, Token::Float(float)) => Ok(Literal::Float(float)),
+            (_, Token::Keyword(Keyword::True)) => Ok(Literal::Bool(true)),
+            (_, Token::Keyword(Keyword::False)) => Ok(Literal::Bool(false)),
+            (_, Token::Name(_)) if *self.peek() == Token::Open => Err(FilterError::NotSupported("nested func".into())),
+            (_, Token::Name(name)) => Err(FilterError::NotSupported(format!(
                 "column name on the right side of comparison expression (did you forget to quote {name:?}?)"
             ))),
-            (_, Word::Keyword(Keyword::Select)) => Err(FilterError::NotSupported("subquery".into())),
-            (_, Word::Keyword(Keyword::Null)) => Err(no_value("*sqlparser.NullVal")),
-            (_, Word::Sign(sign @ ('+' | '-'))) => self.signed(sign == '-'),
-            (_, Word::Sign(_)) => Err(no_value("*sqlparser.BinaryExpr")),
-            (position, word) => Err(unexpected(position, &word, "a value")),
+            (_, Token::Keyword(Keyword::Select)) => Err(FilterError::NotSupported("subquery".into())),
+            (_, Token::Keyword(Keyword::Null)) => Err(not_a_value("*sqlparser.NullVal")),
+            (_, Token::Sign(sign @ ('+' | '-'))) => self.signed(sign == '-'),
+            (_, Token::Sign(_)) => Err(not_a_value("*sqlparser.BinaryExpr")),
+            (position, token) => Err(unexpected(position, &token, "a value")),
         }
     }
 
@@ -381,33 +382,35 @@ impl Parser {
     fn signed(&mut self, mut negative: bool) -> Result<Literal, FilterError> {
         loop {
             return match self.next().1 {
-                Word::Sign(sign @ ('+' | '-')) => {
+                Token::Sign(sign @ ('+' | '-')) => {
                     negative ^= sign == '-';
                     continue;
                 }
-                Word::Int(int) if negative => Ok(int.checked_neg().map_or(Literal::Float(-(int as f64)), Literal::Int)),
-                Word::Int(int) => Ok(Literal::Int(int)),
-                Word::Float(float) => Ok(Literal::Float(if negative { -float } else { float })),
-                _ => Err(no_value("*sqlparser.UnaryExpr")),
+                Token::Int(int) if negative => {
+                    Ok(int.checked_neg().map_or(Literal::Float(-(int as f64)), Literal::Int))
+                }
+                Token::Int(int) => Ok(Literal::Int(int)),
+                Token::Float(float) => Ok(Literal::Float(if negative { -float } else { float })),
+                _ => Err(not_a_value("*sqlparser.UnaryExpr")),
             };
         }
     }
 
     fn group_by(&mut self) -> Result<Vec<String>, FilterError> {
-        self.listed(Self::column)
+        self.comma_separated(Self::column)
     }
 
     fn order_by(&mut self) -> Result<Vec<OrderBy>, FilterError> {
-        self.listed(|parser| {
+        self.comma_separated(|parser| {
             let name = parser.column()?;
             let descending = !parser.eat(Keyword::Asc) && parser.eat(Keyword::Desc);
             Ok(OrderBy { name, descending })
         })
     }
 
-    fn listed<T>(&mut self, one: impl Fn(&mut Self) -> Result<T, FilterError>) -> Result<Vec<T>, FilterError> {
+    fn comma_separated<T>(&mut self, one: impl Fn(&mut Self) -> Result<T, FilterError>) -> Result<Vec<T>, FilterError> {
         let mut all = vec![one(self)?];
-        while self.eat_word(&Word::Comma) {
+        while self.eat_token(&Token::Comma) {
             all.push(one(self)?);
         }
         Ok(all)
@@ -415,33 +418,33 @@ impl Parser {
 }
 
 /// Returns Temporal's error for a misplaced expression. `found` is the name of that node type in Temporal's SQL parser.
-fn no_column(found: &str) -> FilterError {
+fn not_a_column(found: &str) -> FilterError {
     FilterError::Invalid(format!("must be a column name but was {found}"))
 }
 
-fn no_value(found: &str) -> FilterError {
+fn not_a_value(found: &str) -> FilterError {
     FilterError::Invalid(format!("unexpected value type {found}"))
 }
 
 /// Returns a syntax error for an unexpected token. The message quotes the token unless it is punctuation.
-fn unexpected(position: Position, word: &Word, expected: &str) -> FilterError {
-    let near = match word {
-        Word::Name(text) | Word::Text(text) => text.clone(),
-        Word::Keyword(keyword) => keyword.text().to_owned(),
-        Word::Int(int) => int.to_string(),
-        Word::Float(float) => float.to_string(),
-        Word::Equal
-        | Word::NotEqual
-        | Word::Less
-        | Word::LessEqual
-        | Word::Greater
-        | Word::GreaterEqual
-        | Word::Open
-        | Word::Close
-        | Word::Comma
-        | Word::Semicolon
-        | Word::Sign(_)
-        | Word::End => String::new(),
+fn unexpected(position: Position, token: &Token, expected: &str) -> FilterError {
+    let near = match token {
+        Token::Name(text) | Token::Text(text) => text.clone(),
+        Token::Keyword(keyword) => keyword.text().to_owned(),
+        Token::Int(int) => int.to_string(),
+        Token::Float(float) => float.to_string(),
+        Token::Equal
+        | Token::NotEqual
+        | Token::Less
+        | Token::LessEqual
+        | Token::Greater
+        | Token::GreaterEqual
+        | Token::Open
+        | Token::Close
+        | Token::Comma
+        | Token::Semicolon
+        | Token::Sign(_)
+        | Token::End => String::new(),
     };
     malformed("syntax error", position, &near, expected)
 }

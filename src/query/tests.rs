@@ -158,7 +158,7 @@ fn queries_match_as_documented() {
 }
 
 #[test]
-fn open_executions_lack_what_is_known_at_the_end() {
+fn open_executions_lack_close_attributes() {
     let open = Visibility { close_time: None, status: Status::Running.into(), ..execution() };
     for query in
         ["CloseTime IS NULL", "HistoryLength IS NULL", "ExecutionDuration IS NULL", "StateTransitionCount IS NULL"]
@@ -170,7 +170,7 @@ fn open_executions_lack_what_is_known_at_the_end() {
 }
 
 #[test]
-fn executions_of_the_server_are_hidden_unless_asked_for() {
+fn hides_internal_executions_unless_division_is_mentioned() {
     let mut batch = execution();
     if let Some(attributes) = &mut batch.search_attributes {
         attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), json("\"TemporalBatcher\""));
@@ -181,14 +181,14 @@ fn executions_of_the_server_are_hidden_unless_asked_for() {
 }
 
 #[test]
-fn a_schedule_id_is_the_id_of_its_workflow() {
+fn schedule_id_resolves_to_prefixed_workflow_id() {
     let schedule = Visibility { workflow_id: "temporal-sys-scheduler:daily".into(), ..execution() };
     assert!(parse("ScheduleId = 'daily'").expect("valid").matches(&schedule));
     assert!(!parse("ScheduleId = 'daily'").expect("valid").matches(&execution()));
 }
 
 #[test]
-fn a_keyword_of_digits_needs_no_quotes() {
+fn numeric_keyword_needs_no_quotes() {
     let named = Visibility { workflow_id: "1042".into(), ..execution() };
     for query in ["WorkflowId = 1042", "WorkflowId IN (7, 1042)", "WorkflowId = '1042'"] {
         let filter = parse(query).expect(query);
@@ -199,7 +199,7 @@ fn a_keyword_of_digits_needs_no_quotes() {
 }
 
 #[test]
-fn errors_are_in_the_words_of_the_api() {
+fn errors_use_temporal_messages() {
     let cases = [
         (
             "WorkflowId = pending",
@@ -307,7 +307,7 @@ fn errors_are_in_the_words_of_the_api() {
 }
 
 #[test]
-fn the_longest_and_the_deepest_query_go_to_other_nodes() {
+fn largest_queries_round_trip_through_text() {
     let long = vec!["Paid=true"; 18_000].join(" OR ");
     let numbers: Vec<String> = (0..65_000).map(|number| number.to_string()).collect();
     let schedules = format!("ScheduleId IN ({})", numbers.join(","));
@@ -321,7 +321,7 @@ fn the_longest_and_the_deepest_query_go_to_other_nodes() {
 }
 
 #[test]
-fn queries_that_would_cost_too_much_are_rejected() {
+fn rejects_oversized_queries() {
     let too_large = |query: String| match parse(&query) {
         Err(FilterError::TooLarge { what, limit }) => format!("{limit} {what}"),
         other => panic!("{:?}", other.map(|_| "accepted")),
@@ -369,14 +369,14 @@ fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
 }
 
 #[test]
-fn grouping_is_by_status() {
+fn parses_group_by_status() {
     assert!(parse("GROUP BY ExecutionStatus").expect("valid").group_by_status);
     let filter = parse("WorkflowType = 'Order' group by `ExecutionStatus`").expect("valid");
     assert!(filter.group_by_status && filter.matches(&execution()));
 }
 
 #[test]
-fn ways_to_find_are_those_that_every_match_satisfies() {
+fn every_plan_covers_all_matches() {
     let plans = |query: &str| parse(query).expect(query).plans();
     let is = |name: &str, value: Value| Access::Index { name: name.into(), probe: Probe::Is(value) };
     let text = |text: &str| Value::Text(text.to_owned());
@@ -408,7 +408,7 @@ fn ways_to_find_are_those_that_every_match_satisfies() {
 }
 
 #[test]
-fn in_the_order_of_starts_only_statuses_that_can_match_are_looked_at() {
+fn start_time_order_scans_only_statuses_that_can_match() {
     let statuses = |query: &str| -> Vec<Option<Status>> {
         let filter = parse(&format!("{query} ORDER BY StartTime DESC")).expect(query);
         let status = |access| match access {
@@ -428,7 +428,7 @@ fn in_the_order_of_starts_only_statuses_that_can_match_are_looked_at() {
 }
 
 #[test]
-fn strings_may_hold_anything() {
+fn strings_support_escapes_and_unicode() {
     for (query, id) in [
         (r#"WorkflowId = 'it''s'"#, "it's"),
         (r#"WorkflowId = 'it\'s'"#, "it's"),
@@ -447,8 +447,9 @@ fn attribute() -> impl Strategy<Value = Attribute> {
     let custom: Vec<_> = custom().into_iter().collect();
     let custom = proptest::sample::select(custom)
         .prop_map(|(name, kind)| Attribute { name, kind: Kind::try_from(kind).expect("a type") });
-    let own = proptest::sample::select(SYSTEM.to_vec()).prop_map(|(name, kind)| Attribute { name: name.into(), kind });
-    prop_oneof![custom, own]
+    let builtin =
+        proptest::sample::select(SYSTEM.to_vec()).prop_map(|(name, kind)| Attribute { name: name.into(), kind });
+    prop_oneof![custom, builtin]
 }
 
 fn value(attribute: &Attribute) -> BoxedStrategy<Value> {
@@ -509,7 +510,7 @@ fn sort() -> impl Strategy<Value = Sort> {
 
 proptest! {
     #[test]
-    fn a_filter_comes_back_from_its_text(
+    fn filter_round_trips_through_text(
         condition in proptest::option::of(condition()),
         group_by_status: bool,
         order_by in proptest::collection::vec(sort(), 0..3),
@@ -522,7 +523,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_text_is_another_filter_or_none(
+    fn mutated_text_is_rejected_or_round_trips(
         condition in condition(), at: proptest::sample::Index, put in "\\PC{0,3}", taken in 0..4_usize
     ) {
         let filter = Filter { condition: Some(condition), ..Filter::default() };

@@ -165,7 +165,7 @@ mod tests {
 
     /// The expected results are those of Temporal 1.31 on SQLite.
     #[test]
-    fn a_term_matches_as_a_phrase_and_any_term_is_enough() {
+    fn matches_if_any_term_occurs_as_a_phrase() {
         let cases = [
             ("orders_eu", "orders_eu", true),
             ("orders_eu", "users_eu", false),
@@ -206,7 +206,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_probes_of_a_token_find_its_value(value in "[aAiİeéÉẹçsſΣσςµøж1 _\u{301}\u{307}]{0,12}|[aié\u{301}]{20,40}") {
+        fn probes_find_every_value_that_contains_the_token(value in "[aAiİeéÉẹçsſΣσςµøж1 _\u{301}\u{307}]{0,12}|[aié\u{301}]{20,40}") {
             let words = words(&value);
             for token in tokens(&value) {
                 let finds = |probe: &Probe| words.iter().any(|word| match probe {

@@ -69,7 +69,7 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
         "ExecutionDuration" => return execution_duration(literal),
         _ => {}
     }
-    match (attribute.kind, &suited(attribute.kind, literal)) {
+    match (attribute.kind, &coerce(attribute.kind, literal)) {
         (Kind::Int | Kind::Double, Literal::Int(int)) => Ok(Value::Int(*int)),
         (Kind::Int | Kind::Double, Literal::Float(float)) => Ok(Value::Double(*float)),
         (Kind::Bool, Literal::Bool(bool)) => Ok(Value::Bool(*bool)),
@@ -97,7 +97,7 @@ fn printed_time(text: &str) -> Option<i128> {
 }
 
 /// Applies the implicit conversions: number to keyword, quoted number to number, and 0, 1 or a string to boolean.
-fn suited(kind: Kind, literal: &Literal) -> Literal {
+fn coerce(kind: Kind, literal: &Literal) -> Literal {
     match (kind, literal) {
         (Kind::Keyword, Literal::Int(int)) => Literal::Text(int.to_string()),
         (Kind::Keyword, Literal::Float(float)) => Literal::Text(float.to_string()),

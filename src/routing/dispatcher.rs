@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
 use super::{HistoryClient, Result, Router, new_id};
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::matching::{Delivered, Queues};
 use crate::memory;
 use crate::token::Tokens;
@@ -50,7 +50,7 @@ pub struct TaskDispatcher {
     history: HistoryClient,
     queues: Queues,
     tokens: Arc<Tokens>,
-    dynamic: Arc<Dynamic>,
+    dynamic: Arc<DynamicConfig>,
     entropy: Arc<dyn Entropy>,
     tasks: Tasks,
 }
@@ -62,7 +62,7 @@ impl TaskDispatcher {
         history: HistoryClient,
         queues: Queues,
         tokens: Arc<Tokens>,
-        dynamic: Arc<Dynamic>,
+        dynamic: Arc<DynamicConfig>,
         entropy: Arc<dyn Entropy>,
         tasks: Tasks,
     ) -> Self {
@@ -282,7 +282,7 @@ impl TaskDispatcher {
     fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let events_max = self.dynamic.of(&entity.namespace).frontend.workflow_task_page_max;
+        let events_max = self.dynamic.for_namespace(&entity.namespace).frontend.workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let (history, next_page_token) = self
@@ -325,7 +325,7 @@ impl TaskDispatcher {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page = (delivery.events.unwrap_or_default(), self.dynamic.of(&namespace.name).frontend.query_task_page_max);
+        let page = (delivery.events.unwrap_or_default(), self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max);
         let (history, next_page_token) =
             self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {

@@ -67,7 +67,7 @@ pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
 pub use history::EventReader;
 
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::health::{Clocks, ReadFailures};
 use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
@@ -167,7 +167,7 @@ pub struct ShardContext {
     /// The metadata service, for read barriers and fences.
     pub metadata: Meta,
     /// The dynamic configuration.
-    pub dynamic: Arc<Dynamic>,
+    pub dynamic: Arc<DynamicConfig>,
     /// Sends offers to brokers and started tasks to polls.
     pub queues: Queues,
     /// Sends calls to other shards and to brokers.

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::mailbox::{Mailbox, ShardMessage};
 use super::start_rate::StartRateLimiter;
 use super::{EntityKey, ShardContext, start_rate};
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 use crate::memory::{Budget, Charge, Tenant, weigh};
 
 /// Timeout and validity period of one delivery attempt.
@@ -110,9 +110,9 @@ impl Outbox {
     }
 
     /// Takes the messages to send now, holding back scheduled starts that exceed their namespace's rate limit.
-    pub fn take_sendable(&mut self, config: &Dynamic, slots: &Range<Slot>, now: UnixNanos) -> Vec<start_rate::Row> {
+    pub fn take_sendable(&mut self, config: &DynamicConfig, slots: &Range<Slot>, now: UnixNanos) -> Vec<start_rate::Row> {
         let rows = self.take_ready();
-        let rate_of = |namespace: &str| config.of(namespace).core.schedule_starts_per_second;
+        let rate_of = |namespace: &str| config.for_namespace(namespace).core.schedule_starts_per_second;
         let exists = |(sender, sequence, _): &start_rate::Row| self.targets.contains_key(&(sender.clone(), *sequence));
         self.start_rate.admit(rows, (slots, now), rate_of, exists)
     }

@@ -12,7 +12,7 @@ use bristlecone_machine::{Entity, Row, Run, Step};
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::config::Thresholds;
+use crate::config::WarnThresholds;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -22,7 +22,7 @@ pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
 
 impl SizeWarnings {
     /// Warns about each threshold that `step` crosses. `entity` is the state before the step.
-    pub fn check(&mut self, entity: &Entity, step: &Step, thresholds: &Thresholds) {
+    pub fn check(&mut self, entity: &Entity, step: &Step, thresholds: &WarnThresholds) {
         let Some(run) = step.next.as_ref().and_then(Entity::current) else { return };
         let before = entity.runs.get(&run.id);
         let mut grown = |key, threshold: i64, size: fn(&Run) -> i64| {

@@ -20,7 +20,7 @@ use super::cache::{CachedEntity, EntityCache};
 use super::mailbox::{Body, ReplyTo, Responder, ShardMessage};
 use super::pending::{PendingBatch, PostCommit};
 use super::ready::ReadyQueue;
-use crate::config::Dynamic;
+use crate::config::DynamicConfig;
 
 /// Maximum number of waiting callers per entity.
 const WAITING_MAX: usize = 10_000;
@@ -56,7 +56,7 @@ impl UpdateWaits {
     pub fn wait(
         &mut self,
         entities: &mut EntityCache,
-        config: &Dynamic,
+        config: &DynamicConfig,
         key: &EntityKey,
         (input, reply): (&Input, &Reply),
         respond: Responder,
@@ -77,7 +77,7 @@ impl UpdateWaits {
             return Some(respond);
         };
         // The long poll timeout, after which the caller gets the current stage.
-        let wait_ms = config.of(&cached.entity.id.namespace).frontend.history_wait_ms;
+        let wait_ms = config.for_namespace(&cached.entity.id.namespace).frontend.history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
         let (input, status) = (input.clone(), status.clone());

@@ -73,7 +73,7 @@ pub fn search(
     if let Some(scan) = &list.scan {
         return scan::scan(store, slots, filter, list, scan, time_max);
     }
-    if list.count_only && filter.is_about_counters() {
+    if list.count_only && filter.is_countable_from_counters() {
         return Ok(count_by_counters(store, slots, filter, &list.namespace_id)?);
     }
     let deadline = Instant::now() + time_max;
@@ -175,7 +175,7 @@ impl<'a> Search<'a> {
             cost: 0,
             cost_max: u64::MAX,
             rows_only: false,
-            skips_marked: filter.is_without_divisions(),
+            skips_marked: filter.excludes_divisions(),
         }
     }
 

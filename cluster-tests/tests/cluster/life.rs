@@ -112,7 +112,7 @@ async fn the_dynamic_configuration_is_followed() {
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     until("a warning", TIME, || {
         let log = cluster.node(1).log();
-        async move { if log.contains("the dynamic configuration stays as it was") { Ok(()) } else { Err(log) } }
+        async move { if log.contains("failed to reload the dynamic configuration") { Ok(()) } else { Err(log) } }
     })
     .await;
     api.start("large-too", "W", "q", &input, "large-too").await.expect("the limit is as it was");

@@ -10,7 +10,7 @@ fn values(file: &File) -> Vec<Value> {
 }
 
 #[test]
-fn valid_forms_load_without_a_word() {
+fn valid_files_load_without_problems() {
     for (text, expected) in [
         ("", vec![]),
         ("# nothing\n", vec![]),
@@ -121,16 +121,16 @@ fn each_problem_has_a_severity_and_a_line() {
         ("limit.blobSize.error: [{value: 1, constraints: {namspace: a}}]", Error, 0, "unknown constraint namspace"),
         ("limit.blobSize.error: [{value: 1, constraints: {namespace: 5}}]", Error, 0, "must be a string"),
     ];
-    for (text, severity, entries, says) in cases {
+    for (text, severity, entries, message) in cases {
         let file = parse(text);
         let [problem] = file.problems.as_slice() else { panic!("{text:?}: {:?}", file.problems) };
-        assert!(problem.to_string().contains(says), "{text:?}: {problem}");
+        assert!(problem.to_string().contains(message), "{text:?}: {problem}");
         assert_eq!((problem.severity, file.entries.len()), (severity, entries), "{text:?}");
     }
 }
 
 #[test]
-fn all_problems_are_reported_at_once() {
+fn reports_all_problems_in_one_pass() {
     let file = parse("a.b: []\nlimit.maxIDLength: 5\nc.d: []\nfrontend.rps: [{value: 3}]\ne.f: []");
     let lines: Vec<_> = file.problems.iter().filter_map(|problem| problem.line).collect();
     assert_eq!((lines, values(&file)), (vec![1, 2, 3, 5], vec![json!(3)]));

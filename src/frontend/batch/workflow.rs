@@ -1,6 +1,6 @@
 //! Maps a batch job to the workflow that runs it, and that workflow's description back to the job's.
 
-use bristlecone_machine::validate::OWN_QUEUE;
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload, Payloads, Priority, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{
     BatchOperationState, BatchOperationType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy,
@@ -42,7 +42,7 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
         namespace: request.namespace.clone(),
         workflow_id: request.job_id.clone(),
         workflow_type: Some(WorkflowType { name: WORKFLOW_TYPE.into() }),
-        task_queue: Some(TaskQueue { name: OWN_QUEUE.into(), ..TaskQueue::default() }),
+        task_queue: Some(TaskQueue { name: INTERNAL_TASK_QUEUE.into(), ..TaskQueue::default() }),
         input: Some(payloads(encoded(request))),
         identity: user.into(),
         request_id,

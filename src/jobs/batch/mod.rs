@@ -33,4 +33,4 @@ mod worker;
 pub use worker::work;
 
 /// The queue of the server's own workflows, in every namespace.
-pub const TASK_QUEUE: &str = bristlecone_machine::validate::OWN_QUEUE;
+pub const TASK_QUEUE: &str = bristlecone_machine::validate::INTERNAL_TASK_QUEUE;

@@ -86,7 +86,7 @@ pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step 
         }
     }
     let mut failure = input.failure.clone();
-    if let Some(replaced) = failure.as_ref().and_then(|failure| failure::replaced_in_history(failure, limits)) {
+    if let Some(replaced) = failure.as_ref().and_then(|failure| failure::truncate_for_history(failure, limits)) {
         failures.push(replaced.clone());
         failure = Some(replaced);
     }

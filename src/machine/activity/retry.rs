@@ -78,7 +78,7 @@ fn next_attempt(
             standalone.last_started_time = activity.started_time;
             failure.cloned()
         }
-        None => failure.map(|failure| failure::kept_for_retry(failure, limits)),
+        None => failure.map(|failure| failure::truncate_for_retry(failure, limits)),
     };
     activity.attempt = activity.attempt.saturating_add(1);
     activity.stamp = activity.stamp.wrapping_add(1);

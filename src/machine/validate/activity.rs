@@ -7,7 +7,7 @@ use alloc::string::String;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
 use prost_types::Duration;
 
-use super::{duration, own_queue, priority, retry_policy, task_queue};
+use super::{duration, internal_queue_access, priority, retry_policy, task_queue};
 use crate::context::{self, Limits};
 
 /// Validates the command, and returns it with all timeouts and the retry policy filled in.
@@ -22,7 +22,7 @@ pub(crate) fn complete(
 ) -> Result<ScheduleActivityTaskCommandAttributes, String> {
     let mut command = command.clone();
     let queue = task_queue(command.task_queue.as_ref(), "", limits)?;
-    own_queue(&queue.name, workflow_queue)?;
+    internal_queue_access(&queue.name, workflow_queue)?;
     command.task_queue = Some(queue);
     let activity_type = command.activity_type.as_ref().map_or("", |t| t.name.as_str());
     if command.activity_id.is_empty() {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_timeouts_follow_from_the_others() {
+    fn derives_unset_timeouts() {
         let cases = [
             // (given timeouts, run timeout, expected timeouts)
             (timeouts(9, 0, 0, 0), 0, Some(timeouts(9, 9, 9, 0))),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_completed() {
+    fn validates_command_and_fills_in_defaults() {
         let limits = Limits::default();
         let command = ScheduleActivityTaskCommandAttributes {
             activity_id: "1".to_string(),

@@ -42,17 +42,17 @@ pub(crate) fn timeout(message: String, timeout_type: TimeoutType) -> Failure {
 }
 
 /// Returns the replacement to record in history for an oversized failure, or `None` if the failure is within the limit.
-pub(crate) fn replaced_in_history(failure: &Failure, limits: &Limits) -> Option<Failure> {
-    const KEPT_PART: usize = 4;
+pub(crate) fn truncate_for_history(failure: &Failure, limits: &Limits) -> Option<Failure> {
+    const KEPT_DIVISOR: usize = 4;
     if failure.encoded_len() <= limits.blob_bytes_max {
         return None;
     }
-    let cause = truncated(failure, limits.blob_bytes_max / KEPT_PART);
+    let cause = truncated(failure, limits.blob_bytes_max / KEPT_DIVISOR);
     Some(Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, true) })
 }
 
 /// Returns the failure to store with a pending activity as its last failure, truncated if it is too large.
-pub(crate) fn kept_for_retry(failure: &Failure, limits: &Limits) -> Failure {
+pub(crate) fn truncate_for_retry(failure: &Failure, limits: &Limits) -> Failure {
     if failure.encoded_len() <= limits.activity_failure_bytes_max {
         return failure.clone();
     }
@@ -66,29 +66,29 @@ fn truncated(failure: &Failure, bytes: usize) -> Failure {
 }
 
 fn truncated_to_depth(failure: &Failure, bytes: usize, depth: usize) -> Failure {
-    let mut left = Left(bytes);
+    let mut budget = ByteBudget(bytes);
     let failure_info = match &failure.failure_info {
         Some(FailureInfo::ApplicationFailureInfo(info)) => {
             let kept = ApplicationFailureInfo {
                 non_retryable: info.non_retryable,
-                r#type: left.take(&info.r#type),
+                r#type: budget.take(&info.r#type),
                 ..ApplicationFailureInfo::default()
             };
-            left.spend(8);
+            budget.spend(8);
             Some(FailureInfo::ApplicationFailureInfo(kept))
         }
         Some(FailureInfo::ServerFailureInfo(info)) => {
-            left.spend(4);
+            budget.spend(4);
             Some(FailureInfo::ServerFailureInfo(*info))
         }
         _ => None,
     };
-    let source = left.take(&failure.source);
-    let message = left.take(&failure.message);
-    let stack_trace = left.take(&failure.stack_trace);
+    let source = budget.take(&failure.source);
+    let message = budget.take(&failure.message);
+    let stack_trace = budget.take(&failure.stack_trace);
     let cause = match &failure.cause {
-        Some(cause) if left.0 > FIELD_OVERHEAD && depth > 0 => {
-            Some(Box::new(truncated_to_depth(cause, left.0 - FIELD_OVERHEAD, depth - 1)))
+        Some(cause) if budget.0 > FIELD_OVERHEAD && depth > 0 => {
+            Some(Box::new(truncated_to_depth(cause, budget.0 - FIELD_OVERHEAD, depth - 1)))
         }
         _ => None,
     };
@@ -99,9 +99,9 @@ fn truncated_to_depth(failure: &Failure, bytes: usize, depth: usize) -> Failure 
 const FIELD_OVERHEAD: usize = 4;
 
 /// The number of bytes that a truncated failure may still use.
-struct Left(usize);
+struct ByteBudget(usize);
 
-impl Left {
+impl ByteBudget {
     /// Returns the longest prefix of `text` that fits and ends on a character boundary, and deducts its size.
     fn take(&mut self, text: &str) -> String {
         let kept = text.get(..text.floor_char_boundary(self.0)).unwrap_or_default();
@@ -134,17 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn a_small_failure_is_kept_whole() {
+    fn small_failure_is_unchanged() {
         let limits = Limits::default();
         let failure = application("small".to_string(), Some(application("cause".to_string(), None)));
-        assert_eq!(kept_for_retry(&failure, &limits), failure);
-        assert_eq!(replaced_in_history(&failure, &limits), None);
+        assert_eq!(truncate_for_retry(&failure, &limits), failure);
+        assert_eq!(truncate_for_history(&failure, &limits), None);
     }
 
     #[test]
-    fn a_large_one_is_cut_between_characters() {
+    fn truncates_at_a_character_boundary() {
         let limits = Limits { activity_failure_bytes_max: 64, ..Limits::default() };
-        let kept = kept_for_retry(&application("ä".repeat(100), None), &limits);
+        let kept = truncate_for_retry(&application("ä".repeat(100), None), &limits);
         assert_eq!(kept.message, FAILURE_TOO_LARGE);
         let cause = kept.cause.expect("the failure itself is the cause");
         assert!(cause.encoded_len() <= 64, "{} bytes", cause.encoded_len());
@@ -157,13 +157,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_row_of_causes_ends() {
+    fn limits_the_number_of_causes() {
         let limits = Limits { activity_failure_bytes_max: 4096, ..Limits::default() };
         let mut failure = application("first".to_string(), None);
         for _ in 0..200 {
             failure = application("next".to_string(), Some(failure));
         }
-        let mut kept = kept_for_retry(&failure, &limits);
+        let mut kept = truncate_for_retry(&failure, &limits);
         let mut depth = 0;
         while let Some(cause) = kept.cause.take() {
             kept = *cause;
@@ -173,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_to_history_says_that_it_was_replaced() {
+    fn oversized_failure_is_wrapped_in_a_server_failure() {
         let limits = Limits { blob_bytes_max: 400, ..Limits::default() };
-        let replaced = replaced_in_history(&application("x".repeat(500), None), &limits).expect("it is too large");
+        let replaced = truncate_for_history(&application("x".repeat(500), None), &limits).expect("it is too large");
         assert_eq!(replaced.failure_info, server("", true).failure_info);
         assert_eq!(replaced.cause.map(|cause| cause.message.len()), Some(100 - 4 - FIELD_OVERHEAD - 8));
     }

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_policy_is_the_default_one() {
+    fn empty_policy_gets_the_defaults() {
         let policy = complete(&RetryPolicy::default()).expect("the defaults are valid");
         assert_eq!((policy.initial_interval, policy.maximum_interval), (seconds(1), seconds(100)));
         assert_eq!((policy.backoff_coefficient, policy.maximum_attempts), (2.0, 0));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_may_choose_other_defaults() {
+    fn uses_configured_defaults() {
         let defaults =
             RetryDefaults { initial_interval_ms: 500, intervals_max: 6.0, backoff_coefficient: 1.5, attempts_max: 4 };
         let policy = super::complete(&RetryPolicy::default(), &defaults).expect("the defaults are valid");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_field() {
         let error = |policy: RetryPolicy| complete(&policy).expect_err("the policy is wrong");
         let base = RetryPolicy::default();
         assert_eq!(

@@ -46,22 +46,25 @@ const INTERNAL: [&str; 6] = [
     "TemporalExternalPayloadSizeBytes",
 ];
 
-/// Removes attributes inherited from `had` that have since been unregistered or re-registered with another type.
+/// Removes attributes inherited from `inherited` that have since been unregistered or re-registered with another type.
 ///
 /// SDKs pass all of a run's attributes on to the next run, and a worker cannot remove one from the history. Rejecting
 /// them would leave the workflow stuck.
-pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttributes, at: &StepContext<'_>) {
+pub(crate) fn drop_unregistered(attributes: &mut SearchAttributes, inherited: &SearchAttributes, at: &StepContext<'_>) {
     attributes.indexed_fields.retain(|name, payload| {
-        let had = had.indexed_fields.get(name);
-        let keeps = match type_of(name, at) {
-            _ if is_ours(name) => true,
-            None => had.is_none(),
-            Some(value_type) => had.is_none_or(|had| had.data != payload.data) || fits(payload, value_type),
+        let inherited = inherited.indexed_fields.get(name);
+        let keep = match type_of(name, at) {
+            _ if is_server_only(name) => true,
+            None => inherited.is_none(),
+            Some(value_type) => {
+                inherited.is_none_or(|inherited| inherited.data != payload.data)
+                    || payload_has_type(payload, value_type)
+            }
         };
-        if !keeps {
+        if !keep {
             at.namespaces.note_missing();
         }
-        keeps
+        keep
     });
 }
 
@@ -69,7 +72,9 @@ pub(crate) fn drop_forgotten(attributes: &mut SearchAttributes, had: &SearchAttr
 pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     // Temporal maps names to their stored form before it validates, so it reports an unknown name first.
-    if let Some(name) = attributes.indexed_fields.keys().find(|name| !is_ours(name) && type_of(name, at).is_none()) {
+    if let Some(name) =
+        attributes.indexed_fields.keys().find(|name| !is_server_only(name) && type_of(name, at).is_none())
+    {
         at.namespaces.note_missing();
         let namespace = &at.namespace.name;
         return Err(format!("Namespace {namespace} has no mapping defined for search attribute {name}"));
@@ -79,11 +84,11 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>)
         return Err(format!("number of search attributes {count} exceeds limit {limit}"));
     }
     for (name, payload) in &attributes.indexed_fields {
-        let Some(value_type) = type_of(name, at).filter(|_| !is_ours(name)) else {
+        let Some(value_type) = type_of(name, at).filter(|_| !is_server_only(name)) else {
             return Err(format!("{name} attribute can't be set in SearchAttributes"));
         };
         let is_parsed = payload.data.len() <= at.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
-        if is_parsed && !fits(payload, value_type) {
+        if is_parsed && !payload_has_type(payload, value_type) {
             // The cached namespace may be stale: the attribute may have been re-registered with another type.
             at.namespaces.note_missing();
             let type_name = type_name(value_type);
@@ -158,7 +163,7 @@ fn type_name(kind: IndexedValueType) -> &'static str {
     }
 }
 
-fn is_ours(name: &str) -> bool {
+fn is_server_only(name: &str) -> bool {
     SYSTEM.contains(&name) || INTERNAL.contains(&name)
 }
 
@@ -176,7 +181,7 @@ fn type_of(name: &str, at: &StepContext<'_>) -> Option<IndexedValueType> {
 }
 
 /// Returns whether the payload is null, a value of `value_type`, or a list of such values.
-fn fits(payload: &Payload, value_type: IndexedValueType) -> bool {
+fn payload_has_type(payload: &Payload, value_type: IndexedValueType) -> bool {
     match payload.metadata.get("encoding").map(|encoding| &**encoding) {
         Some(b"binary/null") => return true,
         Some(b"json/plain") => {}
@@ -185,13 +190,13 @@ fn fits(payload: &Payload, value_type: IndexedValueType) -> bool {
     let Some(value) = core::str::from_utf8(&payload.data).ok().and_then(json::parse) else { return false };
     match &value {
         Value::Null => true,
-        Value::Array(items) => items.iter().all(|item| *item == Value::Null || is(item, value_type)),
+        Value::Array(items) => items.iter().all(|item| *item == Value::Null || has_type(item, value_type)),
         // A `KeywordList` must be a JSON array, even if it has only one element.
-        value => value_type != IndexedValueType::KeywordList && is(value, value_type),
+        value => value_type != IndexedValueType::KeywordList && has_type(value, value_type),
     }
 }
 
-fn is(value: &Value<'_>, value_type: IndexedValueType) -> bool {
+fn has_type(value: &Value<'_>, value_type: IndexedValueType) -> bool {
     use IndexedValueType as T;
     match (value_type, value) {
         (T::Bool, Value::Bool(_)) => true,
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_goes_on_without_what_has_another_type_by_now() {
+    fn drops_inherited_values_whose_type_has_changed() {
         let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
@@ -311,9 +316,9 @@ mod tests {
             schedule_starts_max: usize::MAX,
         };
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
-        let is_kept = |now: &str, had: &str| {
+        let is_kept = |now: &str, inherited: &str| {
             let mut attributes = with(now);
-            drop_forgotten(&mut attributes, &with(had), &at);
+            drop_unregistered(&mut attributes, &with(inherited), &at);
             !attributes.indexed_fields.is_empty()
         };
         assert!(!is_kept("\"5\"", "\"5\""));
@@ -323,14 +328,14 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_value_is_left_to_the_size_check_unparsed() {
+    fn huge_values_are_not_parsed() {
         let nested = |count: usize| format!("[{}[0]]", "[0],".repeat(count));
         assert!(check_one("Words", &nested(1_000)).is_err());
         assert_eq!(check_one("Words", &nested(1_000_000)), Ok(()));
     }
 
     #[test]
-    fn names_are_known_and_settable() {
+    fn rejects_unknown_and_server_only_names() {
         let unknown = "Namespace default has no mapping defined for search attribute Other";
         assert_eq!(check_one("Other", "1"), Err(unknown.to_string()));
         for name in ["WorkflowId", "TemporalWorkerDeployment"] {
@@ -339,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_limits() {
+    fn enforces_size_limits() {
         let limits = Limits { search_attribute_bytes_max: 4, search_attributes_bytes_max: 100, ..Limits::default() };
         let attributes = |names: &[&str], text: &str| SearchAttributes {
             indexed_fields: names.iter().map(|name| (name.to_string(), json_payload(text))).collect(),

@@ -230,7 +230,7 @@ impl Actor {
             return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), StepOutcome::default()));
         };
         let lookup = Lookup::new(&meta);
-        let settings = self.ctx.dynamic.of(&namespace.record.name);
+        let settings = self.ctx.dynamic.for_namespace(&namespace.record.name);
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let stamp = StepContext {
             now,

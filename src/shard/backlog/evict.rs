@@ -176,7 +176,7 @@ impl Backlog {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
         // The server's own workers poll only after an offer.
-        if queue.is_worth_narrowing() || key.name == bristlecone_machine::validate::OWN_QUEUE {
+        if queue.is_worth_narrowing() || key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
             queue.levels.values_mut().for_each(|level| level.narrow());
             return true;
         }

@@ -57,7 +57,7 @@ impl Backlog {
     fn recover(&mut self, key: QueueKey, priority: u8, position: TaskPosition, task: Task) {
         let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
             && self.evicted.priorities(&key).any(|evicted| evicted == priority);
-        if is_evicted && key.name != bristlecone_machine::validate::OWN_QUEUE {
+        if is_evicted && key.name != bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
             return;
         }
         self.share.grow(added_bytes(&task));

@@ -118,7 +118,7 @@ fn filters() {
             assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()), "{filter}");
             let matches = filter.matches(&execution);
             filter.sort_values(&execution);
-            answer = Answer::Taken(format!("{matches} {:?} {}", filter.plans(), filter.is_about_counters()));
+            answer = Answer::Taken(format!("{matches} {:?} {}", filter.plans(), filter.is_countable_from_counters()));
         }
         answer
     });

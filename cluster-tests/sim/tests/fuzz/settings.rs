@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bristlecone::config::{Dynamic, Settings, TaskType};
+use bristlecone::config::{DynamicConfig, Settings, TaskType};
 
 use crate::target::{Answer, Target};
 
@@ -66,10 +66,10 @@ fn settings() {
     let target = Target { name: "settings", own: own(), words: WORDS, inputs: 2_000, bytes: 1 << 20 };
     target.run(|input| {
         std::fs::write(&path, input).expect("written");
-        match Dynamic::of_file(Settings::default(), path.clone()) {
+        match DynamicConfig::from_file(Settings::default(), path.clone()) {
             Ok(dynamic) => {
-                dynamic.poll_time("reports", "nightly", TaskType::Activity);
-                Answer::Taken(format!("{}", *dynamic.of("reports") != Settings::default()))
+                dynamic.poll_timeout("reports", "nightly", TaskType::Activity);
+                Answer::Taken(format!("{}", *dynamic.for_namespace("reports") != Settings::default()))
             }
             Err(error) => Answer::Refused(format!("{:?}", error.root_cause().to_string())),
         }

@@ -100,7 +100,7 @@ fn completed(
         command.retry_policy = Some(policy);
     }
     if let (Some(attributes), Some(had)) = (&mut command.search_attributes, &run.fields.search_attributes) {
-        search_attributes::drop_forgotten(attributes, had, at);
+        search_attributes::drop_unregistered(attributes, had, at);
     }
     search_attributes::check(command.search_attributes.as_ref(), at).map_err(|error| {
         let text = format!("invalid SearchAttributes on ContinueAsNewWorkflowExecutionCommand: {error}");

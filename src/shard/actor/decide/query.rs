@@ -47,7 +47,7 @@ impl Actor {
                 self.pending.defer(PostCommit::OfferQuery(id));
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
-                let limit = self.ctx.dynamic.all().core.buffered_queries_max;
+                let limit = self.ctx.dynamic.global().core.buffered_queries_max;
                 let Some(cached) = self.entities.loaded(key) else { return };
                 // Cancelled queries do not count towards the limit.
                 cached.queries.retain(|query| !query.respond.is_closed());
@@ -102,7 +102,7 @@ impl Actor {
             let (answered, waiting): (Vec<_>, Vec<_>) =
                 std::mem::take(&mut cached.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
             cached.queries = waiting;
-            let settings = self.ctx.dynamic.of(&cached.entity.id.namespace);
+            let settings = self.ctx.dynamic.for_namespace(&cached.entity.id.namespace);
             for query in answered {
                 let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
                 let reply = answer_of(result, &settings.core);

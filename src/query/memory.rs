@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn many_words_have_few_lookups_each_and_the_estimate_covers_them() {
+    fn lookups_for_many_words_are_bounded_and_estimated() {
         let words: Vec<String> = (0..1_000).map(|number| format!("{}{number}", "i".repeat(24))).collect();
         for query in [format!("T = '{}'", words.join(" ")), format!("T = '{}'", words.join("' OR T = '"))] {
             let filter = parse("T", Kind::Text, &query);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_list_has_a_plan_unless_a_long_name_would_multiply_it() {
+    fn longest_list_has_a_plan_unless_the_name_is_very_long() {
         let values: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
         for (name, has_plan) in [("Customer".to_owned(), true), ("n".repeat(900), false)] {
             let filter = parse(&name, Kind::Keyword, &format!("{name} IN ({})", values.join(",")));
