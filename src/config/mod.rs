@@ -1,4 +1,4 @@
-//! Dynamic configuration: limits and feature flags under Temporal's key names, set per cluster, namespace or task queue.
+//! Dynamic configuration: limits and feature flags, set per cluster, namespace or task queue under Temporal's keys.
 //!
 //! # Contract
 //! Readers get a consistent snapshot of the settings, from either before or after a reload.
@@ -93,7 +93,8 @@ pub struct FrontendSettings {
     pub shutdown_delay_ms: i64,
     /// Events per history page if the request sets no page size (`frontend.historyMaxPageSize`).
     pub history_page_default: u32,
-    /// Maximum events sent with a workflow task; the worker fetches the rest. Capped at 256 (`limit.historyMaxPageSize`).
+    /// Maximum events sent with a workflow task; the worker fetches the rest. Capped at 256
+    /// (`limit.historyMaxPageSize`).
     pub workflow_task_page_max: u32,
     /// Maximum events sent with a query task. Capped at 256 (`matching.historyMaxPageSize`).
     pub query_task_page_max: u32,
@@ -105,7 +106,8 @@ pub struct FrontendSettings {
     pub retention_ms_min: i64,
     /// Maximum bad binaries per namespace (`frontend.maxBadBinaries`).
     pub bad_binaries_max: usize,
-    /// Maximum executions that a batch job may list explicitly (`frontend.MaxExecutionCountBatchOperationPerNamespace`).
+    /// Maximum executions that a batch job may list explicitly
+    /// (`frontend.MaxExecutionCountBatchOperationPerNamespace`).
     pub batch_executions_max: usize,
     /// Maximum fairness weight overrides per task queue (`matching.maxFairnessKeyWeightOverrides`).
     pub weight_overrides_max: usize,
@@ -115,7 +117,8 @@ pub struct FrontendSettings {
     pub queries: bool,
     /// Whether workflow updates are enabled (`frontend.enableUpdateWorkflowExecution`).
     pub updates: bool,
-    /// Whether callers may wait only until an update is accepted (`frontend.enableUpdateWorkflowExecutionAsyncAccepted`).
+    /// Whether callers may wait only until an update is accepted
+    /// (`frontend.enableUpdateWorkflowExecutionAsyncAccepted`).
     pub async_updates: bool,
     /// Whether schedules are enabled (`frontend.enableSchedules`).
     pub schedules: bool,
@@ -136,12 +139,13 @@ pub struct FrontendSettings {
     pub metadata_rps: DistributedLimit,
     /// Burst size for `metadata_rps`, in seconds of that rate.
     pub metadata_burst: f64,
-    /// Concurrent long-running calls per namespace and RPC (`frontend.namespaceCount`, `frontend.globalNamespaceCount`).
+    /// Concurrent long-running calls per namespace and RPC
+    /// (`frontend.namespaceCount`, `frontend.globalNamespaceCount`).
     pub waits: DistributedLimit,
     /// Whether the response to a start may include the first workflow task (`system.enableEagerWorkflowStart`).
     pub eager_start: bool,
-    /// Whether `ShutdownWorker` ends the worker's polls. This is advertised to workers, which then wait for their polls to
-    /// return instead of dropping them (`frontend.enableCancelWorkerPollsOnShutdown`).
+    /// Whether `ShutdownWorker` ends the worker's polls. This is advertised to workers, which then wait for their polls
+    /// to return instead of dropping them (`frontend.enableCancelWorkerPollsOnShutdown`).
     pub polls_end_at_shutdown: bool,
     /// Whether executions may be listed by workflow id, type or status, and whether schedules may be listed at all (the
     /// inverse of `frontend.disableListVisibilityByFilter`).
@@ -153,7 +157,8 @@ pub struct FrontendSettings {
     /// How long a deleted namespace can be restored, unless the delete request sets a delay
     /// (`frontend.deleteNamespaceNamespaceDeleteDelay`).
     pub delete_delay_ms: i64,
-    /// Whether the workflow rule APIs are enabled. Existing rules apply either way (`frontend.workflowRulesAPIsEnabled`).
+    /// Whether the workflow rule APIs are enabled. Existing rules apply either way
+    /// (`frontend.workflowRulesAPIsEnabled`).
     pub workflow_rules: bool,
     /// Maximum workflow rules per namespace (`frontend.maxWorkflowRulesPerNamespace`).
     pub workflow_rules_max: u64,

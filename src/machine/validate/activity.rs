@@ -77,7 +77,7 @@ struct Timeouts {
 }
 
 impl Timeouts {
-    /// Derives the unset timeouts from the others. Returns `None` if neither schedule-to-close nor start-to-close is set.
+    /// Derives the unset timeouts. Returns `None` if neither schedule-to-close nor start-to-close is set.
     fn complete(mut self, run_timeout: i64) -> Option<Self> {
         if self.schedule_to_close > 0 {
             self.schedule_to_start = at_most(self.schedule_to_start, self.schedule_to_close);
