@@ -93,7 +93,10 @@ impl DynamicConfig {
                 }
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(file = %path.display(), "failed to reload the dynamic configuration; keeping the previous settings: {error:#}");
+                    tracing::warn!(
+                        file = %path.display(),
+                        "failed to reload the dynamic configuration; keeping the previous settings: {error:#}"
+                    );
                 }
             }
             is_rejected = outcome.is_err();

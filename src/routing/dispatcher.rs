@@ -325,7 +325,10 @@ impl TaskDispatcher {
             workflow_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
-        let page = (delivery.events.unwrap_or_default(), self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max);
+        let page = (
+            delivery.events.unwrap_or_default(),
+            self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max,
+        );
         let (history, next_page_token) =
             self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
         Ok(PollWorkflowTaskQueueResponse {

@@ -110,7 +110,12 @@ impl Outbox {
     }
 
     /// Takes the messages to send now, holding back scheduled starts that exceed their namespace's rate limit.
-    pub fn take_sendable(&mut self, config: &DynamicConfig, slots: &Range<Slot>, now: UnixNanos) -> Vec<start_rate::Row> {
+    pub fn take_sendable(
+        &mut self,
+        config: &DynamicConfig,
+        slots: &Range<Slot>,
+        now: UnixNanos,
+    ) -> Vec<start_rate::Row> {
         let rows = self.take_ready();
         let rate_of = |namespace: &str| config.for_namespace(namespace).core.schedule_starts_per_second;
         let exists = |(sender, sequence, _): &start_rate::Row| self.targets.contains_key(&(sender.clone(), *sequence));

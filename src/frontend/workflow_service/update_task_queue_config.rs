@@ -30,8 +30,7 @@ pub async fn handle(
         TaskQueueType::Activity => TaskType::Activity,
         TaskQueueType::Nexus => TaskType::Nexus,
     };
-    let settings =
-        frontend.dynamic().for_task_queue(&request.namespace, &request.task_queue, task_type);
+    let settings = frontend.dynamic().for_task_queue(&request.namespace, &request.task_queue, task_type);
     let limits = &settings.core;
     let overrides_max = settings.frontend.weight_overrides_max;
     checked(&request, limits.id_bytes_max, overrides_max)?;
