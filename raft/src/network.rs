@@ -178,7 +178,7 @@ impl Client {
         let request = frame::request(Kind::Quarantine, self.link.shared.group, &news);
         let told: Rpc<Quarantine> = self.link.ask(self.to, Lane::Control, request, self.link.config.heartbeat).await;
         if let Err(error) = told {
-            tracing::debug!(group = self.link.shared.group, node = self.to, %error, "quarantine not told");
+            tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "quarantine not told");
         }
     }
 }

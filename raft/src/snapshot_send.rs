@@ -34,7 +34,7 @@ pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Share
     let sent = try_send(link, to, vote, shared).await;
     if let Err(error @ (Error::Refused(_) | Error::Storage(_))) = &sent {
         // Nothing else may tell of a disk that fails: a replica that waits for a snapshot writes no entries.
-        tracing::warn!(group = shared.group, node = to, %error, "a snapshot did not get through");
+        tracing::warn!(group = shared.group, peer = to, %error, "a snapshot did not get through");
     }
     if sent.is_err() {
         // The next attempt begins anew, and cutting is work: not more often than this.

@@ -42,7 +42,9 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
                 name = who.name,
                 api = node.api_address(),
                 internal = node.internal_address(),
-                "serves"
+                version = crate::node::VERSION,
+                cluster_id = node.cluster_id(),
+                "node started"
             );
         })
         .await

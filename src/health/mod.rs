@@ -55,8 +55,10 @@ impl Health {
         let changed = self.ready.send_if_modified(|was| std::mem::replace(was, ready) != ready);
         let reason = known.clone();
         drop(known);
-        if changed {
-            tracing::info!(ready, reason, "readiness changed");
+        if changed && ready {
+            tracing::info!(ready, "ready to serve requests");
+        } else if changed {
+            tracing::info!(ready, reason, "not ready to serve requests");
         }
     }
 

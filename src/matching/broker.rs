@@ -360,7 +360,7 @@ impl Brokers {
             // was on its way before, and the next claim of the task comes to nothing.
             (Outcome::Started | Outcome::Retry, Some(again)) => queue.hold(order, again),
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
-                tracing::debug!(node, group_id, queue = key.name, "a claim was not decided");
+                tracing::debug!(peer = node, group_id, queue = key.name, "a claim was not decided");
                 // Until it is claimed again, offers of it are treated as while it was being claimed.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
                 self.undecided.push(Undecided { queue: key.clone(), order });

@@ -254,7 +254,7 @@ impl Queues {
                 Ok(()) if is_activity => {}
                 Ok(()) => self.remember(to, back),
                 Err(error) => {
-                    tracing::debug!(node = to, %error, "a started task could not be delivered, its start is taken back");
+                    tracing::debug!(peer = to, %error, "a started task could not be delivered, its start is taken back");
                     self.inner.shards.undelivered(back);
                 }
             }
@@ -595,7 +595,7 @@ mod tests {
             false
         }
 
-        fn missed(&self, _: u64, _: &str) {}
+        fn expected_here(&self, _: u64, _: &str) {}
     }
 
     fn queues() -> (Queues, QueueKey) {

@@ -266,7 +266,7 @@ impl Meta {
         loop {
             let Err(error) = self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until).await else { return };
             if !self.peers.heard_lately(node) || Instant::now() + RETRY > until {
-                tracing::debug!(node, %error, "a member may not know of a change yet");
+                tracing::debug!(peer = node, %error, "a member may not know of a change yet");
                 return;
             }
             tokio::time::sleep(RETRY).await;

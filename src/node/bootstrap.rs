@@ -1,4 +1,4 @@
-//! How a node gets its identity: from its directory, by founding a cluster, or by joining one.
+//! Establishes a node's identity: reads it from the data directory, bootstraps a new cluster, or joins an existing one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,32 +22,39 @@ use super::namespaces;
 use crate::metadata::{META_GROUP, MetaView, decide};
 use crate::transport::Peers;
 
-/// How long a node asks to be taken in.
-const JOIN_TIME: Duration = Duration::from_secs(60);
-const JOIN_PAUSE: Duration = Duration::from_millis(500);
-/// How long founding waits for the lone node to lead.
-const FOUND_TIME: Duration = Duration::from_secs(30);
+/// How long a node keeps trying to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long bootstrapping waits for this node to lead the new meta group and commit the first entry.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node knows of itself and others before it has its metadata.
+/// What a starting node knows before it has loaded the metadata.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct Startup {
     pub identity: NodeIdentity,
     /// The directory was empty before this start.
     pub is_new: bool,
-    /// The cluster is to be founded by this node.
-    pub founds: bool,
+    /// This node bootstraps a new cluster.
+    pub bootstraps: bool,
+    /// The other members, if this node has just joined.
     pub members: Vec<Member>,
 }
 
-/// Reads the node's identity, or gets one. Nothing is written yet, and the incarnation is that of the previous start:
-/// see [`keep_identity`].
-pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member) -> anyhow::Result<Known> {
+/// Reads the node's identity, or obtains a new one. Writes nothing, and leaves the incarnation at that of the previous
+/// start; [`persist_identity`] does both.
+///
+/// # Errors
+/// The identity file is unreadable, or missing on a plain restart; or joining was rejected or timed out.
+pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member) -> anyhow::Result<Startup> {
     let dir = env.data_dir(config)?;
     if let Some(identity) = dir.identity()? {
         if config.role != Role::Restart {
-            tracing::info!(node = identity.node_id, "the data directory is a node's already: it is just started");
+            tracing::info!(
+                node = identity.node_id,
+                "existing data found; restarting instead of bootstrapping or joining"
+            );
         }
-        return Ok(Known { identity, is_new: false, founds: false, members: Vec::new() });
+        return Ok(Startup { identity, is_new: false, bootstraps: false, members: Vec::new() });
     }
     let uuid = || uuid::Builder::from_random_bytes(env.entropy.next().to_be_bytes()).into_uuid().to_string();
     match &config.role {
@@ -63,7 +70,7 @@ pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member
                 token_key: key.into(),
                 ..NodeIdentity::default()
             };
-            Ok(Known { identity, is_new: true, founds: true, members: Vec::new() })
+            Ok(Startup { identity, is_new: true, bootstraps: true, members: Vec::new() })
         }
         Role::Join { seeds } => {
             let key = dir.join_key()?;
@@ -72,28 +79,31 @@ pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member
     }
 }
 
-/// Counts this start and makes the identity durable, after the log: a directory that has an identity but no log is
-/// refused for ever.
-pub async fn keep_identity(config: &NodeConfig, env: &Env, log: &Log, known: &mut Known) -> anyhow::Result<()> {
+/// Increments the incarnation and persists the identity. The log must be created first, because a directory with an
+/// identity but no log can never be started.
+///
+/// # Errors
+/// The log does not belong to this identity, or a write fails.
+pub async fn persist_identity(config: &NodeConfig, env: &Env, log: &Log, startup: &mut Startup) -> anyhow::Result<()> {
     let dir = env.data_dir(config)?;
-    dir.record_start(log, &mut known.identity).await?;
-    // A founder's comes last of all, when the cluster is founded.
-    if known.founds { Ok(()) } else { dir.write_identity(&known.identity) }
+    dir.record_start(log, &mut startup.identity).await?;
+    // A bootstrapping node writes its identity last, once the cluster exists.
+    if startup.bootstraps { Ok(()) } else { dir.write_identity(&startup.identity) }
 }
 
-/// Asks the seeds in turn to be taken in.
-async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow::Result<Known> {
-    let until = Instant::now() + JOIN_TIME;
-    let mut last = String::from("no seed was given");
+/// Sends a join request to each seed in turn, until one accepts or rejects it or [`JOIN_TIMEOUT`] has passed.
+async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow::Result<Startup> {
+    let until = Instant::now() + JOIN_TIMEOUT;
+    let mut last_error = String::from("no seed was given");
     loop {
         for seed in seeds {
             let join = JoinRequest { member: Some(me.clone()), request_key: key.to_string() };
             let request = Request { timeout_ms: 0, kind: Some(request::Kind::Join(join)) };
             match peers.call_address(seed, request, Duration::from_secs(10)).await {
-                Ok(answer) => match answer.kind {
+                Ok(response) => match response.kind {
                     Some(response::Kind::Join(reply)) if reply.refused.is_empty() => {
-                        let cluster = reply.cluster.context("the cluster did not say who it is")?;
-                        let member = reply.member.context("the cluster did not say who this node is")?;
+                        let cluster = reply.cluster.context("the join response has no cluster record")?;
+                        let member = reply.member.context("the join response has no member record")?;
                         let identity = NodeIdentity {
                             format: FORMAT,
                             cluster_id: cluster.cluster_id,
@@ -104,50 +114,54 @@ async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow
                         };
                         let node_id = identity.node_id;
                         let members = reply.members.into_iter().filter(|m| m.node_id != node_id).collect();
-                        return Ok(Known { identity, is_new: true, founds: false, members });
+                        return Ok(Startup { identity, is_new: true, bootstraps: false, members });
                     }
-                    Some(response::Kind::Join(reply)) => bail!("{seed} refuses this node: {}", reply.refused),
-                    Some(response::Kind::Failed(rejection)) => last = rejection.message,
-                    _ => last = format!("{seed} gave an answer that makes no sense"),
+                    Some(response::Kind::Join(reply)) => bail!("{seed} rejected the join request: {}", reply.refused),
+                    Some(response::Kind::Failed(rejection)) => last_error = rejection.message,
+                    _ => last_error = format!("{seed} sent an unexpected response"),
                 },
-                Err(error) => last = format!("{seed}: {error}"),
+                Err(error) => last_error = format!("{seed}: {error}"),
             }
         }
-        if Instant::now() + JOIN_PAUSE >= until {
-            bail!("the cluster could not be joined: {last}");
+        if Instant::now() + JOIN_RETRY_INTERVAL >= until {
+            bail!("the cluster could not be joined: {last_error}");
         }
-        tokio::time::sleep(JOIN_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 
-/// Makes sure that the node has its replica of the meta group, and founds the cluster if that is asked.
+/// Ensures that the node has a replica of the meta group, and bootstraps the cluster if it is the first node.
+///
+/// # Errors
+/// A group cannot be created, or bootstrapping fails or times out.
 pub async fn open_meta_group(
     config: &NodeConfig,
     env: &Env,
     groups: &Groups,
-    known: &Known,
+    startup: &Startup,
     me: &Member,
     view: watch::Receiver<Arc<MetaView>>,
 ) -> anyhow::Result<()> {
-    if known.founds {
-        found(config, env, groups, known, me, view).await.context("cannot found the cluster")?;
-        env.data_dir(config)?.write_identity(&known.identity)?;
+    if startup.bootstraps {
+        bootstrap_cluster(config, env, groups, startup, me, view).await.context("cannot bootstrap the cluster")?;
+        env.data_dir(config)?.write_identity(&startup.identity)?;
     } else if groups.group(META_GROUP).is_none() {
         groups.create_empty(META_GROUP).await?;
     }
     Ok(())
 }
 
-async fn found(
+/// Creates the meta group and all shards with this node as their only voter, and commits the initial metadata.
+async fn bootstrap_cluster(
     config: &NodeConfig,
     env: &Env,
     groups: &Groups,
-    known: &Known,
+    startup: &Startup,
     me: &Member,
     mut view: watch::Receiver<Arc<MetaView>>,
 ) -> anyhow::Result<()> {
-    let Role::Bootstrap { shards, replication_factor } = config.role else { bail!("not asked to") };
-    let node_id = known.identity.node_id;
+    let Role::Bootstrap { shards, replication_factor } = config.role else { bail!("the role is not Bootstrap") };
+    let node_id = startup.identity.node_id;
     let alone: BTreeMap<u64, String> = BTreeMap::from([(node_id, me.internal_address.clone())]);
     let first = u32::from(META_SLOT);
     let extent = Extent { group_id: META_GROUP, generation: 1, first_slot: first, end_slot: first + 1 };
@@ -164,24 +178,24 @@ async fn found(
     }
     let now = env.clock.wall();
     let cluster = ClusterRecord {
-        cluster_id: known.identity.cluster_id.clone(),
+        cluster_id: startup.identity.cluster_id.clone(),
         name: "bristlecone".to_string(),
         created: Some(timestamp(now)),
         next_node_id: node_id + 1,
         next_group_id: map.iter().map(|shard| shard.group_id).max().unwrap_or(META_GROUP) + 1,
         replication_factor,
-        token_key: known.identity.token_key.clone(),
+        token_key: startup.identity.token_key.clone(),
         feature_level: 0,
     };
     let member = Member {
         node_id,
-        name: known.identity.node_name.clone(),
+        name: startup.identity.node_name.clone(),
         state: member::State::Active.into(),
         joined: Some(timestamp(now)),
         ..me.clone()
     };
     let mut rows = decide::found(&cluster, &member, &map);
-    // In the same entry, so that they are created exactly once however the first start ends.
+    // Written in the same entry, so that they are created exactly once even if the first start is interrupted.
     for namespace in namespaces::initial(&*env.entropy, now) {
         decide::create_namespace(&mut rows, namespace);
     }
@@ -192,7 +206,7 @@ async fn found(
             leadership.wait_for(|now| now.is_local).await.context("the meta group has stopped")?;
             match meta.begin().await {
                 Ok(epoch) => break epoch,
-                // It was just elected and has not heard of it everywhere.
+                // Right after the election, parts of the group may not have seen the new leadership yet.
                 Err(ProposeError::NotLeader { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
                 Err(error) => return Err(error.into()),
             }
@@ -202,10 +216,10 @@ async fn found(
         view.wait_for(|view| view.index >= applied.index).await.context("the meta group has stopped")?;
         anyhow::Ok(())
     };
-    tokio::time::timeout(FOUND_TIME, write).await.context("the node did not become leader of its own cluster")?
+    tokio::time::timeout(BOOTSTRAP_TIMEOUT, write).await.context("timed out waiting to lead the new cluster")?
 }
 
-/// Equal parts of all slots, one a shard.
+/// Divides the slots evenly among the shards.
 fn shard_map(shards: u32, leader: u64) -> Vec<Shard> {
     let slots = u32::from(SLOTS);
     let shards = shards.clamp(1, slots);

@@ -1,4 +1,4 @@
-//! What a node is told at its start.
+//! The startup configuration of a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,47 +10,57 @@ use crate::memory::Plan;
 /// Settings of one node.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// `None`: everything in memory, lost at the end (development).
+    /// The data directory. With `None`, everything is kept in memory and lost on exit (for development).
     pub data_dir: Option<PathBuf>,
-    /// Name for people; unique in the cluster. Empty: `n` and the node id.
+    /// Display name, unique in the cluster. If empty, it is `n` followed by the node id.
     pub node_name: String,
-    /// Where the gRPC API listens.
+    /// Listen address of the gRPC API.
     pub listen: SocketAddr,
-    /// Where other nodes reach this one.
+    /// Listen address for other nodes.
     pub internal_listen: SocketAddr,
-    /// Addresses that others are told (host:port); empty: the ones listened on.
+    /// The API address (`host:port`) to advertise. If empty, the listen address is used.
     pub advertise: String,
+    /// The internal address (`host:port`) to advertise. If empty, the listen address is used.
     pub internal_advertise: String,
+    /// How the node gets its identity if the data directory is empty.
     pub role: Role,
-    /// Namespaces to create at every start if they are missing. A new cluster gets `default` in any case.
+    /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
     pub namespaces: Vec<String>,
     /// Search attributes of those namespaces: name to `IndexedValueType`.
     pub search_attributes: Vec<(String, i32)>,
-    /// Prometheus metrics; `None`: not served.
+    /// Listen address for Prometheus metrics and HTTP probes; `None` disables them.
     pub metrics_listen: Option<SocketAddr>,
-    /// What is set at the start …
+    /// Settings given at startup.
     pub settings: Settings,
-    /// … and by this file, which is read again when it changes.
+    /// The dynamic configuration file, which overrides `settings` and is reloaded when it changes.
     pub dynamic_config: Option<PathBuf>,
     /// The memory limit and its shares.
     pub memory: Plan,
-    /// How long a stopping node is unready before it drains; `None`: as the dynamic configuration says.
+    /// How long a stopping node reports unready before it drains. `None` uses the dynamic configuration's value.
     pub shutdown_delay: Option<Duration>,
 }
 
-/// How the node becomes part of a cluster. An initialised data directory is always just started.
+/// How a node with an empty data directory becomes a member. A node with existing data always restarts from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// Start with what the data directory says.
+    /// Require existing data.
     Restart,
-    /// Found a new cluster with this node as its first member.
-    Bootstrap { shards: u32, replication_factor: u32 },
-    /// Join the cluster of which one of these nodes (internal addresses) is a member.
-    Join { seeds: Vec<String> },
+    /// Create a new cluster with this node as its first member.
+    Bootstrap {
+        /// The number of shards.
+        shards: u32,
+        /// The desired number of replicas of each shard.
+        replication_factor: u32,
+    },
+    /// Join an existing cluster.
+    Join {
+        /// Internal addresses of members to ask.
+        seeds: Vec<String>,
+    },
 }
 
 impl NodeConfig {
-    /// A single node in memory, for development and tests; ports 0 are chosen by the system.
+    /// Returns the configuration of a single in-memory node, for development and tests. Port 0 selects a free port.
     pub fn development(listen: SocketAddr) -> Self {
         Self {
             data_dir: None,

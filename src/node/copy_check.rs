@@ -1,10 +1,13 @@
-//! Ends a process that runs on a copy of a node's data directory, and finds members that have moved.
+//! Stops a process that runs on a copy of a node's data directory, and finds members that have moved.
 //!
 //! # Contract
-//! Peers refuse a copy in the handshake (`peer/history.rs`). This is the copy's side. Before it talks to any peer, a
-//! process probes its former address, all members and its seeds, so one node that knows better stops it before another
-//! admits it. It goes on probing while members are missing, in case they were unreachable at first. A process that has
-//! been part of a quorum ends only on stronger evidence than a newcomer: a copy must not be able to end the original.
+//! Peers reject a copy in the handshake (`transport/history.rs`); this module makes the copy itself exit. Before it
+//! connects to any peer, a process probes its former address, all members and its seeds, so that a node that recognizes
+//! the copy can stop it before another node admits it. It keeps probing while members are missing, in case they were
+//! unreachable at first.
+//!
+//! A process that has been part of a quorum exits only on stronger evidence than one that is starting, because a copy
+//! must not be able to stop the original.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,23 +23,24 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::health::Health;
 use crate::metadata::MetaView;
-use crate::transport::{Found, Peers};
+use crate::transport::{Peers, ProbeResult};
 
-/// How long a probe waits. An address that drops packets delays a start by this much.
-const PROBE_TIME: Duration = Duration::from_millis(500);
-/// Pause between probes while the start waits for one of the two conditions below.
+/// Timeout of a probe. An address that drops packets delays startup by this much.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between probes while startup waits for [`DUPLICATE_CONFIRM_TIME`] or [`FORMER_ADDRESS_WAIT`].
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Another process that stays connected to a member for this long is alive; a dead one times out in two seconds.
-const RUNNING_TIME: Duration = Duration::from_secs(6);
-/// How long a start waits for a former address that hangs, or whose name is still being looked up.
-const FORMER_TIME: Duration = Duration::from_secs(10);
-/// Pause between probes until the node has been part of a quorum, and afterwards.
-const EAGER_PAUSE: Duration = Duration::from_millis(500);
-const CALM_PAUSE: Duration = Duration::from_secs(2);
-/// How long after its start a node that has moved keeps probing its former address, which others may use by now.
+/// Another process that stays connected to a member for this long is alive: a dead one times out in two seconds.
+const DUPLICATE_CONFIRM_TIME: Duration = Duration::from_secs(6);
+/// How long startup waits for a former address that hangs, or whose name lookup is still running.
+const FORMER_ADDRESS_WAIT: Duration = Duration::from_secs(10);
+/// Interval between probes until the node has been part of a quorum.
+const STARTUP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between probes from then on.
+const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long after startup a node that has moved keeps probing its former address, which may get reused.
 const FORMER_WATCH_TIME: Duration = Duration::from_secs(600);
 
-/// Probes on behalf of one process, and judges the answers.
+/// Probes other addresses and decides whether this process is a copy.
 #[derive(Debug)]
 pub struct CopyCheck {
     node_id: u64,
@@ -44,25 +48,26 @@ pub struct CopyCheck {
     view: watch::Receiver<Arc<MetaView>>,
     seeds: Vec<String>,
     started: Instant,
-    /// Since when members have reported another running process of this node, without interruption.
+    /// Since when members have continuously reported another running process of this node.
     running_since: Option<Instant>,
 }
 
-/// What was found at each address.
-type Survey = BTreeMap<String, Found>;
+/// The probe result for each address.
+type Survey = BTreeMap<String, ProbeResult>;
 
-/// What a process knows of itself when it judges a survey.
+/// The state of this process, which determines how much evidence is needed to stop it.
 #[derive(Debug, Clone, Default)]
-struct Position {
+struct LocalState {
     /// Its former address, while the cluster has not accepted the move.
     moving_from: Option<String>,
     /// Whether this process has been part of a quorum.
     is_established: bool,
-    /// Other members, and how many of them it hears.
+    /// The number of other members.
     others: usize,
-    heard: usize,
-    /// Whether another process has been reported as running for [`RUNNING_TIME`].
-    is_outlived: bool,
+    /// How many of them were heard from recently.
+    reachable: usize,
+    /// Whether another process has been reported as running for [`DUPLICATE_CONFIRM_TIME`].
+    has_live_duplicate: bool,
 }
 
 impl CopyCheck {
@@ -70,30 +75,30 @@ impl CopyCheck {
         Self { node_id, peers, view, seeds, started: Instant::now(), running_since: None }
     }
 
-    /// Returns when a restarted node may talk to its peers.
+    /// Waits until a restarted node can safely connect to its peers.
     ///
     /// # Errors
-    /// The data directory is a copy, may be one, or belongs to another cluster than a seed.
+    /// The data directory is or may be a copy, or it belongs to a different cluster than one of the seeds.
     pub async fn before_start(&mut self) -> anyhow::Result<()> {
         loop {
             let survey = self.survey(false).await;
             for seed in &self.seeds {
-                if let Some(Found::Refused { code: Refusal::AnotherCluster, message, .. }) = survey.get(seed) {
-                    bail!("the data directory holds a node of another cluster than {seed}: {message}");
+                if let Some(ProbeResult::Refused { code: Refusal::AnotherCluster, message, .. }) = survey.get(seed) {
+                    bail!("the data directory belongs to a different cluster than the seed {seed}: {message}");
                 }
             }
-            if let Some(reason) = self.judge(&survey, false) {
+            if let Some(reason) = self.exit_reason(&survey, false) {
                 bail!(reason);
             }
-            let position = self.position(false);
-            let unsure = position.moving_from.filter(|_| position.others > 0 && !saw_exit(&survey));
-            let is_late = self.started.elapsed() >= FORMER_TIME;
+            let local_state = self.local_state(false);
+            let unsure = local_state.moving_from.filter(|_| local_state.others > 0 && !saw_exit(&survey));
+            let is_late = self.started.elapsed() >= FORMER_ADDRESS_WAIT;
             match unsure.as_ref().and_then(|former| Some((former, survey.get(former)?))) {
-                Some((former, Found::Hung)) if is_late => bail!(self.ending(&format!(
-                    "its former address {former} accepts connections but does not answer, so the node may be paused \
-                     there. If this directory was moved, end the process that listens at {former}"
+                Some((former, ProbeResult::Hung)) if is_late => bail!(self.exit_message(&format!(
+                    "its former address {former} accepts connections but does not respond, so the node may be paused \
+                     there. If this directory was moved, stop the process that listens at {former}"
                 ))),
-                Some((_, Found::Hung | Found::Resolving)) if !is_late => {}
+                Some((_, ProbeResult::Hung | ProbeResult::Resolving)) if !is_late => {}
                 _ if self.running_since.is_some() => {}
                 _ => return Ok(()),
             }
@@ -109,16 +114,16 @@ impl CopyCheck {
                 self.peers.settle_address();
             }
             let survey = self.survey(is_established).await;
-            if let Some(reason) = self.judge(&survey, health.is_caught_up()) {
-                // The receiver is gone when the node is stopping already.
+            if let Some(reason) = self.exit_reason(&survey, health.is_caught_up()) {
+                // The receiver is gone if the node is already stopping.
                 drop(fatal.send(reason));
                 return;
             }
-            sleep(if is_established { CALM_PAUSE } else { EAGER_PAUSE }).await;
+            sleep(if is_established { STEADY_PROBE_INTERVAL } else { STARTUP_PROBE_INTERVAL }).await;
         }
     }
 
-    /// The other members, each with the addresses at which it may be. The metadata may lag, or be empty after a crash.
+    /// Returns the other members and their possible addresses. The metadata alone may be stale, or empty after a crash.
     fn members(&self) -> BTreeMap<u64, Vec<String>> {
         let view = Arc::clone(&self.view.borrow());
         let registered = view.present_members().map(|member| (member.node_id, member.internal_address.clone()));
@@ -137,7 +142,7 @@ impl CopyCheck {
         let missing = members.into_iter().filter(|(node_id, _)| !self.peers.heard_lately(*node_id));
         let mut addresses: BTreeSet<String> = missing.flat_map(|(_, addresses)| addresses).collect();
         if !is_established {
-            // A name may lead to another process than this one.
+            // This node's own advertised name may resolve to another process.
             addresses.extend(self.seeds.iter().cloned().chain([own.current]));
         }
         if !is_established || (!is_alone && self.started.elapsed() < FORMER_WATCH_TIME) {
@@ -145,11 +150,11 @@ impl CopyCheck {
         }
         let moving_from = own.former.filter(|_| own.is_moving);
         let probe = async |address: String| {
-            let probe = self.peers.probe(&address, PROBE_TIME);
-            // Only at the former address is it worth waiting to learn whether the listener hangs.
+            let probe = self.peers.probe(&address, PROBE_TIMEOUT);
+            // Detecting a hung listener takes longer, and matters only at the former address.
             let found = match !is_alone && moving_from.as_ref() == Some(&address) {
                 true => probe.await,
-                false => timeout(PROBE_TIME, probe).await.unwrap_or(Found::Nothing),
+                false => timeout(PROBE_TIMEOUT, probe).await.unwrap_or(ProbeResult::Nothing),
             };
             (address, found)
         };
@@ -165,25 +170,26 @@ impl CopyCheck {
         survey
     }
 
-    /// Why this process must end, if it must.
-    fn judge(&mut self, survey: &Survey, is_established: bool) -> Option<String> {
-        let is_running = survey.values().any(|found| matches!(found, Found::Refused { code: Refusal::Running, .. }));
+    /// Returns the message with which this process must exit, if the survey shows that it is a copy.
+    fn exit_reason(&mut self, survey: &Survey, is_established: bool) -> Option<String> {
+        let is_running =
+            survey.values().any(|found| matches!(found, ProbeResult::Refused { code: Refusal::Running, .. }));
         self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
-        evidence(survey, &self.position(is_established)).map(|evidence| self.ending(&evidence))
+        evidence(survey, &self.local_state(is_established)).map(|evidence| self.exit_message(&evidence))
     }
 
-    fn position(&self, is_established: bool) -> Position {
+    fn local_state(&self, is_established: bool) -> LocalState {
         let (own, members) = (self.peers.own_addresses(), self.members());
-        Position {
+        LocalState {
             moving_from: own.former.filter(|_| own.is_moving && !is_established),
             is_established,
             others: members.len(),
-            heard: members.keys().filter(|node_id| self.peers.heard_lately(**node_id)).count(),
-            is_outlived: self.running_since.is_some_and(|since| since.elapsed() >= RUNNING_TIME),
+            reachable: members.keys().filter(|node_id| self.peers.heard_lately(**node_id)).count(),
+            has_live_duplicate: self.running_since.is_some_and(|since| since.elapsed() >= DUPLICATE_CONFIRM_TIME),
         }
     }
 
-    fn ending(&self, evidence: &str) -> String {
+    fn exit_message(&self, evidence: &str) -> String {
         format!(
             "the process at {} cannot run as node {}: {evidence}. Only one copy of a data directory may be used (see \
              \"Copied or restored disks\" in docs/operations.md)",
@@ -193,43 +199,43 @@ impl CopyCheck {
     }
 }
 
-/// Whether a member saw this node's previous process exit, so that it cannot be at the former address any more.
+/// Returns whether a member saw this node's previous process exit, so that it cannot still be at the former address.
 fn saw_exit(survey: &Survey) -> bool {
-    survey.values().any(|found| matches!(found, Found::Accepted { saw_exit: true, .. }))
+    survey.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
 }
 
-/// What in `survey` shows that a process in `position` must end.
-fn evidence(survey: &Survey, position: &Position) -> Option<String> {
-    let mut is_accepted = position.heard > 0;
+/// Returns the evidence in `survey`, if any, that requires a process in this state to exit.
+fn evidence(survey: &Survey, local_state: &LocalState) -> Option<String> {
+    let mut is_accepted = local_state.reachable > 0;
     let mut refusals = BTreeMap::new();
     for (address, found) in survey {
         match found {
-            Found::Twin { is_older, is_connected }
-                if position.moving_from.as_ref() == Some(address) || (*is_older && *is_connected) =>
+            ProbeResult::Duplicate { is_older, is_connected }
+                if local_state.moving_from.as_ref() == Some(address) || (*is_older && *is_connected) =>
             {
                 return Some(format!("that node is running at {address}, from another copy of its data directory"));
             }
-            Found::Accepted { .. } => is_accepted = true,
-            Found::Refused { node_id, code, message } => {
-                let said = format!("node {node_id} at {address} refuses it: {message}");
-                match (code, &position.moving_from) {
-                    (Refusal::OlderCopy, _) => return Some(said),
-                    (Refusal::Running, _) if !position.is_outlived => {}
-                    (Refusal::Running, _) if !position.is_established => return Some(said),
+            ProbeResult::Accepted { .. } => is_accepted = true,
+            ProbeResult::Refused { node_id, code, message } => {
+                let description = format!("node {node_id} at {address} rejects it: {message}");
+                match (code, &local_state.moving_from) {
+                    (Refusal::OlderCopy, _) => return Some(description),
+                    (Refusal::Running, _) if !local_state.has_live_duplicate => {}
+                    (Refusal::Running, _) if !local_state.is_established => return Some(description),
                     (Refusal::Superseded | Refusal::Fork, Some(former)) => {
-                        return Some(format!("{said} (this directory last ran at {former})"));
+                        return Some(format!("{description} (this directory last ran at {former})"));
                     }
-                    (Refusal::Superseded | Refusal::Running, _) => drop(refusals.insert(node_id, said)),
+                    (Refusal::Superseded | Refusal::Running, _) => drop(refusals.insert(node_id, description)),
                     (Refusal::Fork, None)
                     | (Refusal::Unspecified | Refusal::AnotherCluster | Refusal::Removed | Refusal::NotYet, _) => {}
                 }
             }
-            Found::Twin { .. } | Found::Nothing | Found::Resolving | Found::Hung => {}
+            ProbeResult::Duplicate { .. } | ProbeResult::Nothing | ProbeResult::Resolving | ProbeResult::Hung => {}
         }
     }
-    let members = position.others + 1;
+    let members = local_state.others + 1;
     let leaves_no_majority = members.saturating_sub(refusals.len()) <= members / 2;
-    let is_unwanted = !position.is_established && !is_accepted;
+    let is_unwanted = !local_state.is_established && !is_accepted;
     refusals.into_values().next().filter(|_| leaves_no_majority || is_unwanted)
 }
 
@@ -237,22 +243,22 @@ fn evidence(survey: &Survey, position: &Position) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn ends(position: &Position, found: &[Found]) -> bool {
+    fn must_exit(local_state: &LocalState, found: &[ProbeResult]) -> bool {
         let survey = ["former", "two", "three"].into_iter().map(str::to_string).zip(found.iter().cloned()).collect();
-        evidence(&survey, position).is_some()
+        evidence(&survey, local_state).is_some()
     }
 
-    fn refused(node_id: u64, code: Refusal) -> Found {
-        Found::Refused { node_id, code, message: String::new() }
+    fn refused(node_id: u64, code: Refusal) -> ProbeResult {
+        ProbeResult::Refused { node_id, code, message: String::new() }
     }
 
     #[test]
-    fn the_longer_a_process_has_belonged_the_more_it_takes_to_end_it() {
-        let restarted = Position { others: 2, ..Position::default() };
-        let moved = Position { moving_from: Some("former".into()), ..restarted.clone() };
-        let established = Position { is_established: true, ..restarted.clone() };
-        let twin = |is_older, is_connected| Found::Twin { is_older, is_connected };
-        let (none, accepts) = (|| Found::Nothing, || Found::Accepted { node_id: 3, saw_exit: false });
+    fn established_process_needs_stronger_evidence_to_exit() {
+        let restarted = LocalState { others: 2, ..LocalState::default() };
+        let moved = LocalState { moving_from: Some("former".into()), ..restarted.clone() };
+        let established = LocalState { is_established: true, ..restarted.clone() };
+        let twin = |is_older, is_connected| ProbeResult::Duplicate { is_older, is_connected };
+        let (none, accepts) = (|| ProbeResult::Nothing, || ProbeResult::Accepted { node_id: 3, saw_exit: false });
         for (found, expected) in [
             (vec![none(), none(), none()], [false, false, false]),
             (vec![twin(false, true)], [true, false, false]),
@@ -267,13 +273,13 @@ mod tests {
             (vec![none(), refused(2, Refusal::Running), refused(3, Refusal::NotYet)], [false, false, false]),
         ] {
             assert_eq!(
-                [&moved, &restarted, &established].map(|position| ends(position, &found)),
+                [&moved, &restarted, &established].map(|local_state| must_exit(local_state, &found)),
                 expected,
                 "{found:?}"
             );
         }
         let running = [none(), refused(2, Refusal::Running), accepts()];
-        assert!(ends(&Position { is_outlived: true, ..restarted }, &running));
-        assert!(!ends(&Position { is_outlived: true, ..established }, &running));
+        assert!(must_exit(&LocalState { has_live_duplicate: true, ..restarted }, &running));
+        assert!(!must_exit(&LocalState { has_live_duplicate: true, ..established }, &running));
     }
 }

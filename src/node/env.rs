@@ -1,4 +1,4 @@
-//! What a node runs on: network, files, rows, clock, randomness, tasks. The simulation brings its own.
+//! A node's environment: network, file system, state store, clock, randomness and tasks. The simulation supplies its own.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,27 +17,36 @@ use crate::health::Disk;
 use crate::listen::FileBudget;
 use crate::transport::{Network, TcpNetwork};
 
+/// Everything through which a node reaches the outside world.
 #[derive(Debug, Clone)]
 pub struct Env {
+    /// The network for traffic between nodes.
     pub network: Arc<dyn Network>,
+    /// The file system for the log, the identity and snapshots.
     pub vfs: Arc<dyn Vfs>,
+    /// The state store.
     pub state: Arc<dyn StateStore>,
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
+    /// The source of random ids and keys.
     pub entropy: Arc<dyn Entropy>,
+    /// Spawns and supervises the node's tasks.
     pub tasks: Tasks,
-    /// Settings of the log and of the groups; `None`: what suits the kind of data directory.
+    /// Overrides the log and Raft settings. `None` selects defaults for an on-disk or in-memory node.
     pub tuning: Option<Tuning>,
-    /// Whether the API is served on a port. Without one only [`super::Node::service`] has it.
+    /// Whether to serve the API on a port. If not, it is available only through [`super::Node::service`].
     pub api_port: bool,
     /// Held while the process uses the data directory.
     _lock: Option<Arc<dyn DirLock>>,
     stopping: watch::Sender<bool>,
 }
 
-/// Settings of what stands below the shards.
+/// Settings of the storage and replication layers.
 #[derive(Debug, Clone)]
 pub struct Tuning {
+    /// Settings of the Raft log.
     pub log: LogOptions,
+    /// Settings of the Raft groups.
     pub raft: RaftConfig,
 }
 
@@ -52,9 +61,13 @@ impl Entropy for SystemEntropy {
 }
 
 impl Env {
-    /// The operating system's everything; the rows are opened here, because that may take long.
+    /// Creates the production environment: locks and prepares the data directory, and opens the state store, which can
+    /// take a long time.
+    ///
+    /// # Errors
+    /// The limit on open files is too low, the directory is locked or unusable, or the store cannot be opened.
     pub fn system(config: &NodeConfig) -> anyhow::Result<Self> {
-        // A file of the log or of the rows that cannot be opened ends the node.
+        // Check early: running out of file descriptors in the log or the store would stop the node later.
         let files = FileBudget::current();
         files.check()?;
         let options = |base: RocksOptions| RocksOptions {
@@ -68,9 +81,9 @@ impl Env {
                 let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
                 let lock = vfs.lock(dir)?;
-                // A directory that is not ours is refused before anything is created in it.
+                // Reject a directory with foreign contents before creating anything in it.
                 data.prepare(&config.role, &fresh_key())?;
-                // What opens its files next needs room.
+                // On a full disk this releases the ballast, so that the store can open.
                 Disk::new(Arc::clone(&vfs), Some(dir)).manage_ballast();
                 let state = RocksStore::open(&data.state(), options(RocksOptions::server()));
                 let state = state.with_context(|| format!("cannot open {}", data.state().display()))?;
@@ -94,6 +107,7 @@ impl Env {
         Ok(Self { _lock: lock, ..env })
     }
 
+    /// Creates an environment from its parts, with default tuning and the API port enabled.
     pub fn new(
         network: Arc<dyn Network>,
         vfs: Arc<dyn Vfs>,
@@ -116,17 +130,17 @@ impl Env {
         }
     }
 
-    /// Makes a data directory without identity ready for its first start; see `identity.rs`. To be called before
-    /// [`super::start`] by whoever brings an environment of his own.
+    /// Prepares an empty data directory for its first start. Call this before [`super::start`] if the environment was
+    /// created with [`Env::new`].
     ///
     /// # Errors
-    /// The directory holds data that no first start left there.
+    /// The directory has data but no identity, or it is empty and the role is [`super::Role::Restart`].
     pub fn prepare(&self, config: &NodeConfig) -> anyhow::Result<()> {
         let key = uuid::Builder::from_random_bytes(self.entropy.next().to_be_bytes()).into_uuid().to_string();
         self.data_dir(config)?.prepare(&config.role, &key)
     }
 
-    /// Turns true when the API has to stop taking calls.
+    /// Returns a flag that becomes true when the API must stop accepting calls.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }
@@ -152,7 +166,7 @@ fn fresh_key() -> String {
     uuid::Builder::from_random_bytes(SystemEntropy.next().to_be_bytes()).into_uuid().to_string()
 }
 
-/// The data directory, or the root of the file system in memory.
+/// Returns the data directory, or its substitute on the in-memory file system.
 fn root(config: &NodeConfig) -> PathBuf {
     config.data_dir.clone().unwrap_or_else(|| PathBuf::from("/memory"))
 }

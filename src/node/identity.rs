@@ -1,22 +1,22 @@
-//! Whose data directory this is.
+//! The identity of a data directory, and the marker files that make a first start crash-safe.
 //!
 //! # Contract
 //! ```text
 //! identity    magic «BCNODE01», CRC-32C of the rest (u32, little endian), record.NodeIdentity
-//! founding    present while a cluster is being founded: what else is there may be thrown away
-//! join        the random key under which this directory asked to join
+//! founding    present during bootstrap; means that the log and the store can be discarded
+//! join        the random idempotency key of this directory's join request
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
 //! Files that the node did not create are never changed or removed, even if they have one of these names.
 //!
-//! Each start is recorded in the log and then in `identity`, so each exposes an older or foreign copy of the other.
+//! Each start is recorded in the log and then in `identity`, which detects a stale or foreign copy of either.
 //!
-//! | dies after … | what is left | what recovers it |
+//! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
-//! | `founding` is written | half a cluster | the next `--bootstrap` throws it away and begins anew |
-//! | `identity` is written | a founded cluster | any start; `founding` is ignored |
-//! | a node id was allocated, or the log was created for it | `join`, no `identity` | the next `--join` throws the log away and gets the same node id |
+//! | `founding` is written | a partial cluster | the next `--bootstrap` discards it and starts over |
+//! | `identity` is written | a complete cluster | any start; `founding` is ignored |
+//! | a node id is allocated, or its log is created | `join`, no `identity` | the next `--join` discards the log and gets the same node id |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,17 +34,17 @@ use uuid::fmt::Hyphenated;
 use super::config::Role;
 
 const MAGIC: &[u8; 8] = b"BCNODE01";
-/// Layout of the data directory that this version reads and writes.
+/// Version of the data directory layout that this build reads and writes.
 pub const FORMAT: u32 = 3;
 /// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
 const START_RECORD: u64 = 0;
 
-/// Bytes that are read of the identity and the marker files; far more than any of them has.
+/// Read limit for the identity and marker files, far above their real size.
 const FILE_BYTES_MAX: usize = 64 << 10;
-/// The files that mark a first start as under way.
+/// The files that mark a first start as in progress.
 const MARKERS: [&str; 2] = ["founding", "join"];
 
-/// Appended to every refusal to start on corrupt data.
+/// Appended to every startup error about corrupt data.
 pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
                                   data directory (see docs/durability.md)";
 
@@ -58,46 +58,59 @@ pub struct DataDir {
 }
 
 impl DataDir {
+    /// Creates the directory if it does not exist.
+    ///
+    /// # Errors
+    /// The directory cannot be created.
     pub fn new(vfs: Arc<dyn Vfs>, dir: &Path) -> anyhow::Result<Self> {
         vfs.create_dir_all(dir).with_context(|| format!("data directory {}", dir.display()))?;
         Ok(Self { vfs, dir: dir.to_path_buf() })
     }
 
+    /// Returns the directory of the Raft log.
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
+    /// Returns the directory of the state store.
     pub fn state(&self) -> PathBuf {
         self.dir.join("state")
     }
 
-    /// The identity; `None` in a directory that no node has used.
+    /// Reads the identity. Returns `None` if no node has completed a first start here.
+    ///
+    /// # Errors
+    /// The file is unreadable, corrupt, or of an unsupported format.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
         let path = self.dir.join("identity");
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
-        let damaged = || format!("{} is damaged", path.display());
-        let (magic, rest) = bytes.split_first_chunk::<8>().with_context(damaged)?;
+        let corrupt = || format!("{} is corrupt", path.display());
+        let (magic, rest) = bytes.split_first_chunk::<8>().with_context(corrupt)?;
         ensure!(magic == MAGIC, "{} is not the identity of a Bristlecone node", path.display());
-        let (crc, body) = rest.split_first_chunk::<4>().with_context(damaged)?;
-        ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), damaged());
-        let identity = NodeIdentity::decode(body).with_context(damaged)?;
+        let (crc, body) = rest.split_first_chunk::<4>().with_context(corrupt)?;
+        ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), corrupt());
+        let identity = NodeIdentity::decode(body).with_context(corrupt)?;
         if identity.format > FORMAT {
             bail!(
-                "the data directory {} has format {}, this version knows up to {FORMAT}: use a newer version",
+                "the data directory {} has format {}, but this version supports only {FORMAT}: use a newer version",
                 self.dir.display(),
                 identity.format
             );
         }
-        // Format 1 has no index of start times, format 2 none of them by status.
+        // Format 1 has no index by start time, and format 2 has none by status and start time.
         ensure!(
             identity.format == FORMAT,
-            "the data directory {} has format {}, of a version before the first release; this one needs {FORMAT}",
+            "the data directory {} has the pre-release format {}, but this version requires {FORMAT}",
             self.dir.display(),
             identity.format
         );
         Ok(Some(identity))
     }
 
+    /// Writes the identity atomically, then removes the markers of the first start.
+    ///
+    /// # Errors
+    /// An I/O error.
     pub fn write_identity(&self, identity: &NodeIdentity) -> anyhow::Result<()> {
         let body = identity.encode_to_vec();
         let mut bytes = Vec::with_capacity(12 + body.len());
@@ -113,11 +126,11 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that `identity` and the log belong together, gives `identity` the incarnation of this start, and records
-    /// that durably in the log. The caller then writes the identity.
+    /// Checks that `identity` and the log belong together, advances the incarnation in `identity`, and persists it in
+    /// the log. The caller must then write the identity.
     ///
     /// # Errors
-    /// The log is another node's or older than the identity, or it cannot be written.
+    /// The log belongs to another node, is older than the identity, or cannot be written.
     pub async fn record_start(&self, log: &Log, identity: &mut NodeIdentity) -> anyhow::Result<()> {
         let (file, log_dir) = (self.dir.join("identity"), self.log());
         let (file, log_dir) = (file.display(), log_dir.display());
@@ -126,7 +139,7 @@ impl DataDir {
         if let Some(last) = &last {
             ensure!(
                 (&last.cluster_id, last.node_id) == (&identity.cluster_id, identity.node_id),
-                "{file} is that of node {} of cluster {}, but {log_dir} was written by node {} of cluster {}",
+                "{file} belongs to node {} of cluster {}, but {log_dir} was written by node {} of cluster {}",
                 identity.node_id,
                 identity.cluster_id,
                 last.node_id,
@@ -139,7 +152,7 @@ impl DataDir {
             "{log_dir} is an older copy: it ends during start {logged} of this node, but {file} has seen start {}",
             identity.incarnation
         );
-        // An older identity loses nothing but this number, and peers refuse one that they have seen before.
+        // A stale identity file differs only in this number. It must still increase, because peers reject a reused one.
         identity.incarnation = identity.incarnation.max(logged) + 1;
         identity.log_tracked = true;
         let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);
@@ -149,12 +162,12 @@ impl DataDir {
         Ok(saved.await.context("the log has stopped")??)
     }
 
-    /// Makes a directory without identity ready for its first start, before anything in it is opened: throws
-    /// away what an interrupted first start left, and leaves the mark of this one. `fresh_key`, a UUID, is used if there
-    /// is no key to join under yet. Does nothing to a directory that has an identity.
+    /// Prepares a directory for its first start, before anything in it is opened: discards the files of an interrupted
+    /// first start, and writes the marker for this one. `fresh_key`, a UUID, becomes the join key unless one is already
+    /// stored. Does nothing if the directory has an identity.
     ///
     /// # Errors
-    /// The directory holds data that no first start left there, or the role needs data and there is none.
+    /// The directory has data that is not from an interrupted first start, or it is empty and the role is `Restart`.
     pub fn prepare(&self, role: &Role, fresh_key: &str) -> anyhow::Result<()> {
         if self.identity()?.is_some() {
             return Ok(());
@@ -166,11 +179,11 @@ impl DataDir {
         }
         for marker in MARKERS {
             let path = self.dir.join(marker);
-            ensure!(self.has_marker(marker)? || self.vfs.file_type(&path)?.is_none(), self.foreign(&path));
+            ensure!(self.has_marker(marker)? || self.vfs.file_type(&path)?.is_none(), self.foreign_file_error(&path));
         }
         match role {
             Role::Restart => {
-                bail!("the data directory is empty: say --bootstrap to found a cluster, or --join to join one")
+                bail!("the data directory is empty: use --bootstrap to create a cluster, or --join to join one")
             }
             Role::Bootstrap { .. } => self.replace("founding", b""),
             Role::Join { .. } if self.has_marker("join")? => Ok(()),
@@ -178,13 +191,16 @@ impl DataDir {
         }
     }
 
-    /// The key under which this directory asks to join, the same at every attempt.
+    /// Returns the idempotency key for join requests, which is the same across restarts.
+    ///
+    /// # Errors
+    /// The directory was not prepared for joining, or the key is unreadable.
     pub fn join_key(&self) -> anyhow::Result<String> {
         let key = self.read(&self.dir.join("join"))?;
-        Ok(String::from_utf8(key.context("the directory was not made ready for joining")?)?)
+        Ok(String::from_utf8(key.context("the data directory was not prepared for joining")?)?)
     }
 
-    /// Whether the marker file exists and a node wrote it: `founding` is empty, and `join` holds a UUID.
+    /// Returns whether the marker file exists and a node wrote it: `founding` is empty, and `join` holds a UUID.
     fn has_marker(&self, name: &str) -> io::Result<bool> {
         let path = self.dir.join(name);
         Ok(match (name, self.vfs.file_type(&path)?) {
@@ -196,7 +212,7 @@ impl DataDir {
         })
     }
 
-    /// The subdirectories that hold data, each with a test for the names of its files.
+    /// Returns the data subdirectories, each with a predicate that recognizes the node's own file names.
     fn data_dirs(&self) -> [(PathBuf, IsOwnName); 2] {
         [(self.log(), is_log_file), (self.state(), is_store_file)]
     }
@@ -215,19 +231,19 @@ impl DataDir {
         self.remove(&mark_path(&self.log()))
     }
 
-    /// Refuses a directory that holds data but does not say whose.
+    /// Rejects a directory that has data but no identity.
     fn require_empty(&self) -> anyhow::Result<()> {
         for (dir, is_own) in self.data_dirs() {
             let names = self.list(&dir)?;
             ensure!(
                 !names.iter().any(|name| is_own(name)),
-                "{} holds data, but {} has no identity file: it is damaged or no data directory of a node",
+                "{} holds data, but {} has no identity file: it is corrupt, or not the data directory of a node",
                 dir.display(),
                 self.dir.display()
             );
             // A new volume has `lost+found`, or hidden entries such as `.snapshot`.
             if let Some(name) = names.iter().find(|name| *name != "lost+found" && !name.starts_with('.')) {
-                bail!(self.foreign(&dir.join(name)));
+                bail!(self.foreign_file_error(&dir.join(name)));
             }
         }
         let mark = mark_path(&self.log());
@@ -239,7 +255,7 @@ impl DataDir {
         Ok(())
     }
 
-    fn foreign(&self, path: &Path) -> String {
+    fn foreign_file_error(&self, path: &Path) -> String {
         format!(
             "{} was not created by a node, and {} has no identity file: move it away, or use another data directory",
             path.display(),
@@ -261,7 +277,7 @@ impl DataDir {
         }
     }
 
-    /// Writes a small file whole or not at all.
+    /// Writes a small file atomically.
     fn replace(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
         let path = self.dir.join(name);
         let (fresh, file) = create_temporary(&*self.vfs, &path, |head| head.starts_with(MAGIC) || is_join_key(head))?;
@@ -298,30 +314,30 @@ mod tests {
         (vfs, dir)
     }
 
-    fn founds() -> Role {
+    fn bootstrap_role() -> Role {
         Role::Bootstrap { shards: 1, replication_factor: 3 }
     }
 
-    fn joins() -> Role {
+    fn join_role() -> Role {
         Role::Join { seeds: vec!["127.0.0.1:7234".into()] }
     }
 
     #[test]
-    fn an_identity_survives_a_power_cut_and_damage_is_named() {
+    fn identity_survives_a_power_cut_and_corruption_is_detected() {
         let (vfs, dir) = directory();
         assert!(dir.identity().expect("readable").is_none());
-        dir.prepare(&founds(), "").expect("empty");
+        dir.prepare(&bootstrap_role(), "").expect("empty");
         let identity = NodeIdentity { format: FORMAT, cluster_id: "c".into(), node_id: 7, ..NodeIdentity::default() };
         dir.write_identity(&identity).expect("written");
         vfs.crash();
         assert_eq!(dir.identity().expect("readable"), Some(identity));
         assert!(vfs.flip(Path::new("/data/identity"), 14, 1));
-        let error = dir.identity().expect_err("damaged").to_string();
-        assert!(error.contains("identity is damaged"), "{error}");
+        let error = dir.identity().expect_err("corrupt").to_string();
+        assert!(error.contains("identity is corrupt"), "{error}");
     }
 
     #[test]
-    fn a_newer_format_and_a_directory_without_identity_are_refused() {
+    fn rejects_a_newer_format_and_data_without_an_identity() {
         let (vfs, dir) = directory();
         let identity = NodeIdentity { format: FORMAT + 1, ..NodeIdentity::default() };
         dir.write_identity(&identity).expect("written");
@@ -329,8 +345,8 @@ mod tests {
         vfs.remove(Path::new("/data/identity")).expect("there");
         vfs.create_dir_all(Path::new("/data/log")).expect("room");
         vfs.open(Path::new("/data/log/1"), Open::Create).expect("room");
-        assert!(dir.prepare(&founds(), "").expect_err("data").to_string().contains("no identity file"));
-        assert!(dir.prepare(&joins(), "k").is_err());
+        assert!(dir.prepare(&bootstrap_role(), "").expect_err("data").to_string().contains("no identity file"));
+        assert!(dir.prepare(&join_role(), "k").is_err());
         assert!(dir.join_key().is_err());
     }
 
@@ -341,10 +357,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_identity_is_caught_up_and_an_older_or_foreign_log_is_refused() {
+    async fn accepts_a_stale_identity_but_rejects_a_stale_or_foreign_log() {
         let (vfs, dir) = directory();
         let log = open_log(&vfs, &dir).await;
-        // As an earlier version left it: no start is recorded in the log.
+        // A directory from an earlier version, which recorded no starts in the log.
         let mut identity = NodeIdentity { cluster_id: "c".into(), node_id: 7, incarnation: 4, ..Default::default() };
         dir.record_start(&log, &mut identity).await.expect("recorded");
         let (older_disk, mut older_identity) = (vfs.fork(1), identity.clone());
@@ -355,14 +371,14 @@ mod tests {
         let error = dir.record_start(&open_log(&older_disk, &dir).await, &mut identity).await.expect_err("older");
         assert!(error.to_string().contains("/data/log is an older copy"), "{error}");
         let error = dir.record_start(&log, &mut NodeIdentity { node_id: 8, ..identity }).await.expect_err("foreign");
-        assert!(error.to_string().contains("/data/identity is that of node 8"), "{error}");
+        assert!(error.to_string().contains("/data/identity belongs to node 8"), "{error}");
     }
 
     #[test]
-    fn what_an_interrupted_first_start_left_is_thrown_away_and_its_join_key_is_not() {
+    fn discards_an_interrupted_first_start_but_keeps_its_join_key() {
         let (vfs, dir) = directory();
         let [first, second] = [1, 2].map(|bits| uuid::Uuid::from_u128(bits).to_string());
-        for (role, key) in [(joins(), first.as_str()), (joins(), second.as_str()), (founds(), "")] {
+        for (role, key) in [(join_role(), first.as_str()), (join_role(), second.as_str()), (bootstrap_role(), "")] {
             dir.prepare(&role, key).expect("ready");
             vfs.open(&mark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
             vfs.create_dir_all(&dir.state()).expect("room");

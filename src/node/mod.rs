@@ -1,19 +1,9 @@
-//! A node: everything put together in the right order, and taken apart again.
-//!
-//! ```text
-//! config.rs    what it is told          identity.rs   whose data directory it is      env.rs    what it runs on
-//! founding.rs  a new cluster, a new member             keeper.rs     members, replicas, leaders: kept as the metadata says
-//! clocks.rs    how far its clock is off                disk.rs       room on the disk
-//! pulse.rs     does it get the processor?              deletion.rs   what deleted namespaces leave
-//! namespaces.rs  the namespaces that it creates
-//! copies.rs    is this directory a copy?
-//! readiness.rs whether it is ready                     stop.rs       the orderly stop
-//! ```
+//! A node: constructs and wires all components at startup, runs their background loops, and shuts them down.
 //!
 //! # Contract
-//! [`start`] returns when the API can answer; a node of a cluster without a quorum starts all the same.
-//! [`Node::stop`] is the orderly stop. After [`Ending::Failed`] the process has to end: storage
-//! or a background task failed, and going on would break promises.
+//! [`start`] returns once the API accepts requests, even if the cluster has no quorum. [`Node::stop`] shuts down
+//! gracefully. After [`Ending::Failed`] the process must exit: storage or a background task has failed, and continuing
+//! could violate the node's guarantees.
 
 mod bootstrap;
 pub mod config;
@@ -55,8 +45,8 @@ use crate::routing::{ClusterControl, NamespaceData, NodeInfo, PeerHandler};
 use crate::token::Tokens;
 use crate::transport::{Identity, Peers, Policy};
 
-/// How long a founder listens whether another cluster misses a node here: members dial who is gone every second.
-const MISSED_TIME: Duration = Duration::from_secs(2);
+/// How long a bootstrapping node listens for members of an existing cluster, which dial a missing node every second.
+const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -66,32 +56,33 @@ pub struct Node {
     env: Env,
     config: NodeConfig,
     reconciler: Arc<reconciler::ReconcilerContext>,
+    cluster_id: String,
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
     service: ApiService,
     running: stop::Running,
 }
 
-/// Why a node ends without a signal.
+/// Why a node stops without having received a signal.
 #[derive(Debug)]
 pub enum Ending {
-    /// It is being removed from the cluster, and is to be stopped in order.
+    /// It is being removed from the cluster. The caller should run [`Node::stop`].
     Retired,
-    /// It cannot go on, for this reason.
+    /// It failed for the given reason, and the process must exit.
     Failed(String),
 }
 
-/// Who the node is to its peers; known once it has an identity.
+/// Supplies this node's identity and the list of removed members to the transport's handshake.
 #[derive(Debug, Default)]
-struct Who {
+struct HandshakePolicy {
     identity: RwLock<Option<Identity>>,
-    /// Which node of another cluster was looked for here, before this one had an identity.
-    missed: RwLock<Option<String>>,
+    /// The node that a cluster member expected at this address, while this node had no identity.
+    expected_here: RwLock<Option<String>>,
     boot: u64,
     meta: OnceLock<tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>>,
 }
 
-impl Policy for Who {
+impl Policy for HandshakePolicy {
     fn identity(&self) -> Identity {
         let unknown = || Identity { cluster_id: String::new(), node_id: 0, incarnation: 0, boot: self.boot };
         self.identity.read().clone().unwrap_or_else(unknown)
@@ -103,12 +94,12 @@ impl Policy for Who {
         view.member(node_id).is_some_and(|member| member.state() == record::member::State::Removed)
     }
 
-    fn missed(&self, node_id: u64, cluster_id: &str) {
-        *self.missed.write() = Some(format!("node {node_id} of cluster {cluster_id}"));
+    fn expected_here(&self, node_id: u64, cluster_id: &str) {
+        *self.expected_here.write() = Some(format!("node {node_id} of cluster {cluster_id}"));
     }
 }
 
-impl Who {
+impl HandshakePolicy {
     fn set_identity(&self, identity: &record::NodeIdentity) {
         *self.identity.write() = Some(Identity {
             cluster_id: identity.cluster_id.clone(),
@@ -118,14 +109,14 @@ impl Who {
         });
     }
 
-    /// Refuses to found a cluster in the place of a node whose disk is not mounted, or lost: what clients start in the
-    /// new one would be gone as soon as the old data is back.
-    async fn require_not_missed(&self) -> anyhow::Result<()> {
-        tokio::time::sleep(MISSED_TIME).await;
-        let missed = self.missed.read().clone();
-        let Some(node) = missed else { return Ok(()) };
+    /// Fails if an existing cluster expects one of its nodes at this address, whose disk may be unmounted or lost.
+    /// Workflows started in a new cluster here would disappear as soon as the old data came back.
+    async fn ensure_no_member_expected_here(&self) -> anyhow::Result<()> {
+        tokio::time::sleep(BOOTSTRAP_LISTEN_TIME).await;
+        let expected_here = self.expected_here.read().clone();
+        let Some(node) = expected_here else { return Ok(()) };
         anyhow::bail!(
-            "the data directory is empty, but {node} is looked for at this address: is its disk mounted? If its data \
+            "the data directory is empty, but {node} is expected at this address: is its disk mounted? If its data \
              is lost, remove it from its cluster and start here with --join instead of --bootstrap"
         )
     }
@@ -134,15 +125,15 @@ impl Who {
 /// Starts a node.
 ///
 /// # Errors
-/// Whatever keeps it from serving, in words for people: the data directory is damaged, in use or
-/// another cluster's, or a copy; a port is taken; the cluster that it is to join refuses it.
+/// Fails with a message for the operator if the data directory is corrupt, a copy, or from another cluster; if a port
+/// is in use; or if joining is rejected or times out.
 pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
-    let who = Arc::new(Who { boot, ..Who::default() });
-    let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&who) as Arc<dyn Policy>, env.tasks.clone());
+    let policy = Arc::new(HandshakePolicy { boot, ..HandshakePolicy::default() });
+    let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
-    // The resident size is the process's: a simulated node has none of its own, and a node in memory keeps its data there.
+    // Resident size is meaningless for a simulated node, which shares its process, and includes an in-memory node's data.
     if env.tasks.has_threads() && config.data_dir.is_some() {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
@@ -179,29 +170,29 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         version: VERSION.to_string(),
         ..record::Member::default()
     };
-    let mut known = bootstrap::identify(&config, &env, &peers, &me).await?;
-    if !known.is_new {
-        // Opening the log takes time, during which a copy that probes this address must find the node.
-        who.set_identity(&record::NodeIdentity { incarnation: 0, ..known.identity.clone() });
+    let mut startup = bootstrap::identify(&config, &env, &peers, &me).await?;
+    if !startup.is_new {
+        // Opening the log can be slow, and a copy that probes this address meanwhile must find this node.
+        policy.set_identity(&record::NodeIdentity { incarnation: 0, ..startup.identity.clone() });
     }
-    // Nobody can look for a port that is another one each time, nor for a node in memory.
-    if known.founds && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
-        who.require_not_missed().await?;
+    // No cluster can expect an in-memory node, or one on an ephemeral port.
+    if startup.bootstraps && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
+        policy.ensure_no_member_expected_here().await?;
     }
     let (fatal_sender, fatal) = mpsc::unbounded_channel();
-    let log = open_log(&config, &env, &known, &fatal_sender).await?;
-    bootstrap::keep_identity(&config, &env, &log, &mut known).await?;
-    let identity = known.identity.clone();
-    // Not before it is durable: others count on whoever says that it is a member.
-    who.set_identity(&identity);
-    for member in &known.members {
+    let log = open_log(&config, &env, &startup, &fatal_sender).await?;
+    bootstrap::persist_identity(&config, &env, &log, &mut startup).await?;
+    let identity = startup.identity.clone();
+    // Announce the identity only once it is durable, because peers rely on every node that claims to be a member.
+    policy.set_identity(&identity);
+    for member in &startup.members {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
 
     let observer = Arc::new(MetaObserver::new(Arc::clone(&env.state), fatal_sender.clone())?);
     let view = observer.watch();
-    // Peers are judged by the members from now on.
-    drop(who.meta.set(view.clone()));
+    // From here on, handshakes reject members that the metadata lists as removed.
+    drop(policy.meta.set(view.clone()));
     let seeds = match &config.role {
         Role::Join { seeds } => seeds.clone(),
         Role::Restart | Role::Bootstrap { .. } => Vec::new(),
@@ -210,7 +201,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let loaded = peers.load_history(&log, &internal_address, registered.as_deref());
     loaded.with_context(|| format!("the record of runs in {} cannot be decoded", env.log_dir(&config).display()))?;
     let mut copy_check = copy_check::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds.clone());
-    if !known.is_new {
+    if !startup.is_new {
         copy_check.before_start().await?;
     }
     peers.open();
@@ -236,7 +227,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     for member in view.borrow().present_members().filter(|member| member.node_id != identity.node_id) {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
-    bootstrap::open_meta_group(&config, &env, &groups, &known, &me, view.clone()).await?;
+    bootstrap::open_meta_group(&config, &env, &groups, &startup, &me, view.clone()).await?;
 
     let foundation = wiring::Foundation {
         info: NodeInfo {
@@ -272,7 +263,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
-    // Before the first call: a client that connects at once finds them.
+    // Before the API is served, so that the first client already finds the namespaces.
     namespaces::ensure(&config, &env, meta.clone()).await;
     let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
     let own_work = queues.own_work();
@@ -295,6 +286,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         env,
         config,
         reconciler,
+        cluster_id: identity.cluster_id,
         fatal,
         api_address,
         service,
@@ -309,7 +301,7 @@ async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
 async fn open_log(
     config: &NodeConfig,
     env: &Env,
-    known: &bootstrap::Known,
+    startup: &bootstrap::Startup,
     fatal: &mpsc::UnboundedSender<String>,
 ) -> anyhow::Result<Log> {
     let options = match (&env.tuning, &config.data_dir) {
@@ -318,14 +310,14 @@ async fn open_log(
             LogOptions { tail_bytes: config.memory.log, queued_bytes: config.memory.log, ..LogOptions::default() }
         }
         (None, None) => {
-            // The largest request, with copies in the history and in the state, has to fit into half of a segment.
+            // Half a segment must fit the largest request, including its copies in the history and the state.
             LogOptions { segment_bytes: 32 << 20, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
         }
     };
     let dir = env.log_dir(config);
-    let expect = match known {
-        bootstrap::Known { is_new: true, .. } => Expect::Nothing,
-        known if known.identity.log_tracked => Expect::LogAndMark,
+    let expect = match startup {
+        bootstrap::Startup { is_new: true, .. } => Expect::Nothing,
+        startup if startup.identity.log_tracked => Expect::LogAndMark,
         _ => Expect::Log,
     };
     let log = Log::open_expecting(Arc::clone(&env.vfs), dir, expect, options, &env.tasks, &*env.entropy).await;
@@ -358,6 +350,7 @@ pub struct Internals {
 }
 
 impl Node {
+    /// Returns the handle to the node's components.
     /// Returns the identity and addresses of this node.
     pub fn info(&self) -> &NodeInfo {
         self.reconciler.control.node()
@@ -382,21 +375,27 @@ impl Node {
         }
     }
 
-    /// Where the gRPC API is, host:port.
+    /// Returns the id of the node's cluster.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    /// Returns the advertised address (`host:port`) of the gRPC API.
     pub fn api_address(&self) -> &str {
         &self.api_address
     }
 
-    /// The gRPC API as a service, which takes calls without a connection.
+    /// Returns the gRPC API as a service that can be called in-process.
     pub fn service(&self) -> ApiService {
         self.service.clone()
     }
 
+    /// Returns the advertised address (`host:port`) for other nodes.
     pub fn internal_address(&self) -> &str {
         &self.info().internal_address
     }
 
-    /// Resolves when the node has to end although no signal asked for it.
+    /// Waits until the node fails, or is asked to stop because it is being removed.
     pub async fn ending(&mut self) -> Ending {
         tokio::select! {
             biased;
@@ -406,7 +405,7 @@ impl Node {
     }
 }
 
-/// Resolves with the reason when the node cannot go on.
+/// Waits for a fatal error and returns its description.
 async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> String {
     tokio::select! {
         // A storage failure also ends tasks, and is the better explanation.
@@ -416,7 +415,7 @@ async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> Stri
     }
 }
 
-/// The address that others are told: the given one, or the one listened on.
+/// Returns the configured advertise address, or the listen address if there is none.
 fn advertised(given: &str, listening: &str) -> String {
     if given.is_empty() { listening.to_string() } else { given.to_string() }
 }

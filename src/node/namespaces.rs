@@ -1,9 +1,9 @@
-//! The namespaces that a node creates by itself.
+//! The namespaces that a node creates automatically.
 //!
 //! # Contract
-//! `default` and the system namespace are written with the cluster's first metadata, so exactly once. Only `start-dev`
-//! asks for namespaces and search attributes at every start, as Temporal's development server does. It never takes the
-//! name of a deleted namespace that can still be undeleted.
+//! `default` and the system namespace are part of the cluster's first metadata entry, so they are created exactly once.
+//! Only `start-dev` requests namespaces and search attributes at every start, as Temporal's development server does. It
+//! never reuses the name of a deleted namespace that can still be undeleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const CALL_TIME: Duration = Duration::from_secs(10);
 const START_WAIT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The namespaces of a new cluster, the system namespace last.
+/// Returns the namespaces of a new cluster, with the system namespace last.
 pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
     let id = uuid::Builder::from_random_bytes(entropy.next().to_be_bytes()).into_uuid().to_string();
     let system = Namespace {
@@ -84,7 +84,7 @@ async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attem
 }
 
 /// Earlier versions created the initial namespaces after the cluster, and could crash in between. The system namespace
-/// cannot be deleted, so it tells whether they did.
+/// cannot be deleted, so its absence shows that this happened.
 async fn finish_bootstrap(ctx: &NamespaceContext) -> Result<(), Rejection> {
     ctx.meta.catch_up().await?;
     let view = ctx.meta.view();
@@ -112,7 +112,11 @@ async fn ensure_one(ctx: &NamespaceContext, name: &str, attributes: &[(String, i
         existing.cloned().unwrap_or_else(|| new_namespace(new_id(&*ctx.entropy), name, ctx.clock.wall()));
     for (attribute, kind) in attributes {
         if namespace.search_attributes.entry(attribute.clone()).or_insert(*kind) != kind {
-            tracing::warn!(namespace = name, attribute, "the search attribute exists with another type, and keeps it");
+            tracing::warn!(
+                namespace = name,
+                attribute,
+                "search attribute not changed: it already exists with another type"
+            );
         }
     }
     if existing != Some(&namespace) {

@@ -1,9 +1,10 @@
-//! Decides whether this node is ready: it can serve, and its replicas make it safe to stop the next node.
+//! Decides whether this node is ready: it can serve requests, and its replicas are current enough that a rolling
+//! restart can move on to the next node.
 //!
 //! # Contract
-//! After a start, and after it was cut off from a quorum, the node is not ready until each of its replicas votes and has
-//! caught up with its leader. Lag is not checked after that: under overload it would take every node out of the load
-//! balancer at once. `cluster health` reports it instead.
+//! After a start, or after losing contact with a quorum, the node is unready until each of its replicas is a voter and
+//! has caught up with its leader. Lag is not checked after that, because under overload it would take all nodes out of
+//! the load balancer together. `cluster health` reports lag instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +22,10 @@ use crate::shard::Shards;
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
-/// A ready node stays ready for this long without a leader or a quorum, so that elections and transfers do not show.
+/// A ready node stays ready for this long without a leader or quorum, so that elections do not make readiness flap.
 const ELECTION_GRACE: Duration = Duration::from_millis(1_500);
-/// A replica has caught up if it applies within this time what its leader had applied. Unlike a number of entries, that
-/// holds whatever their size and the write rate.
+/// A replica has caught up if it reaches its leader's applied index within this time. Unlike a threshold in entries,
+/// this is independent of entry size and write rate.
 const LAG_MAX: Duration = Duration::from_secs(1);
 /// How long a leader may take to report its position.
 const STATUS_TIME: Duration = Duration::from_secs(2);
@@ -45,7 +46,7 @@ pub(super) async fn watch(ctx: ReadinessContext) {
     let mut caught_up = false;
     let mut quorum_seen = Instant::now();
     loop {
-        // First in every pass: looking at a shard starts the clock on a leader that does not decide.
+        // Runs on every pass, because checking a shard also starts the timer that detects a stuck leader.
         let failure = failure(&ctx);
         let reason = match missing_quorum(&ctx) {
             None => {
@@ -68,7 +69,7 @@ pub(super) async fn watch(ctx: ReadinessContext) {
     }
 }
 
-/// A replica that is quarantined, or a shard that this node leads and that cannot commit.
+/// Reports a quarantined replica, or a shard that this node leads but cannot commit to.
 fn failure(ctx: &ReadinessContext) -> Option<String> {
     let shards = ctx.shards.all();
     let problems = shards.iter().filter_map(|shard| Some((name(shard.group.id()), shard.problem()?)));
@@ -79,17 +80,17 @@ fn failure(ctx: &ReadinessContext) -> Option<String> {
 }
 
 fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
-    // Every node has a replica of the metadata: it tells whether this one is cut off, or most are gone.
+    // Every node has a metadata replica, so this detects both an isolated node and a lost majority.
     if !ctx.meta.group().is_with_majority(QUORUM_SILENCE_MAX) {
         return Some("it is not in contact with a quorum of the metadata group".to_string());
     }
-    // A replica that is being added or removed has no leader either, and the shard does not depend on it.
+    // Only voters count: a replica that is being added or removed may know no leader while its shard is healthy.
     let is_leaderless =
         |group: &Group| group.leadership().borrow().leader.is_none() && group.status().voters.contains(&ctx.me);
     ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", name(group.id())))
 }
 
-/// The first replica that this node should have and that is missing, behind, or not a voter yet.
+/// Reports the first replica assigned to this node that is missing, lagging, or not a voter yet.
 async fn lag(ctx: &ReadinessContext) -> Option<String> {
     let view = ctx.meta.view();
     if !ctx.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
@@ -123,7 +124,7 @@ async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> 
     if led.quarantined.contains(&ctx.me) {
         return Some(format!("its replica of {name} is quarantined"));
     }
-    // A leader that was just elected may have more to apply, and leads in name only until then.
+    // A newly elected leader cannot serve until it has applied its whole log.
     let position = if leader == ctx.me { led.last_index } else { led.applied_index };
     if group.wait_applied(position, LAG_MAX).await.is_err() {
         return Some(format!("its replica of {name} is catching up: at entry {} of {position}", group.applied()));
@@ -132,7 +133,7 @@ async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> 
     (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
 }
 
-/// Whether a node is a member that keeps its replicas.
+/// Returns whether a node is a member that keeps its replicas.
 fn stays(view: &MetaView, node: u64) -> bool {
     view.member(node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining))
 }

@@ -1,9 +1,9 @@
-//! Keeps the node as the metadata says: whom it knows, which replicas it holds, who belongs to the
-//! groups that it leads, where leaders belong.
+//! Background loops that reconcile the node with the metadata: its peers, its replicas, the membership of the groups
+//! that it leads, and the placement of leaders.
 //!
 //! # Contract
-//! Level-triggered: every pass compares what is with what should be and takes one step for each group.
-//! Nothing here is needed for safety; what a crash interrupts, the next pass takes up.
+//! The loops are level-triggered: each pass compares the actual state with the desired one, and takes one step per
+//! group. Safety does not depend on them, and the next pass resumes whatever a crash interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,29 +27,31 @@ use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView, placement};
 use crate::routing::ClusterControl;
 use crate::shard::freshness::is_behind_fence;
 use crate::shard::{ShardContext, Shards};
-use crate::transport::{Found, Peers};
+use crate::transport::{Peers, ProbeResult};
 
-/// Pause between two passes.
-const PASS: Duration = Duration::from_millis(500);
-/// How long a step may take.
-const STEP_TIME: Duration = Duration::from_secs(10);
-/// Entries that a learner may lack when it becomes a voter.
+/// Interval between reconciliation passes.
+const PASS_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one reconciliation step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many entries a replica may lag and still be promoted to voter or preferred leader.
 const LAG_MAX: u64 = 100;
-/// A replica that is wanted nowhere is removed after its leader confirmed that for so long.
-const LIMBO: Duration = Duration::from_secs(5);
-/// How often a node makes sure that it is still a member.
-const REMOVAL_EVERY: Duration = Duration::from_secs(2);
-/// How often all rows are read, so that damage is found while the other replicas are whole.
-const VERIFY_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How often it is said that this node should lead nothing, while nobody else takes what it leads.
-const WARN_EVERY: Duration = Duration::from_secs(60);
-/// A member that is silent is expected back for so long.
-const EXPECTED: Duration = Duration::from_secs(30);
-/// A leadership is not handed on sooner, unless it has to be: a node that was away may be given one before it has the
-/// metadata that says so, and would give it back.
+/// A replica that the metadata no longer assigns here is removed once its leader has confirmed that for this long.
+const REPLICA_REMOVAL_GRACE: Duration = Duration::from_secs(5);
+/// How often a node checks whether it has been removed from the cluster.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the scrubber reads all rows, to find corruption while the other replicas are still intact.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// Minimum interval between warnings that this node leads groups although it is ineligible.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a node may need, once its metadata is current, to compare clocks with its peers.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How long placement expects a silent member to return.
+const RETURN_GRACE: Duration = Duration::from_secs(30);
+/// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may receive a
+/// leadership before the metadata that assigns it, and would otherwise transfer it straight back.
 const TENURE_MIN: Duration = Duration::from_secs(3);
-/// How often the disk is looked at.
-const DISK_EVERY: u32 = 4;
+/// The disk is checked once in this many passes.
+const DISK_CHECK_PASSES: u32 = 4;
 
 /// The components that the reconciler inspects and changes. A graceful stop winds down the same ones.
 #[derive(Debug)]
@@ -67,8 +69,8 @@ pub(super) struct ReconcilerContext {
     pub control: Arc<ClusterControl>,
 }
 
-/// Starts the loops of the keeper.
-/// `seeds` are addresses of members that the node was told; `fatal` hears why the process has to stop.
+/// Starts the background loops. `seeds` are the addresses given with `--join`, and `fatal` receives the reason if the
+/// process must exit.
 pub(super) fn spawn(
     ctx: &Arc<ReconcilerContext>,
     readiness: ReadinessContext,
@@ -78,41 +80,41 @@ pub(super) fn spawn(
     fatal: &UnboundedSender<String>,
 ) {
     let tasks = env.tasks.clone();
-    tasks.spawn_service("clock broadcast", tell_time(ctx.clone()));
-    tasks.spawn_service("stall detector", feel_pulse(ctx.clone()));
-    tasks.spawn_service("membership", know_members(ctx.clone()));
+    tasks.spawn_service("clock broadcast", broadcast_clock_periodically(ctx.clone()));
+    tasks.spawn_service("stall detector", detect_stalls(ctx.clone()));
+    tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("readiness", readiness::watch(readiness));
-    tasks.spawn_service("replica reconciler", keep_replicas(ctx.clone()));
-    tasks.spawn_service("group reconciler", keep_groups(ctx.clone()));
-    tasks.spawn_service("placement", keep_placement(ctx.clone()));
-    tasks.spawn(report(ctx.clone(), me, seeds));
-    tasks.spawn(notice_removal(ctx.clone(), fatal.clone()));
-    tasks.spawn_service("scrubber", verify_rows(ctx.clone()));
+    tasks.spawn_service("replica reconciler", reconcile_replicas(ctx.clone()));
+    tasks.spawn_service("group reconciler", reconcile_groups(ctx.clone()));
+    tasks.spawn_service("placement", reconcile_placement(ctx.clone()));
+    tasks.spawn(register(ctx.clone(), me, seeds));
+    tasks.spawn(exit_if_removed(ctx.clone(), fatal.clone()));
+    tasks.spawn_service("scrubber", scrub(ctx.clone()));
 }
 
-/// Tells every member the time, twice a second.
-async fn tell_time(ctx: Arc<ReconcilerContext>) {
-    let mut every = interval(clocks::BROADCAST_INTERVAL);
+/// Broadcasts this node's clock twice a second.
+async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(clocks::BROADCAST_INTERVAL);
     loop {
-        every.tick().await;
-        tell(&ctx, &ctx.meta.view());
+        ticker.tick().await;
+        broadcast_clock(&ctx, &ctx.meta.view());
     }
 }
 
-/// Tells every member the time, whether this node wants leaderships, and how far its stop has come.
-pub(super) fn tell(ctx: &ReconcilerContext, view: &MetaView) {
-    let leads_nothing = ctx.health.is_stopping() || why_not_to_lead(ctx, view).is_some();
+/// Sends every member this node's clock, whether it declines leadership, and its shutdown phase.
+pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
+    let leads_nothing = ctx.health.is_stopping() || ineligibility(ctx, view).is_some();
     for member in view.present_members().filter(|member| member.node_id != ctx.me) {
         let mut reading = ctx.clocks.reading(leads_nothing);
         reading.set_stop_phase(ctx.health.stop_phase());
         let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
-        // Who cannot be reached hears nothing: that is the point.
+        // A failure needs no handling: missing readings are how a peer detects that this node is unreachable.
         drop(ctx.peers.notify(member.node_id, reading));
     }
 }
 
-/// Notes how late this process is woken, or how long its disk has kept it waiting by then.
-async fn feel_pulse(ctx: Arc<ReconcilerContext>) {
+/// Measures stalls: how late a timer fires, or how long the log has been waiting for the disk, whichever is longer.
+async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
     loop {
         let due = Instant::now() + stall::SAMPLE_INTERVAL;
         sleep_until(due).await;
@@ -120,36 +122,42 @@ async fn feel_pulse(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Keeps addresses and liveness up to date, for peers and brokers, and the node's own health.
-async fn know_members(ctx: Arc<ReconcilerContext>) {
-    let mut every = interval(PASS);
+/// Keeps peer addresses, the set of brokers and the disk status up to date, and logs changes of the meta leader.
+async fn track_members(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(PASS_INTERVAL);
     let mut pass = 0u32;
+    let mut meta_leader = None;
     ctx.disk.manage_ballast();
     loop {
-        every.tick().await;
+        ticker.tick().await;
+        let leadership = *ctx.meta.group().leadership().borrow();
+        if leadership.leader.is_some() && leadership.leader != meta_leader {
+            meta_leader = leadership.leader;
+            tracing::info!(leader = meta_leader, term = leadership.term, "metadata leader changed");
+        }
         let view = ctx.meta.view();
         for member in view.members().filter(|member| member.node_id != ctx.me) {
             if member.state() == State::Removed {
                 ctx.peers.remove(member.node_id);
             } else if let Err(error) = ctx.peers.set_address(member.node_id, &member.internal_address) {
-                tracing::warn!(node = member.node_id, %error, "the member cannot be known");
+                tracing::warn!(peer = member.node_id, %error, "failed to register peer address");
             }
         }
         ctx.queues.set_members(brokers(&ctx, &view));
         if ctx.health.is_caught_up() {
-            ctx.clocks.set_members(clock_witnesses(&ctx, &view));
+            ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
         }
         pass = pass.wrapping_add(1);
-        if pass % DISK_EVERY == 1 {
-            look_at_disk(&ctx).await;
+        if pass % DISK_CHECK_PASSES == 1 {
+            check_disk(&ctx).await;
         }
     }
 }
 
-/// The number of members of which a majority must agree with this node's clock: the voters of the metadata group and
-/// all others that report their time. A silent non-voter, such as a join that never came up, must not keep a node
-/// that has its quorum from leading.
-fn clock_witnesses(ctx: &ReconcilerContext, view: &MetaView) -> usize {
+/// Returns the number of members of which a majority must agree with this node's clock: the voters of the meta group,
+/// plus all others that report their time. A silent non-voter, such as a node that joined but never started, must not
+/// prevent a node with a quorum from leading.
+fn clock_quorum_members(ctx: &ReconcilerContext, view: &MetaView) -> usize {
     let voters = ctx.meta.group().status().voters;
     let counts = |node: &u64| {
         voters.is_empty() || voters.contains(node) || *node == ctx.me || ctx.clocks.last_reading_at(*node).is_some()
@@ -157,7 +165,7 @@ fn clock_witnesses(ctx: &ReconcilerContext, view: &MetaView) -> usize {
     view.present_members().map(|member| member.node_id).filter(counts).count()
 }
 
-async fn look_at_disk(ctx: &ReconcilerContext) {
+async fn check_disk(ctx: &ReconcilerContext) {
     let store = Arc::clone(&ctx.shard_context.store);
     let used = ctx.shard_context.tasks.blocking(move || store.usage().map_or(0, |usage| usage.disk)).await;
     let shedding = ctx.health.rejects_starts();
@@ -170,23 +178,24 @@ pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
     members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()
 }
 
-/// Members that broker task queues: those that answer, save one to which no connection could be made since it told its
-/// time. So a process that has ended is known before its silence shows, and one that has just begun takes polls and
-/// tasks once it is put together: only then it tells the time.
+/// Returns the members that broker task queues: the live ones, except any that could not be dialled since its last
+/// clock reading. This excludes an exited process before its silence is noticed, and excludes a restarted one until it
+/// is fully initialized, which is when it starts sending readings.
 fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
     let is_gone = |node: &u64| {
-        let missed = ctx.peers.last_missed(*node);
-        missed.is_some_and(|missed| ctx.clocks.last_reading_at(*node).is_none_or(|told| told <= missed))
+        let failed_at = ctx.peers.last_dial_failure(*node);
+        failed_at
+            .is_some_and(|failed_at| ctx.clocks.last_reading_at(*node).is_none_or(|reading_at| reading_at <= failed_at))
     };
     alive(ctx, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
 
-/// Creates replicas that this node should hold, opens their shards, and removes those it should not.
-async fn keep_replicas(ctx: Arc<ReconcilerContext>) {
-    let mut every = interval(PASS);
+/// Creates the replicas that are assigned to this node, opens their shards, and removes the others.
+async fn reconcile_replicas(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(PASS_INTERVAL);
     let mut unwanted: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
-        every.tick().await;
+        ticker.tick().await;
         // The groups are about to be closed, and would look as if they were missing.
         if ctx.health.stop_phase() == StopPhase::Drained {
             continue;
@@ -197,7 +206,7 @@ async fn keep_replicas(ctx: Arc<ReconcilerContext>) {
             if ctx.groups.group(shard.group_id).is_none()
                 && let Err(error) = ctx.groups.create_empty(shard.group_id).await
             {
-                tracing::warn!(group = shard.group_id, %error, "the replica cannot be created");
+                tracing::warn!(group = shard.group_id, %error, "failed to create replica");
             }
         }
         for group in ctx.groups.list().into_iter().filter(|group| group.id() != META_GROUP) {
@@ -205,28 +214,28 @@ async fn keep_replicas(ctx: Arc<ReconcilerContext>) {
                 ctx.shards.open(group.clone(), &ctx.shard_context);
             }
             let wanted = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&ctx.me));
-            if wanted || is_member_still(&ctx, &view, &group).await {
+            if wanted || is_still_member(&ctx, &view, &group).await {
                 unwanted.remove(&group.id());
                 continue;
             }
-            if unwanted.entry(group.id()).or_insert_with(Instant::now).elapsed() >= LIMBO {
+            if unwanted.entry(group.id()).or_insert_with(Instant::now).elapsed() >= REPLICA_REMOVAL_GRACE {
                 ctx.shards.close(group.id());
                 match ctx.groups.remove(group.id()).await {
-                    Ok(()) => tracing::info!(group = group.id(), "the replica is removed"),
-                    Err(error) => tracing::warn!(group = group.id(), %error, "the replica cannot be removed"),
+                    Ok(()) => tracing::info!(group = group.id(), "local replica removed"),
+                    Err(error) => tracing::warn!(group = group.id(), %error, "failed to remove replica"),
                 }
             }
         }
     }
 }
 
-/// Whether the group's leader counts this node among its members; without an answer it does.
-async fn is_member_still(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
+/// Returns whether the group's leader still lists this node as a member. Returns `true` if no leader responds.
+async fn is_still_member(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
     let Some(shard) = view.shard(group.id()) else { return true };
     for node in shard.replicas.iter().filter(|node| **node != ctx.me) {
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
-        let Ok(answer) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
-        let Some(response::Kind::Status(status)) = answer.kind else { continue };
+        let Ok(response) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
+        let Some(response::Kind::Status(status)) = response.kind else { continue };
         let leads = |status: &&GroupStatus| status.group_id == group.id() && status.leader == *node;
         if let Some(status) = status.groups.iter().find(leads) {
             return status.voters.contains(&ctx.me) || status.learners.contains(&ctx.me);
@@ -235,15 +244,18 @@ async fn is_member_still(ctx: &ReconcilerContext, view: &MetaView, group: &Group
     true
 }
 
-/// Changes the members of the groups that this node leads, and hands leaderships to where they belong.
-async fn keep_groups(ctx: Arc<ReconcilerContext>) {
-    let mut every = interval(PASS);
+/// Reconciles the membership and the leader of each group that this node leads.
+async fn reconcile_groups(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(PASS_INTERVAL);
     let mut warned: Option<Instant> = None;
+    let mut caught_up_at: Option<Instant> = None;
     let mut led_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
-        every.tick().await;
+        ticker.tick().await;
         let view = ctx.meta.view();
-        let answering = alive(&ctx, &view);
+        let is_settled =
+            ctx.health.is_caught_up() && caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME;
+        let live = alive(&ctx, &view);
         for group in ctx.groups.list() {
             // A stopping node transfers its leaderships itself.
             if !group.leadership().borrow().is_local || ctx.health.stop_phase() >= StopPhase::TransferringLeadership {
@@ -251,14 +263,16 @@ async fn keep_groups(ctx: Arc<ReconcilerContext>) {
                 continue;
             }
             let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
-            match why_not_to_lead(&ctx, &view) {
-                // An operator asked for that.
+            match ineligibility(&ctx, &view) {
+                // An operator requested this.
                 Some(_)
                     if view.member(ctx.me).is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {
                 }
                 Some(_) if ctx.health.is_stopping() => {}
-                Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
-                    tracing::warn!(reason, "should lead nothing");
+                // Normal during startup: the clock offset is not measured yet, or the metadata is stale.
+                Some(Ineligible::ClockUnconfirmed | Ineligible::NotActive) if !is_settled => {}
+                Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) => {
+                    tracing::warn!(%reason, "node is ineligible for leadership");
                     warned = Some(Instant::now());
                 }
                 Some(_) => {}
@@ -266,39 +280,43 @@ async fn keep_groups(ctx: Arc<ReconcilerContext>) {
             }
             let step = async {
                 match view.shard(group.id()) {
-                    Some(shard) => keep_shard(&ctx, &view, &group, shard, &answering, tenure).await,
-                    None if group.id() == META_GROUP => keep_meta(&ctx, &view, &group, &answering).await,
+                    Some(shard) => reconcile_shard(&ctx, &view, &group, shard, &live, tenure).await,
+                    None if group.id() == META_GROUP => reconcile_meta_group(&ctx, &view, &group, &live).await,
                     None => Ok(()),
                 }
             };
-            match timeout(STEP_TIME, step).await {
+            match timeout(STEP_TIMEOUT, step).await {
                 Ok(Ok(())) => {}
-                Ok(Err(reason)) => tracing::info!(group = group.id(), reason, "not done yet"),
-                Err(_) => tracing::info!(group = group.id(), "not done in time"),
+                Ok(Err(reason)) => {
+                    tracing::info!(group = group.id(), reason, "group reconciliation failed; will retry")
+                }
+                Err(_) => tracing::info!(group = group.id(), "group reconciliation timed out; will retry"),
             }
         }
     }
 }
 
-async fn keep_shard(
+async fn reconcile_shard(
     ctx: &ReconcilerContext,
     view: &MetaView,
     group: &Group,
     shard: &Shard,
-    answering: &BTreeSet<u64>,
+    live: &BTreeSet<u64>,
     tenure: Duration,
 ) -> Result<(), String> {
     let wanted: BTreeSet<u64> = shard.replicas.iter().copied().collect();
-    if keep_members(ctx, view, group, &wanted, &wanted, answering).await? {
+    if reconcile_members(ctx, view, group, &wanted, &wanted, live).await? {
         return Ok(());
     }
     let status = group.status();
-    let fit = |node: &u64| status.voters.contains(node) && takes_leaderships(ctx, answering, *node);
-    let must_go = must_not_lead(ctx, view) || !wanted.contains(&ctx.me) || is_behind_fence(group, &ctx.meta);
-    let preferred = Some(shard.preferred_leader).filter(|node| fit(node));
+    let is_eligible = |node: &u64| status.voters.contains(node) && accepts_leadership(ctx, live, *node);
+    let must_transfer = must_not_lead(ctx, view) || !wanted.contains(&ctx.me) || is_behind_fence(group, &ctx.meta);
+    let preferred = Some(shard.preferred_leader).filter(|node| is_eligible(node));
     let target = match preferred {
-        Some(preferred) if is_near(&status, preferred) && (must_go || tenure >= TENURE_MIN) => Some(preferred),
-        _ if must_go => next_leader(&status, fit),
+        Some(preferred) if is_caught_up(&status, preferred) && (must_transfer || tenure >= TENURE_MIN) => {
+            Some(preferred)
+        }
+        _ if must_transfer => next_leader(&status, is_eligible),
         _ => None,
     };
     match target {
@@ -307,26 +325,26 @@ async fn keep_shard(
     }
 }
 
-async fn keep_meta(
+async fn reconcile_meta_group(
     ctx: &ReconcilerContext,
     view: &MetaView,
     group: &Group,
-    answering: &BTreeSet<u64>,
+    live: &BTreeSet<u64>,
 ) -> Result<(), String> {
     let members: BTreeSet<u64> = view.present_members().map(|member| member.node_id).collect();
     let stays =
         |node: &u64| view.member(*node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining));
     let current = group.status();
-    // Those that vote already keep voting: every change costs two entries.
+    // Prefer the current voters, because every change costs two log entries.
     let mut candidates: Vec<u64> = members.iter().copied().filter(stays).collect();
     candidates.sort_by_key(|node| (!current.voters.contains(node), *node));
     let voters: BTreeSet<u64> = candidates.into_iter().take(META_VOTERS_MAX).collect();
-    if voters.is_empty() || keep_members(ctx, view, group, &members, &voters, answering).await? {
+    if voters.is_empty() || reconcile_members(ctx, view, group, &members, &voters, live).await? {
         return Ok(());
     }
     if must_not_lead(ctx, view) || !voters.contains(&ctx.me) {
-        let fit = |node: &u64| takes_leaderships(ctx, answering, *node);
-        let target = next_leader(&group.status(), fit);
+        let is_eligible = |node: &u64| accepts_leadership(ctx, live, *node);
+        let target = next_leader(&group.status(), is_eligible);
         if let Some(to) = target {
             return ctx.control.transfer_local_leader(group.id(), to).await.map_err(|rejection| rejection.message);
         }
@@ -334,216 +352,232 @@ async fn keep_meta(
     Ok(())
 }
 
-/// Takes one step towards these members and voters; whether there was one to take.
-async fn keep_members(
+/// Takes one step towards the `wanted` members and these `voters`. Returns whether a step was needed and possible.
+async fn reconcile_members(
     ctx: &ReconcilerContext,
     view: &MetaView,
     group: &Group,
     wanted: &BTreeSet<u64>,
     voters: &BTreeSet<u64>,
-    answering: &BTreeSet<u64>,
+    live: &BTreeSet<u64>,
 ) -> Result<bool, String> {
     if let Some(voters) = group.unfinished_voters() {
-        tracing::info!(group = group.id(), ?voters, "finishes a change of voters");
+        tracing::info!(group = group.id(), ?voters, "completing an interrupted voter change");
         group.change_voters(voters).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
     let members = group.members();
     let status = group.status();
     let current: BTreeSet<u64> = status.voters.iter().copied().collect();
-    if let Some(missing) = wanted.iter().find(|node| !members.contains_key(node) && answering.contains(node)) {
+    if let Some(missing) = wanted.iter().find(|node| !members.contains_key(node) && live.contains(node)) {
         let address = view.member(*missing).map(|member| member.internal_address.clone()).unwrap_or_default();
-        tracing::info!(group = group.id(), node = missing, "adds a replica");
+        tracing::info!(group = group.id(), peer = missing, "adding a replica as learner");
         group.add_learner(*missing, address).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
-    let ready = |node: &&u64| answering.contains(*node) && is_near(&status, **node);
+    let ready = |node: &&u64| live.contains(*node) && is_caught_up(&status, **node);
     let promotable = voters.iter().filter(|node| !current.contains(node) && members.contains_key(node)).find(ready);
     if let Some(promoted) = promotable {
         let mut next = current.clone();
         next.insert(*promoted);
-        tracing::info!(group = group.id(), node = promoted, "makes the replica a voter");
+        tracing::info!(group = group.id(), peer = promoted, "promoting a learner to voter");
         group.change_voters(next).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
-    // Nobody goes before everybody who should vote does, unless a voter is gone for ever.
+    // Remove a member only after all desired voters are in place, unless it was removed from the cluster.
     let complete = voters.iter().all(|node| current.contains(node));
-    // Without a majority of those who are left nothing would be agreed on any more, not even to take this back.
-    let can_agree = |left: &BTreeSet<u64>| left.intersection(answering).count() > left.len() / 2;
+    // The remaining voters need a live majority, or the group could not even commit a reversal of the change.
+    let has_live_quorum = |left: &BTreeSet<u64>| left.intersection(live).count() > left.len() / 2;
     let surplus = members.keys().find(|node| {
         let gone = view.member(**node).is_none_or(|member| member.state() == State::Removed);
         let left: BTreeSet<u64> = current.iter().copied().filter(|voter| voter != *node).collect();
-        !wanted.contains(node) && **node != ctx.me && (complete || gone) && can_agree(&left)
+        !wanted.contains(node) && **node != ctx.me && (complete || gone) && has_live_quorum(&left)
     });
     if let Some(surplus) = surplus {
-        tracing::info!(group = group.id(), node = surplus, "removes a replica");
+        tracing::info!(group = group.id(), peer = surplus, "removing a replica");
         group.remove_member(*surplus).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
     let demoted: BTreeSet<u64> = current.iter().copied().filter(|n| voters.contains(n) || *n == ctx.me).collect();
-    if complete && demoted != current && can_agree(&demoted) {
+    if complete && demoted != current && has_live_quorum(&demoted) {
         group.change_voters(demoted).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
     Ok(false)
 }
 
-/// Of the voters that fit, the one that has the most of the log.
-fn next_leader(status: &GroupStatus, fit: impl Fn(&u64) -> bool) -> Option<u64> {
-    status.voters.iter().copied().filter(fit).max_by_key(|node| matched(status, *node))
+/// Returns the eligible voter with the most up-to-date log.
+fn next_leader(status: &GroupStatus, is_eligible: impl Fn(&u64) -> bool) -> Option<u64> {
+    status.voters.iter().copied().filter(is_eligible).max_by_key(|node| matched(status, *node))
 }
 
 fn matched(status: &GroupStatus, node: u64) -> u64 {
     status.matched.get(&node).copied().unwrap_or(0)
 }
 
-fn is_near(status: &GroupStatus, node: u64) -> bool {
-    // Who has nothing yet is not near, however short the log is.
+fn is_caught_up(status: &GroupStatus, node: u64) -> bool {
+    // An empty replica never counts as caught up, however short the log is.
     matched(status, node) > 0 && matched(status, node) + LAG_MAX >= status.last_index
 }
 
-/// Whether another node would keep a leadership that it is given.
-fn takes_leaderships(ctx: &ReconcilerContext, answering: &BTreeSet<u64>, node: u64) -> bool {
-    node != ctx.me && answering.contains(&node) && !ctx.clocks.declines_leadership(node)
+/// Returns whether `node` is another live node that accepts leadership.
+fn accepts_leadership(ctx: &ReconcilerContext, live: &BTreeSet<u64>, node: u64) -> bool {
+    node != ctx.me && live.contains(&node) && !ctx.clocks.declines_leadership(node)
 }
 
-/// Whether leaders have to leave this node.
+/// Returns whether this node must transfer its leaderships away.
 fn must_not_lead(ctx: &ReconcilerContext, view: &MetaView) -> bool {
-    why_not_to_lead(ctx, view).is_some()
+    ineligibility(ctx, view).is_some()
 }
 
-/// Its clock is wrong, its disk is full, it is starved, it drains, leaves, or has only begun to join.
-fn why_not_to_lead(ctx: &ReconcilerContext, view: &MetaView) -> Option<String> {
+/// Why a node should not lead any group.
+#[derive(Debug, thiserror::Error)]
+enum Ineligible {
+    #[error("clock skew: the wall clock is {offset_ms} ms away from the cluster's median")]
+    ClockSkew { offset_ms: i64 },
+    #[error("no majority of the members has confirmed this node's clock")]
+    ClockUnconfirmed,
+    #[error("the disk is nearly full")]
+    DiskFull,
+    #[error("the process is stalled on CPU or disk, while its peers are not")]
+    Stalled,
+    /// The node is draining, leaving or still joining.
+    #[error("the node is not an active member")]
+    NotActive,
+}
+
+fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible> {
     if let Some(offset) = ctx.clocks.recent_excessive_skew() {
-        return Some(format!("the wall clock is {} ms away from the others'", offset / 1_000_000));
+        return Some(Ineligible::ClockSkew { offset_ms: offset / 1_000_000 });
     }
     if ctx.clocks.lacks_agreement() {
-        return Some("no majority of the members agrees with the wall clock".into());
+        return Some(Ineligible::ClockUnconfirmed);
     }
     if ctx.health.rejects_starts() {
-        return Some("the disk is nearly full".into());
+        return Some(Ineligible::DiskFull);
     }
     if ctx.clocks.is_stalled() {
-        return Some("the process gets too little of the processor or of the disk, unlike the others".into());
+        return Some(Ineligible::Stalled);
     }
     let active = view.member(ctx.me).is_some_and(|member| member.state() == State::Active);
-    (!active).then(|| "the node is no active member".into())
+    (!active).then_some(Ineligible::NotActive)
 }
 
-/// While this node leads the meta group: decides where replicas and leaders belong.
-async fn keep_placement(ctx: Arc<ReconcilerContext>) {
-    let mut every = interval(PASS);
+/// Decides the placement of replicas and leaders, while this node leads the meta group.
+async fn reconcile_placement(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(PASS_INTERVAL);
     loop {
-        every.tick().await;
+        ticker.tick().await;
         if !ctx.meta.group().leadership().borrow().is_local {
             continue;
         }
         let view = ctx.meta.view();
         let members = view.present_members().map(|member| member.node_id);
-        let expected = members.filter(|node| ctx.peers.heard_within(*node, EXPECTED)).collect();
+        let expected = members.filter(|node| ctx.peers.heard_within(*node, RETURN_GRACE)).collect();
         if let Some(shard) = placement::next_change(&view, &alive(&ctx, &view), &expected) {
-            let deadline = Instant::now() + STEP_TIME;
+            let deadline = Instant::now() + STEP_TIMEOUT;
             if let Err(rejection) = ctx.meta.call(meta_call::Kind::PutShard(shard), deadline).await {
-                tracing::info!(reason = rejection.message, "the shard map was not changed");
+                tracing::info!(reason = rejection.message, "failed to update the shard map; will retry");
             }
         }
     }
 }
 
-/// Tells the cluster this node's addresses and version, once after each start, and learns from the answer how new
-/// the metadata has to be.
-async fn report(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
+/// Registers this node's addresses and version, once per start. The node counts as caught up when its metadata
+/// includes that update.
+async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
     let mut view = ctx.meta.watch();
-    // Who has no metadata after so long may be looked for where it is not: it says where it is all the same.
-    let ended = matches!(timeout(STEP_TIME, view.wait_for(|view| view.member(ctx.me).is_some())).await, Ok(Err(_)));
+    // Continue after a timeout: the metadata may be missing because the leader has an outdated address for this node.
+    let ended = matches!(timeout(STEP_TIMEOUT, view.wait_for(|view| view.member(ctx.me).is_some())).await, Ok(Err(_)));
     let member = Member { node_id: ctx.me, ..me };
     if ended {
         return;
     }
     loop {
-        let deadline = Instant::now() + STEP_TIME;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         match ctx.meta.call(meta_call::Kind::UpdateMember(member.clone()), deadline).await {
             Ok(reply) => {
                 let mut applied = ctx.meta.group().watch_applied();
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
                     ctx.health.set_caught_up();
-                    // Shards wait for it: not with the next pass.
-                    ctx.clocks.set_members(clock_witnesses(&ctx, &ctx.meta.view()));
+                    // Shards are waiting for this, so do not leave it to the next pass.
+                    ctx.clocks.set_members(clock_quorum_members(&ctx, &ctx.meta.view()));
                 }
                 return;
             }
             Err(rejection) => {
-                tracing::debug!(reason = rejection.message, "the cluster does not know where this node is");
+                tracing::debug!(reason = rejection.message, "failed to register this node's address; will retry");
                 let request = || {
                     let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
                     Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) }
                 };
-                // A leader does not find who came back under another address, so it may be any of them.
+                // If this node has moved, the leader cannot reach it and it does not know the leader. Try every member.
                 for other in ctx.meta.view().present_members().filter(|other| other.node_id != ctx.me) {
-                    drop(ctx.peers.call(other.node_id, request(), PASS).await);
+                    drop(ctx.peers.call(other.node_id, request(), PASS_INTERVAL).await);
                 }
-                // They may have moved as well, and who has no metadata yet knows nobody.
+                // The members may have moved too, and a node without metadata knows none of them.
                 for seed in &seeds {
-                    drop(ctx.peers.call_address(seed, request(), PASS).await);
+                    drop(ctx.peers.call_address(seed, request(), PASS_INTERVAL).await);
                 }
             }
         }
-        tokio::time::sleep(PASS).await;
+        tokio::time::sleep(PASS_INTERVAL).await;
     }
 }
 
-/// Ends a node that the cluster has removed: it must not come back under its id. Seen twice, so that the answer to
-/// whoever had it removed here leaves first.
-async fn notice_removal(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<String>) {
-    let mut every = interval(REMOVAL_EVERY);
+/// Stops this node if the cluster has removed it, because its id must not be used again. It waits for two consecutive
+/// checks, so that the response to a removal requested through this node is sent first.
+async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<String>) {
+    let mut ticker = interval(REMOVAL_CHECK_INTERVAL);
     let mut seen = 0;
     loop {
-        every.tick().await;
+        ticker.tick().await;
         if ctx.health.is_stopping() {
             return;
         }
         let view = ctx.meta.view();
         let known = view.member(ctx.me).is_some_and(|me| me.state() == State::Removed);
-        seen = if known || is_refused_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
+        seen = if known || is_rejected_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
         if seen == 2 {
             let why = format!("node {} was removed from the cluster: join with an empty data directory", ctx.me);
-            // Nobody listens any more when the node is stopping already.
+            // The receiver is gone if the node is already stopping.
             drop(fatal.send(why));
             return;
         }
     }
 }
 
-/// Whether a member that is not heard refuses this node because it was removed while it did not run.
-async fn is_refused_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> bool {
-    let answering = alive(ctx, view);
-    for member in view.present_members().filter(|member| !answering.contains(&member.node_id)) {
-        let found = ctx.peers.probe(&member.internal_address, PASS).await;
-        if matches!(found, Found::Refused { code: Refusal::Removed, .. }) {
+/// Probes the silent members, and returns whether one rejects this node as removed. That detects a removal that
+/// happened while this node was down.
+async fn is_rejected_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> bool {
+    let live = alive(ctx, view);
+    for member in view.present_members().filter(|member| !live.contains(&member.node_id)) {
+        let found = ctx.peers.probe(&member.internal_address, PASS_INTERVAL).await;
+        if matches!(found, ProbeResult::Refused { code: Refusal::Removed, .. }) {
             return true;
         }
     }
     false
 }
 
-/// Reads all rows now and then; a damaged file ends the node, which names it.
-async fn verify_rows(ctx: Arc<ReconcilerContext>) {
+/// Verifies all rows periodically. A corrupt file stops the node with an error that names the file.
+async fn scrub(ctx: Arc<ReconcilerContext>) {
     loop {
         let store = Arc::clone(&ctx.shard_context.store);
         match ctx.shard_context.tasks.blocking(move || store.verify()).await {
             Ok(()) => {}
             Err(error) => ctx.shard_context.read_failures.report(&error),
         }
-        tokio::time::sleep(VERIFY_EVERY).await;
+        tokio::time::sleep(SCRUB_INTERVAL).await;
     }
 }
 
-/// The voter to which a stopping node transfers a group; `None` if all others are down or stopping too.
+/// Returns the voter to which a stopping node should transfer a group, or `None` if all others are down or stopping.
 pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> Option<u64> {
-    let (status, answering) = (group.status(), alive(ctx, view));
+    let (status, live) = (group.status(), alive(ctx, view));
     let stays =
-        |node: &u64| *node != ctx.me && answering.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
-    // One that would hand it over at once is better than none.
-    let keeps = next_leader(&status, |node| stays(node) && takes_leaderships(ctx, &answering, *node));
+        |node: &u64| *node != ctx.me && live.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
+    // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
+    let keeps = next_leader(&status, |node| stays(node) && accepts_leadership(ctx, &live, *node));
     keeps.or_else(|| next_leader(&status, stays))
 }

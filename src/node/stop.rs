@@ -1,9 +1,9 @@
-//! The orderly stop of a node.
+//! Graceful shutdown.
 //!
 //! # Contract
-//! Each step has a deadline, so by default a stop ends within 24 seconds after the delay, with or without a quorum. A step that
-//! runs out of time logs a warning, and what it leaves undone is recovered as after a crash. Other nodes follow the
-//! phases (`StopPhase`), which are announced with the clock readings.
+//! Each step has a deadline, so by default a shutdown ends within 24 seconds after the delay, with or without a quorum.
+//! A step that times out logs a warning, and its unfinished work is recovered as after a crash. Each phase
+//! (`StopPhase`) is announced to the other nodes along with the clock readings.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -29,37 +29,38 @@ const CALLS_FINISHED_BY: Duration = Duration::from_millis(17_500);
 const DRAINED_BY: Duration = Duration::from_secs(20);
 const FLUSHED_BY: Duration = Duration::from_secs(23);
 
-/// What the listener gives calls unless `frontend.shutdownDrainDuration` is set.
+/// How long the listener waits for calls in flight, unless `frontend.shutdownDrainDuration` is set.
 const CALLS_TIME_DEFAULT: Duration = Duration::from_secs(10);
 /// How long a shard may take to commit its last batch.
 const LAST_BATCH_TIME: Duration = Duration::from_secs(1);
-/// Between the GOAWAY and the end of the polls, so that clients send their next polls on a new connection.
+/// Delay between sending GOAWAY and ending the polls, so that clients send their next polls on a new connection.
 const GOAWAY_LEAD: Duration = Duration::from_millis(20);
-/// Lets the last messages to other nodes leave.
+/// Time for the last messages to other nodes to be sent.
 const LINGER: Duration = Duration::from_millis(20);
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a stop has to wait for besides the task queues.
+/// What a shutdown waits for, besides the task queues.
 #[derive(Debug)]
 pub(super) struct Running {
     /// Closed when the API listener has closed its last connection.
     pub listener: oneshot::Receiver<()>,
+    /// The operations of batch jobs that are in flight.
     pub batch_workers: InFlight,
 }
 
 impl Node {
-    /// How long the node is configured to stay unready and serving before it drains.
+    /// Returns how long the node should keep serving, while reporting unready, before it drains.
     pub fn shutdown_delay(&self) -> Duration {
         let by_key =
             || Duration::from_millis(self.service.frontend().settings().frontend.shutdown_delay_ms.unsigned_abs());
         self.config.shutdown_delay.unwrap_or_else(by_key)
     }
 
-    /// Stops in order: fails readiness checks, serves for `delay`, transfers leaderships, withdraws polls, sends GOAWAY,
-    /// finishes calls and task deliveries, and flushes storage.
+    /// Shuts down gracefully: fails readiness checks, keeps serving for `delay`, transfers leaderships, withdraws polls,
+    /// sends GOAWAY, finishes calls and task deliveries, and flushes storage.
     ///
     /// # Errors
-    /// Storage or a background task failed meanwhile. The process has to end at once.
+    /// Storage or a background task failed during the shutdown. The process must exit immediately.
     pub async fn stop(self, delay: Duration) -> Result<(), String> {
         let Self { env, reconciler: ctx, mut fatal, service, running, .. } = self;
         let flushed_by = tokio::select! {
@@ -73,7 +74,7 @@ impl Node {
     }
 }
 
-/// Returns the deadline for closing storage.
+/// Runs all steps before closing storage, and returns the deadline for that last step.
 async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running: Running, delay: Duration) -> Instant {
     announce(ctx, StopPhase::Unready);
     service.set_serving(false).await;
@@ -94,7 +95,7 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
         step("withdrawing polls", began + WITHDRAWN_BY, ctx.queues.withdraw()).await;
         finish_calls(ctx, env, service.frontend(), running, extended).await;
         announce(ctx, StopPhase::Drained);
-        // When several nodes stop at once, the others need this one's vote to finish their calls.
+        // When several nodes stop together, the others need this node's vote to finish their calls.
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(ctx))).await);
     };
     tokio::select! {
@@ -122,7 +123,7 @@ async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, r
     }
 }
 
-/// Transfers every leadership, also one that an election brings back later.
+/// Keeps transferring leaderships away, including any that this node wins again in a later election.
 async fn keep_transferring(ctx: &ReconcilerContext) -> Infallible {
     loop {
         let transfers = transfers(ctx).into_iter().map(|(group, to)| async move {
@@ -135,7 +136,7 @@ async fn keep_transferring(ctx: &ReconcilerContext) -> Infallible {
     }
 }
 
-/// The groups that this node leads and that another node can take, each with that node.
+/// Returns each group that this node leads and can transfer, with the target node.
 fn transfers(ctx: &ReconcilerContext) -> Vec<(u64, u64)> {
     let view = ctx.meta.view();
     let transfer = |group: &Group| Some((group.id(), reconciler::successor(ctx, &view, group)?));
@@ -151,7 +152,7 @@ fn is_other_draining(ctx: &ReconcilerContext) -> bool {
 }
 
 async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
-    // A shard that no other node could take commits what it has decided, so that workflow tasks survive the restart.
+    // If a shard could not be transferred, let it commit its pending batch, so that workflow tasks survive the restart.
     let shards = ctx.shards.all();
     for shard in &shards {
         shard.set_stopped(true);
@@ -160,7 +161,7 @@ async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
     sleep(LINGER).await;
     let close = async {
         if let Err(error) = ctx.groups.shutdown().await {
-            tracing::warn!(%error, "the rows are not flushed; the log has them");
+            tracing::warn!(%error, "failed to flush the state store; it will be recovered from the log");
         }
         ctx.groups.log().close().await;
     };
@@ -170,11 +171,11 @@ async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
 fn announce(ctx: &ReconcilerContext, phase: StopPhase) {
     tracing::info!(?phase, "stopping");
     ctx.health.set_stop_phase(phase);
-    reconciler::tell(ctx, &ctx.meta.view());
+    reconciler::broadcast_clock(ctx, &ctx.meta.view());
 }
 
 async fn step(name: &str, deadline: Instant, work: impl Future<Output = ()>) {
     if timeout_at(deadline, work).await.is_err() {
-        tracing::warn!(step = name, "a step of the stop timed out; continuing");
+        tracing::warn!(step = name, "shutdown step timed out; continuing");
     }
 }

@@ -1,43 +1,48 @@
-//! Why a message between nodes came to nothing, by what the sender can do about it.
-//!
-//! # Used by
-//! Everything that talks to other nodes through `Peers`.
+//! Errors of messages between nodes, grouped by what the sender can do about them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::Kind;
 
-/// See [`PeerError::outcome_unknown`] for the one question that decides about repeating a call.
+/// Why a message to a peer failed. [`PeerError::outcome_unknown`] says whether a retry could execute it twice.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// No connection, and none could be made: not sent. Try another node, or this one later.
+    /// Not sent: no connection could be established. Try another node, or this one later.
     #[error("node unreachable: {0}")]
     Unreachable(String),
-    /// The connection broke while the message still waited to be written: not sent.
+    /// Not sent: the connection broke while the message was still queued.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// The connection broke after the message was, perhaps, written: it may have been carried out.
+    /// The connection broke after the message may have been written. It may have been executed.
     #[error("connection lost, outcome unknown: {0}")]
     Lost(String),
-    /// The time is over. If `sent`, the message may have been or may still be carried out.
-    #[error("no answer in time{}", if *sent { "" } else { ", not sent" })]
-    TimedOut { sent: bool },
-    /// Too much waits, here or at the other node: not carried out. Shed load, or try later.
-    #[error("too many messages wait, {0}")]
+    /// The deadline passed.
+    #[error("timed out{}", if *sent { "" } else { " before it was sent" })]
+    TimedOut {
+        /// Whether the message was handed to a connection, so that it may have been, or may still be, executed.
+        sent: bool,
+    },
+    /// Not executed: the named limit was reached, on this node or the peer. Shed load, or retry later.
+    #[error("too many pending messages: {0}")]
     Busy(&'static str),
-    /// The other node (or this one) refuses to talk, in words for people: not carried out.
-    #[error("refused: {0}")]
+    /// Not executed: one of the two nodes rejected the handshake, or the peer rejected the request.
+    #[error("rejected: {0}")]
     Refused(String),
-    /// The message is longer than a frame may be: not sent, and never will be.
-    #[error("a message of {bytes} bytes, but {bytes_max} are allowed")]
-    TooLarge { bytes: usize, bytes_max: usize },
-    /// The other node took the message but has no answer: it may have been carried out.
-    #[error("the other node failed: {0}")]
+    /// Not sent: the message exceeds the frame size limit. A retry cannot succeed.
+    #[error("message of {bytes} bytes exceeds the limit of {bytes_max}")]
+    TooLarge {
+        /// Size of the encoded message.
+        bytes: usize,
+        /// The limit for this kind of frame.
+        bytes_max: usize,
+    },
+    /// The peer accepted the message but produced no usable response. It may have been executed.
+    #[error("peer failed: {0}")]
     Failed(String),
 }
 
 impl PeerError {
-    /// Whether the message may have been carried out. If not, it may be sent again or elsewhere.
+    /// Returns whether the message may have been executed. If not, it is safe to resend, to any node.
     pub fn outcome_unknown(&self) -> bool {
         match self {
             Self::Lost(_) | Self::TimedOut { sent: true } | Self::Failed(_) => true,
@@ -51,7 +56,7 @@ impl PeerError {
     }
 }
 
-/// The other node's reason for having no answer, the first byte of an Error frame's payload.
+/// Why the peer sent no response: the first byte of an Error frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Busy,
@@ -60,28 +65,29 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Payload of an Error frame; overlong words are cut.
-    pub(super) fn encode(self, words: &str) -> Bytes {
+    /// Encodes the payload of an Error frame, truncating a message that does not fit.
+    pub(super) fn encode(self, message: &str) -> Bytes {
         let code = match self {
             Self::Busy => 1,
             Self::Refused => 2,
             Self::Failed => 3,
         };
-        let end = words.floor_char_boundary(Kind::Error.payload_bytes_max() - 1);
-        let (words, _) = words.split_at(end);
-        let mut payload = BytesMut::with_capacity(1 + words.len());
+        let end = message.floor_char_boundary(Kind::Error.payload_bytes_max() - 1);
+        let (message, _) = message.split_at(end);
+        let mut payload = BytesMut::with_capacity(1 + message.len());
         payload.put_u8(code);
-        payload.put_slice(words.as_bytes());
+        payload.put_slice(message.as_bytes());
         payload.freeze()
     }
 
+    /// Converts the payload of an Error frame to the caller's error.
     pub(super) fn decode(payload: &[u8]) -> PeerError {
-        let Some((code, words)) = payload.split_first() else { return PeerError::Failed("no reason given".into()) };
-        let words = String::from_utf8_lossy(words).into_owned();
+        let Some((code, message)) = payload.split_first() else { return PeerError::Failed("no reason given".into()) };
+        let message = String::from_utf8_lossy(message).into_owned();
         match code {
-            1 => PeerError::Busy("at the other node"),
-            2 => PeerError::Refused(words),
-            _ => PeerError::Failed(words),
+            1 => PeerError::Busy("the peer is overloaded"),
+            2 => PeerError::Refused(message),
+            _ => PeerError::Failed(message),
         }
     }
 }
@@ -91,14 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_arrives_as_the_error_that_it_is() {
-        assert_eq!(Fault::decode(&Fault::Busy.encode("")), PeerError::Busy("at the other node"));
+    fn faults_decode_to_the_matching_error() {
+        assert_eq!(Fault::decode(&Fault::Busy.encode("")), PeerError::Busy("the peer is overloaded"));
         assert_eq!(Fault::decode(&Fault::Refused.encode("no")), PeerError::Refused("no".into()));
         assert_eq!(Fault::decode(&Fault::Failed.encode("oh")), PeerError::Failed("oh".into()));
         assert_eq!(Fault::decode(b""), PeerError::Failed("no reason given".into()));
         let long = "ü".repeat(Kind::Error.payload_bytes_max());
         let payload = Fault::Failed.encode(&long);
         assert!(payload.len() <= Kind::Error.payload_bytes_max());
-        assert!(matches!(Fault::decode(&payload), PeerError::Failed(words) if long.starts_with(&words)));
+        assert!(matches!(Fault::decode(&payload), PeerError::Failed(message) if long.starts_with(&message)));
     }
 }

@@ -1,4 +1,4 @@
-//! The frame around every message between nodes: its bytes, and how they are found in a stream.
+//! The wire format of frames between nodes, and an incremental decoder.
 //!
 //! # Contract
 //! A connection carries frames and nothing else, in both directions. All numbers are little-endian:
@@ -9,39 +9,35 @@
 //!      2      1  format of this header: 1
 //!      3      1  kind, see [`Kind`]
 //!      4      4  payload length in bytes, at most the kind's own limit
-//!      8      8  call number: chosen by the dialler for Request, Notice, RaftCall and Heartbeat;
-//!                repeated in Response, RaftAnswer, Error and Cancel; 0 in the others
+//!      8      8  call number: chosen by the dialler for Request, Notice and RaftCall;
+//!                echoed in Response, RaftAnswer, Error and Cancel; 0 in the others
 //!     16      4  CRC32C of the payload
 //!     20      4  CRC32C of bytes 0 to 19
 //!     24         payload
 //! ```
 //!
-//! The first frame in each direction is a Hello, and no later one is: before a peer has said who it
-//! is, it can make this node hold 16 KiB at most.
+//! The first frame in each direction must be a Hello, and no later frame may be one. So a peer that has not identified
+//! itself can make this node buffer at most 16 KiB.
 //!
-//! The header has a checksum of its own, so that a damaged length is noticed at once instead of after
-//! as many bytes as it promises. Whatever does not fit this page ends the connection: there is no way
-//! to find the next frame in a stream that was wrong once. Payloads are slices of the buffer that
-//! they were read into.
-//!
-//! # Used by
-//! The rest of `peer`.
+//! The header has a separate checksum, so that a corrupt length is detected before the decoder waits for that many
+//! bytes. Any violation of this format closes the connection, because the start of the next frame cannot be found.
+//! Payloads are slices of the read buffer and are not copied.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Bytes in front of each payload.
+/// Size of the frame header.
 pub const HEADER_BYTES: usize = 24;
-/// No payload is longer, whatever its kind.
+/// Upper bound on the payload size of every kind of frame.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 20;
 
 const MAGIC: [u8; 2] = *b"Bc";
 const FORMAT: u8 = 1;
-/// Room made for one read when nothing is known of what comes.
+/// Buffer space reserved for a read when the size of the next frame is unknown.
 const READ_BYTES: usize = 32 << 10;
-/// With less spare room than this, a buffer is not worth reading into.
+/// The buffer grows when it has less spare capacity than this.
 const READ_BYTES_MIN: usize = 4 << 10;
 
-/// What a frame carries. The numbers are sent: none is ever given another meaning.
+/// What a frame carries. Each kind has a number on the wire, which must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `node.Hello`, the first frame in each direction.
@@ -50,17 +46,17 @@ pub enum Kind {
     Request,
     /// `node.Response`, to the dialler.
     Response,
-    /// `node.Notice`, from the dialler; nothing answers it.
+    /// `node.Notice`, from the dialler. It has no response.
     Notice,
     /// A message of the Raft crate, from the dialler.
     RaftCall,
-    /// The Raft crate's answer, to the dialler.
+    /// The response to a `RaftCall`, to the dialler.
     RaftAnswer,
-    /// Why a call has no answer: one byte of [`super::error::Fault`], then words in UTF-8.
+    /// A failed call: a one-byte code (1 busy, 2 rejected, 3 failed), then a message in UTF-8.
     Error,
-    /// The dialler does not wait for this call any more.
+    /// The dialler has stopped waiting for this call.
     Cancel,
-    /// Nothing but a sign of life.
+    /// A keepalive without payload.
     Ping,
 }
 
@@ -94,12 +90,12 @@ impl Kind {
         }
     }
 
-    /// Longest payload of this kind, in bytes.
+    /// Returns the payload size limit of this kind, in bytes.
     pub fn payload_bytes_max(self) -> usize {
         match self {
             Self::Hello => 16 << 10,
             Self::Notice => 32 << 20,
-            // A reset takes whole histories with it.
+            // A workflow reset carries whole histories.
             Self::Request | Self::Response | Self::RaftCall | Self::RaftAnswer => PAYLOAD_BYTES_MAX,
             Self::Error => 16 << 10,
             Self::Cancel | Self::Ping => 0,
@@ -107,39 +103,57 @@ impl Kind {
     }
 }
 
+/// A decoded frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
+    /// What the payload is.
     pub kind: Kind,
+    /// The number that pairs a call with its response or cancellation.
     pub call: u64,
+    /// The payload, whose checksum has been verified.
     pub payload: Bytes,
 }
 
-/// Why a stream is not a stream of frames (any more).
+/// Why a byte stream cannot be decoded any further.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("these are not frames of this protocol (the first bytes are {0:02x?})")]
+    /// The header does not start with the magic bytes.
+    #[error("not a frame of the peer protocol (starts with {0:02x?})")]
     Magic([u8; 2]),
-    #[error("frame format {0}, but this node reads format {FORMAT}")]
+    /// The header has an unsupported format version.
+    #[error("unsupported frame format {0}; this node reads format {FORMAT}")]
     Format(u8),
-    #[error("the checksum of a frame's header does not match")]
+    /// The header is corrupt.
+    #[error("frame header checksum mismatch")]
     HeaderChecksum,
-    #[error("unknown kind of frame {0}")]
+    /// The kind byte is unknown.
+    #[error("unknown frame kind {0}")]
     Kind(u8),
-    #[error("a {0:?} frame where none may be: a Hello comes first and only once")]
+    /// The first frame is not a Hello, or a later one is.
+    #[error("unexpected {0:?} frame: a Hello must come first, and only once")]
     Order(Kind),
-    #[error("a {kind:?} frame of {bytes} bytes, but {bytes_max} are allowed")]
-    TooLong { kind: Kind, bytes: usize, bytes_max: usize },
-    #[error("the checksum of a {0:?} frame's payload does not match")]
+    /// The declared payload length exceeds the limit.
+    #[error("{kind:?} frame of {bytes} bytes exceeds the limit of {bytes_max}")]
+    TooLong {
+        /// The kind of the frame.
+        kind: Kind,
+        /// The declared length.
+        bytes: usize,
+        /// The limit for this kind.
+        bytes_max: usize,
+    },
+    /// The payload is corrupt.
+    #[error("payload checksum mismatch in a {0:?} frame")]
     PayloadChecksum(Kind),
 }
 
-/// Finds frames in bytes as they arrive.
+/// Decodes frames from bytes that arrive in arbitrary chunks.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: BytesMut,
-    /// Header of the frame whose payload is not complete yet; it has left the buffer.
+    /// Header of the frame whose payload is still incomplete. It has been removed from `buffer`.
     header: Option<Header>,
-    /// Whether the Hello has come.
+    /// Whether the Hello has been received.
     opened: bool,
     failed: Option<FrameError>,
 }
@@ -153,7 +167,7 @@ struct Header {
 }
 
 impl Decoder {
-    /// Where the next bytes of the stream are to be appended, with room for them.
+    /// Returns the buffer to append the next received bytes to, with spare capacity reserved.
     pub fn room(&mut self) -> &mut BytesMut {
         let missing = self.header.map_or(0, |header| header.payload_bytes.saturating_sub(self.buffer.len()));
         let spare = self.buffer.capacity() - self.buffer.len();
@@ -163,7 +177,10 @@ impl Decoder {
         &mut self.buffer
     }
 
-    /// The next complete frame; `None` when more bytes are needed. After an error only that error.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
+    ///
+    /// # Errors
+    /// The stream violates the frame format. Every later call returns the same error.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -171,7 +188,7 @@ impl Decoder {
         self.advance().inspect_err(|error| self.failed = Some(error.clone()))
     }
 
-    /// Whether the stream may end here without having lost a part of a frame.
+    /// Returns whether no partial frame is buffered, so that the stream can end cleanly here.
     pub fn is_between_frames(&self) -> bool {
         self.header.is_none() && self.buffer.is_empty()
     }
@@ -202,9 +219,9 @@ impl Decoder {
     }
 }
 
-/// Appends a frame whose payload `encode` writes straight behind the header.
+/// Appends a frame whose payload `encode` writes directly into `buffer`.
 ///
-/// The caller sees to it that the payload keeps to its kind's limit.
+/// The caller must keep the payload within [`Kind::payload_bytes_max`].
 pub fn append(buffer: &mut BytesMut, kind: Kind, call: u64, encode: impl FnOnce(&mut BytesMut)) {
     let start = buffer.len();
     buffer.put_bytes(0, HEADER_BYTES);
@@ -214,7 +231,7 @@ pub fn append(buffer: &mut BytesMut, kind: Kind, call: u64, encode: impl FnOnce(
     header.copy_from_slice(&encode_header(kind, call, payload));
 }
 
-/// Appends only the header of a frame whose payload is sent right after it from where it lies.
+/// Appends only the header for `payload`, so that the caller can send the payload without copying it.
 pub fn append_header(buffer: &mut BytesMut, kind: Kind, call: u64, payload: &[u8]) {
     buffer.put_slice(&encode_header(kind, call, payload));
 }
@@ -235,7 +252,7 @@ fn encode_header(kind: Kind, call: u64, payload: &[u8]) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// `None` when the bytes are fewer than a header; wrong magic is noticed from the second byte on.
+/// Returns `None` if the header is incomplete. Wrong magic is detected as soon as two bytes have arrived.
 fn read_header(buffer: &[u8]) -> Result<Option<Header>, FrameError> {
     if let Some(magic) = buffer.first_chunk::<2>()
         && *magic != MAGIC
@@ -276,7 +293,7 @@ mod tests {
         buffer
     }
 
-    /// Feeds `stream` in pieces of the given sizes, round and round.
+    /// Decodes `stream` in chunks, cycling through the sizes in `pieces`.
     fn decode(stream: &[u8], pieces: &[usize]) -> (Vec<Frame>, Option<FrameError>) {
         let mut decoder = Decoder::default();
         let mut found = Vec::new();
@@ -341,7 +358,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_stream_yields_what_was_complete(frames in any_stream(), at in any::<prop::sample::Index>()) {
+        fn a_truncated_stream_yields_its_complete_frames(frames in any_stream(), at in any::<prop::sample::Index>()) {
             let stream = encode(&frames);
             let (found, error) = decode(&stream[..at.index(stream.len())], &[77]);
             prop_assert_eq!(error, None);
@@ -349,7 +366,7 @@ mod tests {
         }
     }
 
-    /// A header that is wrong in one way and right in all others.
+    /// Builds a header with these fields and a valid checksum.
     fn forged(kind: u8, format: u8, length: u32) -> Vec<u8> {
         let mut header = Vec::new();
         header.put_slice(&MAGIC);
@@ -362,8 +379,8 @@ mod tests {
     }
 
     #[test]
-    fn each_damage_has_its_name() {
-        let one = |bytes: &[u8]| decode(bytes, &[7]).1.expect("refused");
+    fn each_kind_of_corruption_has_a_distinct_error() {
+        let one = |bytes: &[u8]| decode(bytes, &[7]).1.expect("an error");
         assert_eq!(one(b"GET / HTTP/1.1\r\n\r\n"), FrameError::Magic(*b"GE"));
         assert_eq!(one(&forged(1, 9, 0)), FrameError::Format(9));
         assert_eq!(one(&forged(200, 1, 0)), FrameError::Kind(200));
@@ -380,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_stream_stays_refused_and_holds_little() {
+    fn errors_are_sticky_and_reserve_no_payload_memory() {
         let mut decoder = Decoder::default();
         decoder.room().put_slice(&forged(5, 1, PAYLOAD_BYTES_MAX as u32));
         assert_eq!(decoder.next_frame(), Err(FrameError::Order(Kind::RaftCall)));

@@ -1,17 +1,11 @@
-//! The handshake: who speaks, and whether this node listens.
+//! The handshake, in which two nodes identify themselves and decide whether to talk.
 //!
 //! # Contract
-//! The first frame in both directions is a `node.Hello`; the dialler's comes first. Both sides check
-//! the other's; the acceptor puts its reason to refuse into its Hello and closes, and the dialler
-//! reports it. A connection of which one side belongs to no cluster yet is *restricted*: it carries
-//! only what leads to joining. Between members, `history.rs` decides whether the process is the node that
-//! it claims to be, before any other frame passes.
+//! The first frame in each direction is a `node.Hello`, and the dialler sends first. Each side validates the other's
+//! Hello. To reject a dialler, the acceptor puts the reason in its Hello and closes the connection.
 //!
-//! # Depends on
-//! A [`Policy`], given by the node: who it is, and who was removed.
-//!
-//! # Used by
-//! `link.rs` and `peers.rs` (dial), `serve.rs` (accept).
+//! If either side has not joined a cluster, the connection is *restricted* to join and status requests. Between
+//! members, `history.rs` checks that the process really is the node it claims to be, before any other frame is sent.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -29,61 +23,64 @@ use tokio::time::timeout;
 
 use super::error::PeerError;
 use super::frame::Kind;
-use super::history::{OWN_RUNS_MAX, PEER_RUNS_MAX, PEERS_TOLD_MAX};
+use super::history::{OWN_RUNS_MAX, PEER_RUNS_MAX, PEERS_REPORTED_MAX};
 use super::lane::Lane;
 use super::link::Context;
 use super::network::{ByteStream, Network};
 use super::outbox::{Item, Payload};
-use super::peer_state::{Attachment, Facts, Process};
+use super::peer_log::Cause;
+use super::peer_state::{Attachment, PeerState, Process};
 use super::peers::Peers;
-use super::stream::{Broken, FrameReader, FrameWriter, halves};
+use super::stream::{ConnectionError, FrameReader, FrameWriter, split_stream};
 
-/// What this node speaks, and the oldest that it understands. Two nodes speak the lower of theirs.
+/// The newest and oldest protocol versions that this node supports. Two nodes use the lower of their newest versions.
 const PROTOCOL: u32 = 1;
 const PROTOCOL_MIN: u32 = 1;
-/// Longest wait of one attempt for a name lookup. The lookup itself goes on, and a later attempt gets its result.
+/// How long one dial waits for a name lookup. The lookup continues in the background, and a later dial uses its result.
 const RESOLVE_WAIT: Duration = Duration::from_secs(1);
-/// Longest wait for a connection.
+/// Timeout for establishing a connection.
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for the other side's Hello.
+/// Timeout for the other side's Hello.
 pub(super) const HELLO_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes of a cluster id, version, address or refusal in a Hello.
-const WORD_BYTES_MAX: usize = 1 << 10;
+/// Size limit of each string in a Hello: cluster id, version, address and rejection message.
+const STRING_BYTES_MAX: usize = 1 << 10;
 
-/// What a node says of itself.
+/// How a node identifies itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Empty until the node has joined; then `node_id` is 0.
+    /// Empty until the node has joined a cluster.
     pub cluster_id: String,
+    /// 0 until the node has joined a cluster.
     pub node_id: u64,
-    /// Counted up, and stored, at each start with the same data directory, before any dialling; 0 until then.
+    /// Counts the starts from this data directory. Incremented and persisted before the first dial; 0 until then.
     pub incarnation: u64,
-    /// Random number of this start, to tell copies of a data directory apart; 0 when there is none.
+    /// Random id of this process, which distinguishes copies of a data directory; 0 if there is none.
     pub boot: u64,
 }
 
-/// What the node knows and the transport has to ask. Must answer at once.
+/// What the handshake needs to know from the node. The methods must not block.
 pub trait Policy: Debug + Send + Sync + 'static {
-    /// Asked at each handshake: it changes when the node joins.
+    /// Returns this node's identity. Called for every handshake, because it changes when the node joins.
     fn identity(&self) -> Identity;
 
-    /// Whether a node of this cluster was removed for good.
+    /// Returns whether a node was permanently removed from this cluster.
     fn is_removed(&self, node_id: u64) -> bool;
 
-    /// A member of a cluster looks for this node of it here, while this one belongs to none.
-    fn missed(&self, _node_id: u64, _cluster_id: &str) {}
+    /// Reports that a member of a cluster expected the given node at this address, while this node has no identity.
+    fn expected_here(&self, _node_id: u64, _cluster_id: &str) {}
 }
 
-/// Who is at the other end of a connection. Cheap to clone.
+/// The node at the other end of a connection. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// 0 when it has not joined.
+    /// 0 if the peer has not joined a cluster.
     pub node_id: u64,
+    /// The peer's [`Identity::incarnation`].
     pub incarnation: u64,
-    /// Version of its program, for people.
+    /// The peer's software version, for display.
     pub version: Arc<str>,
-    /// Where its connection comes from, or goes to, for people.
+    /// The remote address of the connection, for display.
     pub address: Arc<str>,
 }
 
@@ -95,20 +92,20 @@ pub(super) struct Connection {
     pub(super) peer: PeerIdentity,
     pub(super) process: Process,
     pub(super) lane: Lane,
-    /// Whether the dialler knew whom it dialled: it has one such connection per lane.
-    pub(super) lasting: bool,
+    /// Whether the dialler asked for a specific node. It keeps one such connection per lane; others are one-off calls.
+    pub(super) is_persistent: bool,
     /// `None` on a restricted connection.
-    pub(super) facts: Option<Arc<Facts>>,
+    pub(super) peer_state: Option<Arc<PeerState>>,
 }
 
-/// Whom a dialler wants to reach.
+/// The node that a dialler expects at an address.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Wanted<'a> {
-    Node(&'a Arc<Facts>),
-    Anyone,
+pub(super) enum Expected<'a> {
+    Node(&'a Arc<PeerState>),
+    AnyNode,
 }
 
-/// Why a handshake is refused: a code for the other node, and a message for people.
+/// Why a handshake is rejected: a code for the other node to act on, and a message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Refused {
@@ -121,69 +118,90 @@ impl Refused {
         Self { code, message }
     }
 
-    /// A refusal that the other node need not act on.
+    /// Creates a rejection without a specific code, which the other node need not act on.
     pub(super) fn other(message: String) -> Self {
         Self::new(Refusal::Unspecified, message)
     }
 }
 
-/// Connects to `address` and shakes hands. Of several addresses of a name, the first with the wanted node is taken.
+/// Why an outbound connection could not be established.
+#[derive(Debug)]
+pub(super) struct DialError {
+    pub(super) cause: Cause,
+    pub(super) error: PeerError,
+}
+
+impl DialError {
+    pub(super) fn unreachable(reason: String) -> Self {
+        Self { cause: Cause::Down, error: PeerError::Unreachable(reason) }
+    }
+}
+
+impl From<Refused> for DialError {
+    fn from(Refused { code, message }: Refused) -> Self {
+        let cause = if code == Refusal::NotYet { Cause::Down } else { Cause::Rejected(code) };
+        Self { cause, error: PeerError::Refused(message) }
+    }
+}
+
+/// Connects to `address` and performs the handshake. If a name has several addresses, the first one at which the
+/// expected node responds is used.
 pub(super) async fn dial(
     context: &Context,
     address: &Arc<str>,
-    wanted: Wanted<'_>,
+    wanted: Expected<'_>,
     lane: Lane,
-) -> Result<Connection, PeerError> {
+) -> Result<Connection, DialError> {
     let streams = connect(&*context.network, address, RESOLVE_WAIT).await;
     let mut streams = streams.map_err(|error| unreachable(address, error))?;
     let mut failure = unreachable(address, "the name has no address");
     while let Some(stream) = streams.next().await {
         let error = match stream {
-            Ok(stream) => match greet(context, stream, address, wanted, lane).await {
+            Ok(stream) => match initiate(context, stream, address, wanted, lane).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => error,
             },
-            Err(broken) => unreachable(address, broken),
+            Err(error) => unreachable(address, error),
         };
-        // A refusal says more than a further address that does not answer.
-        if !matches!(failure, PeerError::Refused(_)) {
+        // A rejection is more informative than another address that does not respond.
+        if !matches!(failure.error, PeerError::Refused(_)) {
             failure = error;
         }
     }
     Err(failure)
 }
 
-/// Resolves `address`, waiting at most `patience`, and connects to all its addresses at once, so that a dead one delays
-/// no other. Yields the outcomes as they come.
+/// Resolves `address`, waiting at most `max_wait`, and connects to all its addresses concurrently, so that a dead one
+/// does not delay the others. Yields the results in order of completion.
 pub(super) async fn connect(
     network: &dyn Network,
     address: &str,
-    patience: Duration,
-) -> io::Result<impl Stream<Item = Result<Box<dyn ByteStream>, Broken>> + Unpin + use<>> {
-    let addresses = network.resolve(address, patience).await?;
-    let connect = |address: &String| limited(CONNECT_TIME_MAX, network.connect(address));
+    max_wait: Duration,
+) -> io::Result<impl Stream<Item = Result<Box<dyn ByteStream>, ConnectionError>> + Unpin + use<>> {
+    let addresses = network.resolve(address, max_wait).await?;
+    let connect = |address: &String| with_timeout(CONNECT_TIME_MAX, network.connect(address));
     Ok(addresses.iter().map(connect).collect::<FuturesUnordered<_>>())
 }
 
-fn unreachable(address: &str, why: impl std::fmt::Display) -> PeerError {
-    PeerError::Unreachable(format!("{address}: {why}"))
+fn unreachable(address: &str, why: impl std::fmt::Display) -> DialError {
+    DialError::unreachable(format!("{address}: {why}"))
 }
 
-/// The dialler's side of the handshake.
-async fn greet(
+/// Performs the dialler's side of the handshake.
+async fn initiate(
     context: &Context,
     stream: Box<dyn ByteStream>,
     address: &Arc<str>,
-    wanted: Wanted<'_>,
+    wanted: Expected<'_>,
     lane: Lane,
-) -> Result<Connection, PeerError> {
-    let (mut reader, mut writer) = halves(stream);
+) -> Result<Connection, DialError> {
+    let (mut reader, mut writer) = split_stream(stream);
     let me = context.policy.identity();
     let expected_node_id = match wanted {
-        Wanted::Node(facts) => facts.node_id,
-        Wanted::Anyone => 0,
+        Expected::Node(peer_state) => peer_state.node_id,
+        Expected::AnyNode => 0,
     };
-    let hello = limited(HELLO_TIME_MAX, async {
+    let hello = with_timeout(HELLO_TIME_MAX, async {
         if me.node_id != 0 {
             context.history.publish(&me).await?;
         }
@@ -191,49 +209,56 @@ async fn greet(
         receive(&mut reader).await
     })
     .await
-    .map_err(|broken| unreachable(address, format!("no handshake: {broken}")))?;
+    .map_err(|error| unreachable(address, format!("handshake failed: {error}")))?;
     if !hello.refused.is_empty() {
-        return Err(PeerError::Refused(hello.refused));
+        // A node has no id until it has read its data directory or finished joining.
+        let code = if hello.node_id == 0 { Refusal::NotYet } else { hello.refusal() };
+        return Err(Refused::new(code, hello.refused).into());
     }
-    let attachment = match (judge(&me, &*context.policy, &hello), wanted) {
+    let attachment = match (validate(&me, &*context.policy, &hello), wanted) {
         (Err(refused), _) => Err(refused),
-        (Ok(_), Wanted::Anyone) => Ok(None),
-        (Ok(_), Wanted::Node(facts)) if facts.node_id != hello.node_id => {
-            Err(Refused::other(format!("{address} is {}, not node {}", described(&hello), facts.node_id)))
+        (Ok(_), Expected::AnyNode) => Ok(None),
+        (Ok(_), Expected::Node(peer_state)) if peer_state.node_id != hello.node_id => {
+            Err(Refused::other(format!("{address} is {}, not node {}", describe(&hello), peer_state.node_id)))
         }
-        (Ok(_), Wanted::Node(facts)) => context.history.admit(&me, &hello, facts).map(Some),
-    }
-    .map_err(|refused| PeerError::Refused(refused.message))?;
+        (Ok(_), Expected::Node(peer_state)) => context.history.admit(&me, &hello, peer_state).map(Some),
+    }?;
     Ok(connection(reader, writer, &hello, lane, Arc::clone(address), attachment))
 }
 
-/// Why a connection is not served.
+/// Why an inbound connection is not served.
 #[derive(Debug)]
-pub(super) enum Unserved {
-    /// It was closed without a word, as health checks and port scans do, or there is nothing to report.
-    Left,
-    /// The reason for the log; the dialler was told, if it said Hello at all.
-    Because(String),
+pub(super) enum NotServed {
+    /// Nothing worth logging: a probe, a health check, a port scan, or a peer that is starting or has gone away.
+    Ignored,
+    /// The reason for the log. If the dialler sent a valid Hello, it has received the reason too.
+    Rejected(Refusal, String),
 }
 
-impl From<Broken> for Unserved {
-    fn from(broken: Broken) -> Self {
-        match broken {
-            Broken::Closed => Self::Left,
-            other => Self::Because(other.to_string()),
+impl From<ConnectionError> for NotServed {
+    fn from(error: ConnectionError) -> Self {
+        match error {
+            ConnectionError::Closed
+            | ConnectionError::Io(_)
+            | ConnectionError::Silent
+            | ConnectionError::Stalled
+            | ConnectionError::Superseded(_) => Self::Ignored,
+            ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
+                Self::Rejected(Refusal::Unspecified, error.to_string())
+            }
         }
     }
 }
 
-/// The acceptor's side of the handshake. A probe gets its answer, and is not served.
+/// Performs the acceptor's side of the handshake. A probe receives the verdict and is then closed.
 pub(super) async fn accept(
     peers: &Peers,
     stream: Box<dyn ByteStream>,
     address: Arc<str>,
-) -> Result<Connection, Unserved> {
+) -> Result<Connection, NotServed> {
     let context = &*peers.context;
-    let (mut reader, mut writer) = halves(stream);
-    let hello = limited(HELLO_TIME_MAX, receive(&mut reader)).await?;
+    let (mut reader, mut writer) = split_stream(stream);
+    let hello = with_timeout(HELLO_TIME_MAX, receive(&mut reader)).await?;
     let me = context.policy.identity();
     let is_same_node = (&hello.cluster_id, hello.node_id) == (&me.cluster_id, me.node_id);
     let is_own_copy = is_same_node && me.node_id != 0 && hello.boot != me.boot;
@@ -243,16 +268,16 @@ pub(super) async fn accept(
     let verdict = admit_dialler(peers, &me, &hello).await;
     let mut answer = Hello { expected_node_id: hello.node_id, probe: hello.probe, ..own_hello(context, &me) };
     if let Err(refused) = &verdict {
-        answer.refused = refused.message.split_at(refused.message.floor_char_boundary(WORD_BYTES_MAX)).0.to_string();
+        answer.refused = refused.message.split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX)).0.to_string();
         answer.set_refusal(refused.code);
     }
     if hello.probe {
         answer.connected = !peers.connected().is_empty();
         answer.saw_exit = verdict.as_ref().is_ok_and(|admitted| admitted.saw_exit);
     }
-    let sent = limited(HELLO_TIME_MAX, send(&mut writer, &answer)).await;
+    let sent = with_timeout(HELLO_TIME_MAX, send(&mut writer, &answer)).await;
     let refused = match verdict {
-        Ok(_) if hello.probe => return Err(Unserved::Left),
+        Ok(_) if hello.probe => return Err(NotServed::Ignored),
         Ok(Admitted { lane, attachment, .. }) => {
             sent?;
             return Ok(connection(reader, writer, &hello, lane, address, attachment));
@@ -261,22 +286,24 @@ pub(super) async fn accept(
     };
     writer.close().await;
     let is_copy = is_own_copy || matches!(refused.code, Refusal::OlderCopy | Refusal::Superseded | Refusal::Fork);
-    // Addresses are out of date while nodes join or move. The dialler reports it if that lasts.
+    // Addresses are stale while nodes join or move. The dialler logs a warning if that persists.
     let is_misaddressed = refused.code == Refusal::Unspecified && ![0, me.node_id].contains(&hello.expected_node_id);
     if !is_copy && (hello.probe || is_misaddressed || refused.code == Refusal::NotYet) {
-        return Err(Unserved::Left);
+        return Err(NotServed::Ignored);
     }
     let reason = if is_own_copy { "REFUSAL_RUNNING" } else { refused.code.as_str_name() };
     let reason = reason.trim_start_matches("REFUSAL_").to_ascii_lowercase();
     metrics::counter!("peer_handshakes_refused", "reason" => reason).increment(1);
     let at = if hello.address.is_empty() { String::new() } else { format!(" at {}", hello.address) };
-    Err(Unserved::Because(format!("refused {}{at}: {refused}", described(&hello))))
+    Err(NotServed::Rejected(refused.code, format!("rejected {}{at}: {refused}", describe(&hello))))
 }
 
+/// What a connection may be used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Access {
+    /// Both sides are members of the same cluster.
     Member,
-    /// One of the two has not joined.
+    /// At least one side has not joined a cluster.
     Restricted,
 }
 
@@ -289,13 +316,13 @@ struct Admitted {
     saw_exit: bool,
 }
 
-/// What an acceptor checks.
+/// Runs all of the acceptor's checks.
 async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Admitted, Refused> {
     let Context { policy, history, .. } = &*peers.context;
-    let standing = judge(me, &**policy, hello)?;
+    let access = validate(me, &**policy, hello)?;
     if hello.expected_node_id != 0 && hello.expected_node_id != me.node_id {
         if me.node_id == 0 && !hello.cluster_id.is_empty() {
-            policy.missed(hello.expected_node_id, &hello.cluster_id);
+            policy.expected_here(hello.expected_node_id, &hello.cluster_id);
         }
         let found = if me.node_id == 0 { "a node that has not joined".into() } else { format!("node {}", me.node_id) };
         let expected = hello.expected_node_id;
@@ -303,33 +330,34 @@ async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Ad
     }
     let lane = if hello.probe { Some(Lane::Calls) } else { Lane::from_number(hello.lane) };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
-    if standing == Standing::Restricted {
+    if access == Access::Restricted {
         return Ok(Admitted { lane, attachment: None, saw_exit: false });
     }
-    let facts = peers.facts(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
-    history.judge(me, hello, &facts)?;
+    let peer_state = peers.peer_state(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
+    history.validate(me, hello, &peer_state)?;
     if hello.probe {
-        return Ok(Admitted { lane, attachment: None, saw_exit: facts.has_exited() });
+        return Ok(Admitted { lane, attachment: None, saw_exit: peer_state.has_exited() });
     }
-    let published = limited(HELLO_TIME_MAX, history.publish(me)).await;
+    let published = with_timeout(HELLO_TIME_MAX, history.publish(me)).await;
     published.map_err(|error| Refused::other(format!("node {} cannot write its log: {error}", me.node_id)))?;
-    Ok(Admitted { lane, attachment: Some(history.admit(me, hello, &facts)?), saw_exit: false })
+    Ok(Admitted { lane, attachment: Some(history.admit(me, hello, &peer_state)?), saw_exit: false })
 }
 
-/// What both sides check.
-pub(super) fn judge(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result<Standing, Refused> {
+/// Runs the checks that both sides apply: protocol version, cluster id and node id.
+pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result<Access, Refused> {
     if hello.protocol < PROTOCOL_MIN {
         return Err(Refused::other(format!(
-            "protocol {} is not spoken any more, the oldest is {PROTOCOL_MIN} (speaks up to {PROTOCOL})",
+            "protocol version {} is no longer supported; this node supports {PROTOCOL_MIN} to {PROTOCOL}",
             hello.protocol
         )));
     }
     let joined = |cluster_id: &str, node_id| !cluster_id.is_empty() && node_id != 0;
     if !joined(&me.cluster_id, me.node_id) || !joined(&hello.cluster_id, hello.node_id) {
-        return Ok(Standing::Restricted);
+        return Ok(Access::Restricted);
     }
     if hello.cluster_id != me.cluster_id {
-        let message = format!("cluster {} is another cluster than {}", hello.cluster_id, me.cluster_id);
+        let (theirs, ours) = (&hello.cluster_id, &me.cluster_id);
+        let message = format!("cluster ID mismatch: node {} is in cluster {theirs}, not {ours}", hello.node_id);
         return Err(Refused::new(Refusal::AnotherCluster, message));
     }
     if hello.node_id == me.node_id {
@@ -341,10 +369,10 @@ pub(super) fn judge(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result
         let message = format!("node {} was removed from the cluster and must join under a new id", hello.node_id);
         return Err(Refused::new(Refusal::Removed, message));
     }
-    Ok(Standing::Member)
+    Ok(Access::Member)
 }
 
-/// What this node says of itself in every Hello.
+/// Builds the fields that this node sends in every Hello.
 pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
     Hello {
         protocol: PROTOCOL,
@@ -353,40 +381,48 @@ pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
         incarnation: me.incarnation,
         boot: me.boot,
         version: env!("CARGO_PKG_VERSION").into(),
-        ..context.history.introduction(me)
+        ..context.history.hello_fields(me)
     }
 }
 
-pub(super) async fn send(writer: &mut FrameWriter, hello: &Hello) -> Result<(), Broken> {
+pub(super) async fn send(writer: &mut FrameWriter, hello: &Hello) -> Result<(), ConnectionError> {
     let hello = Payload::Raw(Bytes::from(hello.encode_to_vec()));
-    writer.put(Item::new(Kind::Hello, hello).map_err(|error| Broken::Io(error.to_string()))?);
+    writer.put(Item::new(Kind::Hello, hello).map_err(|error| ConnectionError::Io(error.to_string()))?);
     writer.flush().await
 }
 
-pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, Broken> {
+/// Reads and validates the other side's Hello.
+pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, ConnectionError> {
     let frame = reader.next().await?;
-    let hello = Hello::decode(frame.payload).map_err(|error| Broken::Io(format!("Hello not understood: {error}")))?;
-    // These end up in logs and in the words of a refusal.
-    let fine = |word: &str| word.len() <= WORD_BYTES_MAX && !word.contains(char::is_control);
-    if !fine(&hello.cluster_id) || !fine(&hello.version) || !fine(&hello.refused) || !fine(&hello.address) {
-        return Err(Broken::Io("Hello not understood: overlong or unprintable words".into()));
+    let hello = Hello::decode(frame.payload).map_err(|error| ConnectionError::InvalidHello(error.to_string()))?;
+    // These strings end up in logs and rejection messages.
+    let is_valid = |text: &str| text.len() <= STRING_BYTES_MAX && !text.contains(char::is_control);
+    if !is_valid(&hello.cluster_id)
+        || !is_valid(&hello.version)
+        || !is_valid(&hello.refused)
+        || !is_valid(&hello.address)
+    {
+        return Err(ConnectionError::InvalidHello("a string is too long or contains control characters".into()));
     }
     let is_current = hello.runs.last().is_none_or(|run| (run.incarnation, run.boot) == (hello.incarnation, hello.boot));
     if !is_current || hello.runs.len() > OWN_RUNS_MAX || !are_bounded(&hello.peers) {
-        return Err(Broken::Io("Hello not understood: invalid list of runs".into()));
+        return Err(ConnectionError::InvalidHello("invalid list of runs".into()));
     }
     Ok(hello)
 }
 
-/// Whether a peer's account of other nodes is no longer than this node's own can be.
+/// Returns whether a peer's report on other nodes is within the limits that this node applies to its own reports.
 pub(super) fn are_bounded(peers: &[NodeRuns]) -> bool {
-    peers.len() <= PEERS_TOLD_MAX && peers.iter().all(|peer| peer.runs.len() <= PEER_RUNS_MAX)
+    peers.len() <= PEERS_REPORTED_MAX && peers.iter().all(|peer| peer.runs.len() <= PEER_RUNS_MAX)
 }
 
-async fn limited<T, E: Into<Broken>>(limit: Duration, step: impl Future<Output = Result<T, E>>) -> Result<T, Broken> {
+async fn with_timeout<T, E: Into<ConnectionError>>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, ConnectionError> {
     match timeout(limit, step).await {
         Ok(done) => done.map_err(Into::into),
-        Err(_) => Err(Broken::Io(format!("nothing within {} s", limit.as_secs()))),
+        Err(_) => Err(ConnectionError::Io(format!("connection timeout after {} s", limit.as_secs()))),
     }
 }
 
@@ -404,13 +440,13 @@ fn connection(
         version: hello.version.as_str().into(),
         address,
     };
-    let facts = attachment.as_ref().map(|attachment| Arc::clone(&attachment.facts));
+    let peer_state = attachment.as_ref().map(|attachment| Arc::clone(&attachment.peer_state));
     reader.peer = attachment;
-    let lasting = hello.expected_node_id != 0;
-    Connection { reader, writer, peer, process: Process::of(hello), lane, lasting, facts }
+    let is_persistent = hello.expected_node_id != 0;
+    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, peer_state }
 }
 
-fn described(hello: &Hello) -> String {
+fn describe(hello: &Hello) -> String {
     match (hello.node_id, hello.cluster_id.as_str()) {
         (0, _) | (_, "") => "a node that has not joined".into(),
         (node_id, cluster_id) => format!("node {node_id} of cluster {cluster_id}"),

@@ -1,16 +1,20 @@
-//! The runs of this node and of its peers, and the decision whether a process is the node that it claims to be.
+//! The run history of this node and its peers, used to reject a process that runs on a copied data directory.
+//!
+//! `runs.rs` defines runs and ticks.
 //!
 //! # Contract
-//! - A run, and each of its ticks, is durable before a peer may remember it, so no crash looks like a copy.
-//! - A run is stored only when it is about to meet a peer. Starts that are refused, or reach no peer, cannot push the
-//!   runs that peers know out of the bounded list.
-//! - A peer's run enters the log before anything that the peer sends, so it is durable with the first vote or entry.
-//! - A refusal changes nothing.
+//! - A run, and each of its ticks, is durable before any peer learns of it, so a crash never looks like a copy.
+//! - A run is stored only just before its first handshake with a peer. So starts that are rejected, or reach no peer,
+//!   cannot evict the runs that peers know from the bounded list.
+//! - A peer's run is written to the log before anything that the peer sends, so it is durable by the time its first
+//!   vote or entry is.
+//! - A rejected handshake changes no state.
 //!
-//! Everything is kept in the log, as marks of pseudo-groups without entries, so it cannot be rolled back separately:
+//! The history is stored in the Raft log, as marks of pseudo-groups without entries, so it cannot be rolled back
+//! independently of the log:
 //! ```text
 //! group             vote                          committed mark
-//! ADDRESSES         this node's settled address   the one before
+//! ADDRESSES         this node's settled address   its previous address
 //! OWN_RUNS + slot   record.NodeRun
 //! PEERS + node id   record.NodeRuns               the peer's address
 //! ```
@@ -32,36 +36,36 @@ use tokio::sync::{Notify, OnceCell, oneshot};
 use tokio::time::Instant;
 
 use super::handshake::{Identity, Refused};
-use super::peer_state::{Attachment, Facts, Process};
-use super::runs::{self, Break};
+use super::peer_state::{Attachment, PeerState, Process};
+use super::runs::{self, Conflict};
 
-/// Runs of this node that are kept, the current one included.
+/// How many runs of this node are kept, including the current one.
 pub(super) const OWN_RUNS_MAX: usize = 64;
-/// Runs that are kept of each peer. Together they fit into one mark of the log.
+/// How many runs of each peer are kept. They must fit in one mark of the log.
 pub(super) const PEER_RUNS_MAX: usize = 4;
-/// Peers whose runs are passed on in one message; they must fit into a Hello.
-pub(super) const PEERS_TOLD_MAX: usize = 100;
+/// How many peers one message reports on. The report must fit in a Hello.
+pub(super) const PEERS_REPORTED_MAX: usize = 100;
 
-/// Real groups are counted up from 1, and the tombstones of removed replicas from `1 << 63`.
+/// The first pseudo-group id. Real groups count up from 1, and tombstones of removed replicas from `1 << 63`.
 const ADDRESSES: u64 = 1 << 61;
 const OWN_RUNS: u64 = ADDRESSES + 1;
 const PEERS: u64 = 1 << 62;
 /// Node ids that have a pseudo-group.
 const NODE_IDS: Range<u64> = 0..PEERS;
 
-/// For this long after its start, a node defers a peer that waits at a new address since before that start: it may be a
-/// copy that was started while the cluster was down, and the original may be starting too.
+/// For this long after it starts, a node defers a peer that has a new address and was started earlier. That peer may be
+/// a copy that was started while the cluster was down, and the original may be about to start.
 const GRACE: Duration = Duration::from_secs(3);
-/// The same once a copy of this node has shown itself, which suggests copies of the others.
+/// Replaces [`GRACE`] once a copy of this node has been seen, which suggests that the other nodes were copied too.
 const GRACE_WITH_COPIES: Duration = Duration::from_secs(60);
-/// Processes whose starts are closer than this were started together.
+/// Processes whose start times differ by less than this count as started together.
 const STARTED_TOGETHER: Duration = Duration::from_secs(1);
 
-/// What this node remembers of its own runs and of its peers'.
+/// The runs of this node and of its peers.
 #[derive(Debug)]
 pub(super) struct History {
     started: Instant,
-    /// The log, and the group in it that holds the current run. Without a log nothing outlasts the process.
+    /// The log, and the pseudo-group that holds the current run. If unset, the history is kept only in memory.
     log: OnceLock<(Log, u64)>,
     published: OnceCell<()>,
     /// Wakes the one task that calls [`History::tick`].
@@ -69,18 +73,19 @@ pub(super) struct History {
     state: Mutex<State>,
 }
 
-/// How far the node's start has come.
+/// How far the node's startup has progressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The history is not read yet.
+    /// The history has not been read yet.
     Loading,
-    /// Probes are answered, but no peer is admitted: this process may yet turn out to be a copy.
+    /// Probes get a verdict, but no peer is admitted, because this process may still turn out to be a copy.
     Checking,
+    /// Peers are admitted.
     #[default]
     Open,
 }
 
-/// Where this node is, and where it was.
+/// This node's current and previous internal addresses.
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {
     /// The advertised internal address of this process.
@@ -99,17 +104,18 @@ struct State {
     earlier: Vec<NodeRun>,
     /// Durable ticks of the current run.
     ticks: u64,
-    peers: BTreeMap<u64, Known>,
+    peers: BTreeMap<u64, PeerHistory>,
     grace_until: Option<Instant>,
     has_seen_own_copy: bool,
 }
 
+/// The history of one peer.
 #[derive(Debug, Default)]
-struct Known {
-    /// The ticks of the last run are those heard by this process.
+struct PeerHistory {
+    /// The last run's ticks count only what was reported to this process.
     runs: Vec<NodeRun>,
-    /// Ticks of the last run that an earlier process heard. They count only against a peer that has moved, and only
-    /// while this node has not: snapshots of a whole cluster are never simultaneous, and must still be restorable.
+    /// The last run's ticks as stored by an earlier process of this node. They are used only if the peer has moved and
+    /// this node has not: snapshots of a whole cluster are never simultaneous, but must still be restorable.
     stored_ticks: u64,
     address: String,
     is_dirty: bool,
@@ -132,8 +138,8 @@ impl History {
         state.grace_until = Some(Instant::now() + if state.has_seen_own_copy { GRACE_WITH_COPIES } else { GRACE });
     }
 
-    /// Reads the history from `log` and keeps it there from now on. `registered` is this node's address in the metadata,
-    /// which serves for a directory that has no history yet.
+    /// Reads the history from `log`, and persists it there from now on. `registered` is this node's address in the
+    /// metadata; it is the fallback if the log has no stored address.
     pub(super) fn load(&self, log: &Log, current: &str, registered: Option<&str>) -> Result<(), prost::DecodeError> {
         let text = |bytes: Option<Bytes>| bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let stored = log.state(ADDRESSES);
@@ -145,7 +151,7 @@ impl History {
         for group in (OWN_RUNS..).take(OWN_RUNS_MAX) {
             slots.push((log.state(group).vote.map(NodeRun::decode).transpose()?, group));
         }
-        // An empty slot comes first, or else the oldest run, which gives way to the current one.
+        // The current run takes an empty slot, or else replaces the oldest run.
         slots.sort_by_key(|(run, _)| run.map(|run| run.incarnation));
         let slot = slots.first().map_or(OWN_RUNS, |(_, group)| *group);
 
@@ -159,7 +165,7 @@ impl History {
             let ticks = runs.last_mut().map_or(0, |run| std::mem::take(&mut run.ticks));
             let (stored_ticks, address) =
                 (if is_moving { 0 } else { ticks }, text(stored.committed).unwrap_or_default());
-            state.peers.insert(node_id, Known { runs, stored_ticks, address, is_dirty: is_moving });
+            state.peers.insert(node_id, PeerHistory { runs, stored_ticks, address, is_dirty: is_moving });
         }
         drop(state);
         drop(self.log.set((log.clone(), slot)));
@@ -173,7 +179,7 @@ impl History {
         self.state.lock().addresses.clone()
     }
 
-    /// The address at which each peer was last admitted.
+    /// Returns the address at which each peer was last admitted.
     pub(super) fn peer_addresses(&self) -> Vec<(u64, String)> {
         self.state.lock().peers.iter().map(|(node_id, known)| (*node_id, known.address.clone())).collect()
     }
@@ -182,7 +188,7 @@ impl History {
         self.started.elapsed()
     }
 
-    /// Stores that the cluster knows this node at its current address.
+    /// Persists that the cluster has accepted this node's current address.
     pub(super) fn settle(&self) {
         let mut state = self.state.lock();
         state.addresses.is_moving = false;
@@ -197,12 +203,12 @@ impl History {
         log.save_vote(ADDRESSES, state.addresses.current.clone().into(), Box::new(drop));
     }
 
-    /// Makes the current run durable, once. Must precede every Hello that a peer may remember.
+    /// Makes the current run durable, once. Must be called before sending a Hello that a peer may store.
     pub(super) async fn publish(&self, me: &Identity) -> io::Result<()> {
         self.published.get_or_try_init(|| self.save_run(me, 0)).await.map(drop)
     }
 
-    /// Durably counts one more tick, and returns what to tell the peers; `None` while no peer knows this run.
+    /// Persists one more tick and returns the report for the peers, or `None` if no peer knows this run yet.
     pub(super) async fn tick(&self, me: &Identity) -> io::Result<Option<RunReport>> {
         let ticks = {
             let mut state = self.state.lock();
@@ -228,8 +234,8 @@ impl History {
         saved.await.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
-    /// The part of this node's Hello that describes its history.
-    pub(super) fn introduction(&self, me: &Identity) -> Hello {
+    /// Returns the fields of this node's Hello that describe its history.
+    pub(super) fn hello_fields(&self, me: &Identity) -> Hello {
         let state = self.state.lock();
         Hello {
             runs: state.own_runs(me),
@@ -240,34 +246,39 @@ impl History {
         }
     }
 
-    /// Decides whether the sender of `hello` may act as the node of `facts`, without changing anything.
-    pub(super) fn judge(&self, me: &Identity, hello: &Hello, facts: &Facts) -> Result<(), Refused> {
-        self.state.lock().judge(me, hello, facts, self.uptime())
+    /// Checks whether the sender of `hello` may act as the given peer. Changes no state.
+    pub(super) fn validate(&self, me: &Identity, hello: &Hello, peer_state: &PeerState) -> Result<(), Refused> {
+        self.state.lock().validate(me, hello, peer_state, self.uptime())
     }
 
-    /// As [`History::judge`]; on success the sender is that node from now on, and earlier processes are disconnected.
-    pub(super) fn admit(&self, me: &Identity, hello: &Hello, facts: &Arc<Facts>) -> Result<Attachment, Refused> {
+    /// Runs [`History::validate`] and, on success, records the sender as that peer and disconnects its earlier processes.
+    pub(super) fn admit(
+        &self,
+        me: &Identity,
+        hello: &Hello,
+        peer_state: &Arc<PeerState>,
+    ) -> Result<Attachment, Refused> {
         let mut state = self.state.lock();
-        state.judge(me, hello, facts, self.uptime())?;
+        state.validate(me, hello, peer_state, self.uptime())?;
         state.merge(&hello.peers);
-        // An earlier version sends no runs, and will not list this one after its upgrade.
+        // Older versions send no runs, and will not list this run after an upgrade, so it must not be stored.
         if let Some(current) = hello.runs.last() {
             let known = state.peers.entry(hello.node_id).or_default();
             if !known.runs.last().is_some_and(|last| runs::is_same(last, current)) {
                 let runs = hello.runs.iter().skip(hello.runs.len().saturating_sub(PEER_RUNS_MAX)).copied().collect();
-                *known = Known { runs, stored_ticks: 0, address: hello.address.clone(), is_dirty: true };
+                *known = PeerHistory { runs, stored_ticks: 0, address: hello.address.clone(), is_dirty: true };
                 if let Some((log, _)) = self.log.get() {
                     log.save_committed(PEERS | hello.node_id, hello.address.clone().into());
                     state.save_peers(log);
                 }
             }
         }
-        Ok(facts.attach(Process::of(hello), &hello.address))
+        Ok(peer_state.attach(Process::of(hello), &hello.address))
     }
 
-    /// Takes the periodic report of an admitted process. `false`: it follows another copy of some node than this one
-    /// does, and must be disconnected.
-    pub(super) fn hear(&self, node_id: u64, process: Process, report: &RunReport) -> bool {
+    /// Merges the periodic report of an admitted process. Returns `false` if the peer and this node know different
+    /// copies of some third node; the peer must then be disconnected.
+    pub(super) fn apply_report(&self, node_id: u64, process: Process, report: &RunReport) -> bool {
         let mut state = self.state.lock();
         if state.disputed(&report.peers).is_some() {
             return false;
@@ -278,7 +289,7 @@ impl History {
         true
     }
 
-    /// Notes that another process with this node's id has made contact.
+    /// Records that another process with this node's id has made contact.
     pub(super) fn saw_own_copy(&self) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if !std::mem::replace(&mut state.has_seen_own_copy, true) && state.grace_until.is_some_and(|until| now < until)
@@ -298,8 +309,8 @@ impl History {
 }
 
 impl State {
-    fn judge(&self, me: &Identity, hello: &Hello, facts: &Facts, uptime: Duration) -> Result<(), Refused> {
-        // `me` may have been read before this start was counted, and the phase after.
+    fn validate(&self, me: &Identity, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
+        // `me` may have been read before the incarnation was assigned, even if the phase has advanced since.
         if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
             return Err(Refused::new(Refusal::NotYet, format!("node {} is starting", me.node_id)));
         }
@@ -312,7 +323,7 @@ impl State {
         }
         let known_here = hello.peers.iter().find(|peer| peer.node_id == here);
         let knows_other_me = known_here.is_some_and(|known| runs::continues(&known.runs, &self.own_runs(me)).is_err());
-        match (self.judge_sender(hello, facts, uptime), knows_other_me) {
+        match (self.validate_sender(hello, peer_state, uptime), knows_other_me) {
             (Ok(()), false) => {}
             (Err(refused), false) => return Err(refused),
             (Ok(()), true) => {
@@ -333,13 +344,13 @@ impl State {
         }
     }
 
-    /// Compares the sender of `hello` with what is known of its node.
-    fn judge_sender(&self, hello: &Hello, facts: &Facts, uptime: Duration) -> Result<(), Refused> {
-        let (node_id, process, never_met) = (hello.node_id, Process::of(hello), Known::default());
+    /// Compares the sender of `hello` with the stored history of its node.
+    fn validate_sender(&self, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
+        let (node_id, process, never_met) = (hello.node_id, Process::of(hello), PeerHistory::default());
         let known = self.peers.get(&node_id).unwrap_or(&never_met);
         let only_run = [NodeRun { incarnation: process.incarnation, boot: process.boot, ticks: 0 }];
         let presented = if hello.runs.is_empty() { only_run.as_slice() } else { hello.runs.as_slice() };
-        let was_at = if known.address.is_empty() { facts.address() } else { Some(known.address.as_str().into()) };
+        let was_at = if known.address.is_empty() { peer_state.address() } else { Some(known.address.as_str().into()) };
         let only_it_moved = !self.addresses.is_moving
             && !hello.address.is_empty()
             && was_at.as_deref().is_some_and(|was_at| was_at != hello.address);
@@ -347,19 +358,19 @@ impl State {
 
         let stored = known.runs.last().map(|run| NodeRun { ticks: known.stored_ticks, ..*run });
         let continues = match only_it_moved && runs::outran(stored.as_slice(), presented) {
-            true => Err(Break::OlderCopy),
+            true => Err(Conflict::OlderCopy),
             false => runs::continues(&known.runs, presented),
         };
         let (code, why) = match continues {
-            Err(Break::OlderCopy) => (
+            Err(Conflict::OlderCopy) => (
                 Refusal::OlderCopy,
-                format!("the data directory is an older copy of node {node_id}, which went on running at {was_at}"),
+                format!("the data directory is an older copy of node {node_id}, which kept running at {was_at}"),
             ),
-            Err(Break::Superseded) => (
+            Err(Conflict::Superseded) => (
                 Refusal::Superseded,
                 format!("node {node_id} has since run at {was_at}, from another copy of its data directory"),
             ),
-            Ok(()) if facts.runs_other_than(process) => (
+            Ok(()) if peer_state.runs_other_than(process) => (
                 Refusal::Running,
                 format!("node {node_id} is running at {was_at}, from another copy of its data directory"),
             ),
@@ -375,14 +386,14 @@ impl State {
         Err(Refused::new(code, why))
     }
 
-    /// A node of which `theirs` describes another copy than this node knows.
+    /// Returns a node for which `theirs` describes a different copy than the one this node knows.
     fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
         let differs =
             |peer: &&NodeRuns| self.peers.get(&peer.node_id).is_some_and(|known| !runs::agree(&known.runs, &peer.runs));
         theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted::has(Bug::CopyAdmitted))
     }
 
-    /// Takes over later ticks of runs that are known here. A new run is accepted only from the process itself.
+    /// Adopts higher tick counts for known runs. A new run is accepted only from the process itself.
     fn merge(&mut self, theirs: &[NodeRuns]) {
         for peer in theirs {
             let Some(known) = self.peers.get_mut(&peer.node_id) else { continue };
@@ -400,11 +411,11 @@ impl State {
     }
 
     fn peer_runs(&self) -> Vec<NodeRuns> {
-        let told = self.peers.iter().take(PEERS_TOLD_MAX);
-        told.map(|(node_id, known)| NodeRuns { node_id: *node_id, runs: known.runs.clone() }).collect()
+        let reported = self.peers.iter().take(PEERS_REPORTED_MAX);
+        reported.map(|(node_id, known)| NodeRuns { node_id: *node_id, runs: known.runs.clone() }).collect()
     }
 
-    /// Queues the changed peers for the log. A failed write ends the node through the log's own hook.
+    /// Queues the changed peer records for the log. A failed write stops the node through the log's failure hook.
     fn save_peers(&mut self, log: &Log) {
         for (node_id, known) in self.peers.iter_mut().filter(|(_, known)| known.is_dirty) {
             known.is_dirty = false;

@@ -1,43 +1,42 @@
-//! The lanes between two nodes: each is a connection of its own with its own queue, so that bulk
-//! never stands in the way of what must be quick.
-//!
-//! # Used by
-//! The rest of `peer`, and handlers that ask on which lane a Raft message came.
+//! The lanes between two nodes. Each lane is a separate connection with a separate queue, so that bulk transfers never
+//! delay heartbeats.
 
 use super::frame::PAYLOAD_BYTES_MAX;
 
-/// One of the connections that a node dials to each of its peers. The numbers are sent in Hello:
-/// none is ever given another meaning.
+/// One of the connections that a node dials to each peer. Each lane has a number in the Hello, which must never be
+/// reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
     /// Raft heartbeats and votes.
     Control,
-    /// Raft appends, in order; a group always uses the same one, see [`Lane::append`].
+    /// Raft appends of groups with an even id; see [`Lane::append`].
     AppendEven,
+    /// Raft appends of groups with an odd id.
     AppendOdd,
-    /// Requests and notices of the nodes themselves.
+    /// All requests and notices other than Raft messages.
     Calls,
     /// Raft snapshots.
     Snapshot,
 }
 
-/// What a lane holds at most, on either side.
+/// The limits of a lane, on either side of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LaneLimits {
-    /// Frames that wait to be written.
+    /// Frames queued for writing.
     pub(super) queued_frames_max: usize,
-    /// Payload bytes that wait to be written; one frame may always wait, whatever its size.
+    /// Payload bytes queued for writing. An empty queue accepts one frame of any size.
     pub(super) queued_bytes_max: usize,
-    /// Calls that wait for an answer (dialler), or that are being answered (acceptor).
+    /// Calls in flight: awaiting a response (dialler) or being handled (acceptor).
     pub(super) calls_max: usize,
-    /// Payload bytes of the calls that an acceptor is answering; one call may always be answered.
+    /// Payload bytes of the calls that an acceptor is handling. An idle acceptor takes one call of any size.
     pub(super) call_bytes_max: usize,
 }
 
 impl Lane {
+    /// Every lane.
     pub const ALL: [Self; 5] = [Self::Control, Self::AppendEven, Self::AppendOdd, Self::Calls, Self::Snapshot];
 
-    /// The lane of a group's appends: always the same, so that their order is kept.
+    /// Returns the lane for a group's appends. A group always uses the same lane, which keeps its appends in order.
     pub fn append(group_id: u64) -> Self {
         if group_id.is_multiple_of(2) { Self::AppendEven } else { Self::AppendOdd }
     }
@@ -73,7 +72,7 @@ impl Lane {
     }
 }
 
-/// One of something for each lane.
+/// One value for each lane.
 #[derive(Debug, Clone)]
 pub(super) struct PerLane<T>([T; Lane::ALL.len()]);
 
@@ -103,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_is_found_by_its_number() {
+    fn lane_numbers_round_trip() {
         for lane in Lane::ALL {
             assert_eq!(Lane::from_number(lane.number()), Some(lane));
         }
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lane_has_its_own() {
+    fn per_lane_returns_the_value_of_each_lane() {
         let names = PerLane::new(|lane| format!("{lane:?}"));
         for (lane, name) in Lane::ALL.into_iter().zip(names.iter()) {
             assert_eq!((names.get(lane), &format!("{lane:?}")), (name, name));

@@ -1,20 +1,16 @@
-//! One lane to one peer, seen from the dialler: its queue, its calls, and the connection that carries
-//! them while there is one.
+//! The outbound side of one lane to one peer: its queue, its calls in flight, and its connection.
 //!
 //! # Contract
 //! ```text
-//! state        what it does                                  what ends it
-//! idle         no connection, nothing queued                 a message is put in → dialling
-//! dialling     messages queue up                             connected | failed → backing off
-//! connected    writes, matches answers with calls            broken → idle, or backing off if young
-//! backing off  messages fail at once with the last reason    its time (50 ms … 1 s from the dial's start) → idle
-//! ended        messages fail at once                         nothing
+//! state        behaviour                                     transition
+//! idle         no connection, nothing queued                 a message is queued → dialling
+//! dialling     messages queue up                             success → connected; failure → backing off
+//! connected    writes messages, matches responses to calls   broken → idle, or backing off if it was short-lived
+//! backing off  messages fail fast with the last error        50 ms to 1 s after the dial started → idle
+//! ended        messages fail fast                            none
 //! ```
-//! A message belongs to one connection at most: when that breaks, everything queued or unanswered
-//! fails, and nothing is ever sent twice.
-//!
-//! # Used by
-//! `peers.rs`.
+//! A message is sent on at most one connection. When a connection breaks, every queued or unanswered message fails;
+//! nothing is resent.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -22,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, StopPhase, notice};
+use bristlecone_proto::node::{Notice, Refusal, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,59 +27,58 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Connection, Policy, Wanted};
+use super::handshake::{self, Connection, DialError, Expected, Policy};
 use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
-use super::peer_log::Reports;
-use super::peer_state::Facts;
+use super::peer_log::RejectionLog;
+use super::peer_state::PeerState;
 use super::peers::Change;
-use super::stream::{Broken, FrameReader};
+use super::stream::{ConnectionError, FrameReader};
 use crate::memory::Budget;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A connection that lived shorter than this counts as a failed one.
-const YOUNG: Duration = BACKOFF_MAX;
-/// A peer that is starting, joining or moving refuses connections for a moment. Only a longer refusal is a warning.
-const REFUSAL_GRACE: Duration = Duration::from_secs(3);
+/// A connection that breaks sooner than this counts as a failed dial, so that the backoff keeps growing.
+const STABLE_AFTER: Duration = BACKOFF_MAX;
 
-/// What all links of a node share.
+/// State shared by all links of a node.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) network: Arc<dyn Network>,
     pub(super) policy: Arc<dyn Policy>,
     pub(super) history: History,
     pub(super) tasks: Tasks,
-    pub(super) reports: Reports,
-    /// Charged for the requests of other nodes, and for responses and tasks that wait to be written.
+    pub(super) rejections: RejectionLog,
+    /// The budget for requests from other nodes, and for responses and tasks that are queued for writing.
     pub(super) memory: OnceLock<Arc<Budget>>,
-    /// Who hears of connections of the lane for calls.
+    /// The subscriber to connection events of [`Lane::Calls`].
     pub(super) changes: OnceLock<mpsc::Sender<Change>>,
 }
 
 impl Context {
-    fn tell(&self, lane: Lane, change: Change) {
+    fn emit(&self, lane: Lane, change: Change) {
         if let Some(changes) = self.changes.get()
             && lane == Lane::Calls
         {
-            // Whoever hears of it looks again from time to time anyway.
+            // Dropping an event is safe: the subscriber also resynchronizes periodically.
             let _ = changes.try_send(change);
         }
     }
 }
 
+/// The outbound side of one lane to one peer.
 #[derive(Debug)]
 pub(super) struct Link {
     context: Arc<Context>,
-    facts: Arc<Facts>,
+    peer_state: Arc<PeerState>,
     lane: Lane,
     outbox: Outbox,
     /// Whether the link's task was started.
     started: AtomicBool,
-    // Locked before the outbox's own lock, never after it.
+    // Lock order: `calls`, then the outbox's lock.
     calls: Mutex<Calls>,
 }
 
@@ -94,6 +89,7 @@ struct Calls {
     long_polls: LongPolls,
 }
 
+/// Whether a link accepts messages, and the error that they fail with if it does not.
 #[derive(Debug)]
 enum Gate {
     Open,
@@ -103,14 +99,14 @@ enum Gate {
 }
 
 impl Link {
-    pub(super) fn new(context: Arc<Context>, facts: Arc<Facts>, lane: Lane) -> Self {
+    pub(super) fn new(context: Arc<Context>, peer_state: Arc<PeerState>, lane: Lane) -> Self {
         let outbox = Outbox::new(lane.limits(), lane == Lane::Control);
         let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };
-        Self { context, facts, lane, outbox, started: AtomicBool::new(false), calls: Mutex::new(calls) }
+        Self { context, peer_state, lane, outbox, started: AtomicBool::new(false), calls: Mutex::new(calls) }
     }
 
-    /// Queues a call now; the future waits for the answer's payload. Dropping it gives the answer up,
-    /// and a request with it.
+    /// Queues a call immediately, and returns a future for the response's payload. Dropping the future discards the
+    /// response and, for a request, cancels it.
     pub(super) fn call(
         self: &Arc<Self>,
         kind: Kind,
@@ -122,31 +118,31 @@ impl Link {
             let (mut call, answer) = queued?;
             match timeout_at(deadline, answer).await {
                 Ok(Ok(answer)) => answer,
-                // The link's end answers all calls; only a runtime that goes down drops them.
-                Ok(Err(_)) => Err(PeerError::Lost("this node stops".into())),
-                Err(_) => Err(PeerError::TimedOut { sent: call.give_up() }),
+                // A link fails all its calls when it ends, so this happens only when the runtime shuts down.
+                Ok(Err(_)) => Err(PeerError::Lost("this node is stopping".into())),
+                Err(_) => Err(PeerError::TimedOut { sent: call.cancel() }),
             }
         }
     }
 
-    /// Queues a message that has no answer.
-    pub(super) fn tell(self: &Arc<Self>, kind: Kind, payload: Payload) -> Result<(), PeerError> {
+    /// Queues a message that has no response.
+    pub(super) fn send(self: &Arc<Self>, kind: Kind, payload: Payload) -> Result<(), PeerError> {
         let mut item = Item::new(kind, payload)?;
         if let Some(memory) = self.context.memory.get() {
             item.charge_task(memory)?;
         }
         self.start();
         let mut calls = self.calls.lock();
-        calls.enter()?;
-        if is_repeated(&item.payload) && self.outbox.is_half_full() {
+        calls.check_open()?;
+        if is_periodic(&item.payload) && self.outbox.is_half_full() {
             metrics::counter!("peer_messages_shed", "kind" => "task_queue_notice").increment(1);
-            return Err(PeerError::Busy("to be sent"));
+            return Err(PeerError::Busy("the send queue is full"));
         }
         self.outbox.offer(item).map(drop)
     }
 
-    /// Makes the next message dial at once: the peer may be back, or elsewhere.
-    pub(super) fn forget_failures(&self) {
+    /// Ends the backoff, so that the next message dials immediately. Used when the peer may have returned or moved.
+    pub(super) fn reset_backoff(&self) {
         let mut calls = self.calls.lock();
         if let Gate::Until(..) = calls.gate {
             calls.gate = Gate::Open;
@@ -165,13 +161,13 @@ impl Link {
         };
         self.start();
         let mut calls = self.calls.lock();
-        calls.enter()?;
+        calls.check_open()?;
         if calls.waiting.len() >= self.lane.limits().calls_max {
-            return Err(PeerError::Busy("to be answered"));
+            return Err(PeerError::Busy("too many calls are in flight"));
         }
-        if long_poll.as_ref().is_some_and(|poll| !calls.long_polls.has_room(poll, self.lane.limits())) {
+        if long_poll.as_ref().is_some_and(|poll| !calls.long_polls.admits(poll, self.lane.limits())) {
             metrics::counter!("peer_messages_shed", "kind" => "long_poll").increment(1);
-            return Err(PeerError::Busy("for updates, queries or new events"));
+            return Err(PeerError::Busy("too many updates, queries and history polls are in flight"));
         }
         let number = self.outbox.offer(item)?;
         let (sender, answer) = oneshot::channel();
@@ -182,52 +178,50 @@ impl Link {
         Ok((Call { link: Arc::clone(self), number, cancels: kind == Kind::Request, long_poll }, answer))
     }
 
-    /// Starts the link's task when this is its first message.
+    /// Starts the link's task on first use.
     fn start(self: &Arc<Self>) {
         if !self.started.swap(true, Ordering::Relaxed) {
-            let ending = Ending(Arc::clone(self));
-            self.context.tasks.spawn(async move { ending.0.run().await });
+            let guard = CloseOnDrop(Arc::clone(self));
+            self.context.tasks.spawn(async move { guard.0.run().await });
         }
     }
 
-    /// Dials when there is something to send, until the peer is removed.
+    /// Dials whenever messages are queued and there is no connection, until the peer is removed.
     async fn run(&self) {
         let mut failures = 0;
-        let mut refused_since = None;
         loop {
             tokio::select! {
                 biased;
-                () = self.facts.removed() => return,
+                () = self.peer_state.removed() => return,
                 () = self.outbox.filled() => {}
             }
             let start = Instant::now();
-            let address = self.facts.address();
+            let address = self.peer_state.address();
             let error = match self.dial(address.as_ref()).await {
                 Ok(connection) => {
                     let connected = Instant::now();
-                    refused_since = None;
-                    self.context.tell(self.lane, Change::Connected);
-                    let broken = self.converse(connection).await;
-                    self.context.tell(self.lane, Change::Lost(self.facts.node_id));
-                    tracing::info!(node = self.facts.node_id, lane = ?self.lane, "connection ended: {broken}");
-                    let of_age = connected.elapsed() >= YOUNG || matches!(broken, Broken::Superseded(_));
-                    failures = if of_age { 0 } else { failures + 1 };
-                    PeerError::NotSent(broken.to_string())
+                    self.peer_state.outage.connected(self.peer_state.node_id, &connection.peer.address);
+                    self.context.emit(self.lane, Change::Connected);
+                    let error = self.exchange(connection).await;
+                    self.context.emit(self.lane, Change::Lost(self.peer_state.node_id));
+                    tracing::debug!(peer = self.peer_state.node_id, lane = ?self.lane, "outbound connection closed: {error}");
+                    let was_stable =
+                        connected.elapsed() >= STABLE_AFTER || matches!(error, ConnectionError::Superseded(_));
+                    failures = if was_stable { 0 } else { failures + 1 };
+                    PeerError::NotSent(error.to_string())
                 }
-                Err(error) => {
+                Err(DialError { cause, error }) => {
                     if let PeerError::Unreachable(_) = &error {
-                        self.facts.miss();
+                        self.peer_state.record_dial_failure();
                     }
-                    if let (PeerError::Refused(why), Some(address)) = (&error, &address) {
-                        if refused_since.get_or_insert(start).elapsed() >= REFUSAL_GRACE {
-                            self.context.reports.connection(address, why);
-                        } else {
-                            tracing::debug!(node = self.facts.node_id, lane = ?self.lane, "connection refused: {why}");
-                        }
-                    } else if failures == 0 && self.facts.stop_phase() == StopPhase::Running {
-                        tracing::warn!(node = self.facts.node_id, lane = ?self.lane, "cannot connect: {error}");
-                    }
-                    failures = if self.facts.address() == address { failures + 1 } else { 0 };
+                    self.peer_state.outage.dial_failed(
+                        self.peer_state.node_id,
+                        self.peer_state.is_expected_up(),
+                        start,
+                        cause,
+                        &error,
+                    );
+                    failures = if self.peer_state.address() == address { failures + 1 } else { 0 };
                     error
                 }
             };
@@ -239,49 +233,55 @@ impl Link {
         }
     }
 
-    async fn dial(&self, address: Option<&Arc<str>>) -> Result<Connection, PeerError> {
-        let unknown = || PeerError::Unreachable(format!("no address of node {} is known", self.facts.node_id));
+    async fn dial(&self, address: Option<&Arc<str>>) -> Result<Connection, DialError> {
+        let unknown = || DialError::unreachable(format!("the address of node {} is unknown", self.peer_state.node_id));
         let address = address.ok_or_else(unknown)?;
-        handshake::dial(&self.context, address, Wanted::Node(&self.facts), self.lane).await
+        handshake::dial(&self.context, address, Expected::Node(&self.peer_state), self.lane).await
     }
 
     /// Writes and reads until the connection breaks.
-    async fn converse(&self, connection: Connection) -> Broken {
+    async fn exchange(&self, connection: Connection) -> ConnectionError {
         let Connection { mut reader, mut writer, peer, process, .. } = connection;
-        let broken = tokio::select! {
+        let error = tokio::select! {
             biased;
-            broken = self.take_answers(&mut reader) => broken,
-            broken = writer.drain(&self.outbox) => broken,
-            why = self.facts.superseded(process, Some(&peer.address)) => Broken::Superseded(why),
+            error = self.read_responses(&mut reader) => error,
+            error = writer.drain(&self.outbox) => error,
+            why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
         };
-        match &broken {
-            Broken::Frame(_) | Broken::Misplaced(_) => self.context.reports.connection(&peer.address, &broken),
-            Broken::Closed | Broken::Io(_) | Broken::Silent | Broken::Stalled | Broken::Superseded(_) => {}
+        match &error {
+            ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
+                self.context.rejections.log(&peer.address, Refusal::Unspecified, &error.to_string());
+            }
+            ConnectionError::Closed
+            | ConnectionError::Io(_)
+            | ConnectionError::Silent
+            | ConnectionError::Stalled
+            | ConnectionError::Superseded(_) => {}
         }
-        broken
+        error
     }
 
-    async fn take_answers(&self, reader: &mut FrameReader) -> Broken {
+    async fn read_responses(&self, reader: &mut FrameReader) -> ConnectionError {
         loop {
             let Frame { kind, call, payload } = match reader.next().await {
                 Ok(frame) => frame,
-                Err(broken) => return broken,
+                Err(error) => return error,
             };
             let answer = match kind {
                 Kind::Response | Kind::RaftAnswer => Ok(payload),
                 Kind::Error => Err(Fault::decode(&payload)),
                 Kind::Hello | Kind::Request | Kind::Notice | Kind::RaftCall | Kind::Cancel | Kind::Ping => {
-                    return Broken::Misplaced(kind);
+                    return ConnectionError::UnexpectedFrame(kind);
                 }
             };
-            // Whoever gave the call up meanwhile does not want the answer.
+            // There is no entry if the caller has stopped waiting.
             if let Some(waiting) = self.calls.lock().waiting.remove(&call) {
                 let _ = waiting.send(answer);
             }
         }
     }
 
-    /// Fails whatever is queued with `unsent`, whatever was handed to a connection as lost.
+    /// Fails queued messages with `unsent`, and messages already handed to a connection with [`PeerError::Lost`].
     fn fail_all(&self, unsent: &PeerError, gate: Gate) {
         let mut calls = self.calls.lock();
         calls.gate = gate;
@@ -301,14 +301,14 @@ impl Link {
         });
         let notices: Vec<Notice> = notices.collect();
         if !notices.is_empty() {
-            self.context.tell(self.lane, Change::Unsent(notices));
+            self.context.emit(self.lane, Change::Unsent(notices));
         }
     }
 }
 
 impl Calls {
-    /// Whether a message may be put in.
-    fn enter(&mut self) -> Result<(), PeerError> {
+    /// Checks that the link accepts messages, reopening it if the backoff has elapsed.
+    fn check_open(&mut self) -> Result<(), PeerError> {
         match &self.gate {
             Gate::Open => Ok(()),
             Gate::Until(until, error) if Instant::now() < *until => Err(error.clone()),
@@ -321,8 +321,9 @@ impl Calls {
     }
 }
 
-/// Whether the sender repeats this notice periodically. Those leave half of the queue to messages that are sent once.
-fn is_repeated(payload: &Payload) -> bool {
+/// Returns whether the sender resends this notice periodically. Such notices may fill only half of the queue, which
+/// reserves the rest for messages that are sent once.
+fn is_periodic(payload: &Payload) -> bool {
     let Payload::Notice(notice) = payload else { return false };
     matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_) | notice::Kind::Subscribe(_)))
 }
@@ -331,20 +332,19 @@ fn backoff(failures: u32) -> Duration {
     BACKOFF_MIN.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX)
 }
 
-/// A call that waits. Dropping it forgets the answer, and a request with it; a Raft message is sent
-/// all the same.
+/// A call in flight. Dropping it discards the response and cancels a request; a Raft message is still sent.
 #[derive(Debug)]
 struct Call {
     link: Arc<Link>,
     number: u64,
-    /// Whether the other side is told when nobody waits any more.
+    /// Whether dropping the call withdraws it from the queue, or sends a Cancel frame.
     cancels: bool,
     long_poll: Option<LongPoll>,
 }
 
 impl Call {
-    /// Returns whether the message had been handed to a connection.
-    fn give_up(&mut self) -> bool {
+    /// Cancels the call. Returns whether the message had already been handed to a connection.
+    fn cancel(&mut self) -> bool {
         let mut calls = self.link.calls.lock();
         if calls.waiting.remove(&self.number).is_none() {
             return true;
@@ -355,8 +355,8 @@ impl Call {
         if self.cancels
             && let Ok(cancel) = Item::new(Kind::Cancel, Payload::Raw(Bytes::new()))
         {
-            // Best effort: a full queue has worse worries.
-            let _ = self.link.outbox.offer(cancel.about(self.number));
+            // Best effort: if the queue is full, the peer stops at the request's deadline.
+            let _ = self.link.outbox.offer(cancel.for_call(self.number));
         }
         true
     }
@@ -368,19 +368,19 @@ impl Drop for Call {
             self.link.calls.lock().long_polls.remove(poll);
         }
         if self.cancels {
-            self.give_up();
+            self.cancel();
         } else {
             self.link.calls.lock().waiting.remove(&self.number);
         }
     }
 }
 
-/// Fails everything when the link's task ends, also when it is aborted.
-struct Ending(Arc<Link>);
+/// Fails all messages when the link's task ends or is aborted.
+struct CloseOnDrop(Arc<Link>);
 
-impl Drop for Ending {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        let error = PeerError::Unreachable("the node was removed, or this one stops".into());
+        let error = PeerError::Unreachable("the peer was removed, or this node is stopping".into());
         self.0.fail_all(&error, Gate::Ended(error.clone()));
     }
 }

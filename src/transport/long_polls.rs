@@ -1,9 +1,9 @@
-//! Admission of forwarded calls that may wait for long: updates, queries and history long polls.
+//! Admission control for forwarded calls that can block for a long time: updates, queries and history long polls.
 //!
 //! # Contract
-//! Such calls use at most three quarters of a lane's calls and bytes, so that short calls always find room. A namespace
-//! that has more than its reserve in flight is admitted only up to half of the lane, so that other namespaces find room
-//! too.
+//! These calls may use at most three quarters of a lane's call and byte limits, so that short calls are not starved. A
+//! namespace that exceeds its reserve is admitted only while long polls use less than half of the lane, so that it
+//! cannot starve other namespaces.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use bristlecone_proto::node::{Request, request};
 
 use super::lane::LaneLimits;
 
-/// Calls, and bytes, that a namespace may have in flight beyond the first half of the lane.
+/// A namespace below this usage is still admitted when long polls already use half of the lane.
 const NAMESPACE_RESERVE: Usage = Usage { calls: 256, bytes: 4 << 20 };
 
 /// The long polls in flight on one link.
@@ -36,7 +36,7 @@ struct Usage {
 }
 
 impl LongPoll {
-    /// `None` for a request that is answered without waiting for a worker or for new events.
+    /// Returns `None` if the request does not wait for a worker or for new events.
     pub(super) fn of(request: &Request, bytes: usize) -> Option<Self> {
         use input::Kind::{PollUpdate, Query, Update, UpdateWithStart};
         let entity = match request.kind.as_ref()? {
@@ -52,7 +52,8 @@ impl LongPoll {
 }
 
 impl LongPolls {
-    pub(super) fn has_room(&self, poll: &LongPoll, limits: LaneLimits) -> bool {
+    /// Returns whether `poll` can be admitted.
+    pub(super) fn admits(&self, poll: &LongPoll, limits: LaneLimits) -> bool {
         let fits = |used: Usage, most: Usage| used.calls < most.calls && used.bytes + poll.bytes <= most.bytes;
         let own = self.by_namespace.get(&poll.namespace_id).copied().unwrap_or_default();
         let quarters = if fits(own, NAMESPACE_RESERVE) { 3 } else { 2 };

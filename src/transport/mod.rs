@@ -1,30 +1,20 @@
-//! Between nodes: calls, notices and Raft messages on the one internal port.
+//! The peer protocol: requests, notices and Raft messages between nodes, on the internal port.
 //!
-//! ```text
-//! peers.rs      the node's way to its peers, by id             serve.rs   the accepting side
-//! link.rs       one lane to one peer: queue, calls, dialling   hello.rs   the handshake, for both sides
-//! outbox.rs     the queue in front of a connection             stream.rs  frames over a byte stream
-//! lane.rs       which connections there are, and their limits  frame.rs   the bytes of a frame
-//! facts.rs      what is known of a peer                        error.rs   why a message came to nothing
-//! network.rs    the seam below, and TCP                        model.rs   a network for tests and simulation
-//! long_polls.rs room for calls that wait long                  resolve.rs name lookups
-//! history.rs    which process may act as a node                runs.rs    restart or copy?
-//! probe.rs      handshakes that only ask
-//! raft_transport.rs  the seam above: Raft's messages           report.rs  reasons in the log, rate-limited
-//! ```
+//! [`Peers`] is the entry point for sending, and [`Handler`] receives. Below them, [`Network`] provides byte streams,
+//! from TCP or from a simulated network.
 //!
 //! # Contract
-//! Every message is sent at most once; whether a failed call may have been carried out is said by
-//! [`PeerError::outcome_unknown`]. Each lane to each peer is a connection of its own, dialled by the
-//! node that calls; the other side only answers on it. What outsiders send to the port costs them
-//! their connection and nobody anything else.
+//! - Every message is sent at most once. [`PeerError::outcome_unknown`] says whether a failed call may have executed.
+//! - Each [`Lane`] to each peer is a separate connection, dialled by the caller. The acceptor only responds on it.
+//! - Malformed input closes the connection that it arrived on and affects no other.
 //!
-//! # Depends on
-//! `proto` (Hello, Request, Response, Notice), `storage::runtime` (tasks), `storage::log` (runs); `raft` in
-//! `raft_transport.rs` alone.
+//! # Why not gRPC (tonic)?
+//! - Routing must know whether a failed call was *not sent*, and can be retried on any node, or has an *unknown
+//!   outcome*. A gRPC status does not make that distinction reliably.
+//! - Raft heartbeats must not queue behind snapshots or large appends. Lanes isolate them, with explicit queue limits.
+//! - The same code runs over the deterministic simulated network, and the frame decoder is small enough to fuzz.
 //!
-//! # Used by
-//! The node: shards, task queues, the cluster's own calls, Raft.
+//! Connections are not encrypted yet. TLS can be added by wrapping a [`ByteStream`], for example with rustls.
 
 mod error;
 pub mod frame;
@@ -55,7 +45,7 @@ pub use lane::Lane;
 pub use model::{Model, ModelNetwork};
 pub use network::{ByteStream, Listener, Network, TcpNetwork};
 pub use peers::{Change, Peers};
-pub use probe::Found;
+pub use probe::ProbeResult;
 pub use serve::Handler;
 
 #[cfg(test)]

@@ -1,19 +1,16 @@
-//! A network in memory, for tests and simulation: the same seed and the same calls give the same
-//! bytes at the same times.
+//! A deterministic in-memory network for tests and simulation: the same seed and the same calls deliver the same bytes
+//! at the same times.
 //!
 //! # Contract
-//! Streams behave like TCP's: bytes arrive in order or not at all, in pieces of any size, late; a
-//! stream whose reader does not read takes no more bytes. Time is tokio's, so a paused clock drives it.
+//! Streams behave like TCP: bytes arrive in order or not at all, delayed and in chunks of any size, and a reader that
+//! stops reading blocks the writer. The model uses tokio's clock, so it works with paused time.
 //!
-//! - *Latency* belongs to a direction between two hosts.
-//! - A *cut* (in one direction, or in both) loses packets: nothing arrives, nobody is told, and dialling
-//!   hangs. TCP repeats what was lost at growing intervals, so after healing the bytes come only after
-//!   up to as long again as the cut had lasted.
-//! - A *clog* holds bytes back and lets them go at once when it ends.
-//! - A *reset* ends connections, each after a random part of the bytes that were on their way.
-//!
-//! # Used by
-//! The tests of `peer`, and the simulation of whole nodes.
+//! - *Latency* is set per direction between two hosts.
+//! - A *cut* (a partition, in one or both directions) drops packets: nothing arrives, no error is reported, and dials
+//!   hang. TCP retransmits with exponential backoff, so after a cut heals, bytes are delayed by up to the duration of
+//!   the cut.
+//! - A *clog* holds bytes back and releases them as soon as it ends.
+//! - A *reset* breaks connections, each after delivering a random prefix of the bytes in flight.
 
 mod stream;
 mod world;
@@ -33,7 +30,7 @@ use self::stream::ModelStream;
 use self::world::{Incoming, Path, State};
 use super::network::{ByteStream, Listener, Network};
 
-/// Connections that wait to be accepted.
+/// Size of a listener's accept backlog.
 const BACKLOG_MAX: usize = 128;
 
 /// The whole network. Cheap to clone.
@@ -42,7 +39,7 @@ pub struct Model {
     world: Arc<World>,
 }
 
-/// The network as one host sees it; what the host's node is given.
+/// One host's view of the network, which is passed to that host's node.
 #[derive(Debug, Clone)]
 pub struct ModelNetwork {
     world: Arc<World>,
@@ -52,23 +49,23 @@ pub struct ModelNetwork {
 #[derive(Debug)]
 struct World {
     state: Mutex<State>,
-    /// A cut or clog ended.
+    /// Notified when a cut or clog ends.
     healed: Notify,
 }
 
 impl Model {
-    /// A network of any number of hosts, with a latency of 100 to 300 µs everywhere.
+    /// Creates a network of any number of hosts, with a latency of 100 to 300 µs between all of them.
     pub fn new(seed: u64) -> Self {
         let state = State::new(seed);
         Self { world: Arc::new(World { state: Mutex::new(state), healed: Notify::new() }) }
     }
 
-    /// The network as `host` sees it. Addresses are `host:port`.
+    /// Returns the network as seen from `host`. Addresses are `host:port`.
     pub fn host(&self, host: &str) -> ModelNetwork {
         ModelNetwork { world: Arc::clone(&self.world), host: host.into() }
     }
 
-    /// Sets the latency of one direction for what is sent from now on.
+    /// Sets the latency of one direction, for bytes sent from now on.
     pub fn set_latency(&self, from: &str, to: &str, latency: RangeInclusive<Duration>) {
         self.world.state.lock().condition(from, to).latency = Some(latency);
     }
@@ -84,7 +81,7 @@ impl Model {
         self.cut(other, one);
     }
 
-    /// Holds everything back in one direction.
+    /// Holds back all bytes in one direction.
     pub fn clog(&self, from: &str, to: &str) {
         self.world.state.lock().condition(from, to).clogged = true;
     }
@@ -101,7 +98,7 @@ impl Model {
         self.heal(other, one);
     }
 
-    /// Breaks all connections between two hosts, in the midst of whatever is on its way.
+    /// Resets all connections between two hosts, losing a random part of the bytes in flight.
     pub fn reset(&self, one: &str, other: &str) {
         self.world.state.lock().reset(one, other);
     }
@@ -119,7 +116,7 @@ impl Network for ModelNetwork {
             let (host, port) = parse(&address)?;
             let there = Path { from: Arc::clone(&network.host), to: host };
             let back = Path { from: Arc::clone(&there.to), to: Arc::clone(&there.from) };
-            // There and back again: the two packets that open a connection.
+            // Opening a connection takes one round trip.
             network.world.pass(&there).await;
             network.world.pass(&back).await;
             network.open(there, back, port)
@@ -140,7 +137,7 @@ impl ModelNetwork {
         let (sender, incoming) = mpsc::channel(BACKLOG_MAX);
         let former = state.listeners.insert(key, sender);
         drop(state);
-        // May hold streams, which lock the state when they are dropped.
+        // Dropped after unlocking: it may hold streams, whose destructors lock the state.
         drop(former);
         Ok(ModelListener { incoming, address: format!("{}:{port}", self.host) })
     }
@@ -176,7 +173,7 @@ impl Listener for ModelListener {
 }
 
 impl World {
-    /// Waits as long as one packet takes.
+    /// Waits until one packet has crossed `path`, including any cut or clog.
     async fn pass(&self, path: &Path) {
         loop {
             let healed = self.healed.notified();
@@ -194,5 +191,5 @@ impl World {
 
 fn parse(address: &str) -> io::Result<(Arc<str>, u16)> {
     let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((host.into(), port.parse().ok()?)));
-    parsed.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "an address is host:port"))
+    parsed.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "expected an address of the form host:port"))
 }

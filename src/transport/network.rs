@@ -1,11 +1,8 @@
-//! How nodes reach each other: a seam with TCP behind it, or the model of `model.rs`.
+//! The [`Network`] abstraction and its TCP implementation. `model.rs` has the simulated one.
 //!
 //! # Contract
-//! A network gives byte streams, nothing more: what travels in them is `frame.rs`, who speaks is
-//! `hello.rs`. Streams are boxed, so that TLS can be put around one.
-//!
-//! # Used by
-//! `link.rs` (dials), `serve.rs` (accepts) and whoever starts a node.
+//! A network provides only byte streams; framing and the handshake are layered on top. Streams are boxed, so that they
+//! can be wrapped in TLS.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,32 +16,42 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::resolve;
 
-/// The kernel's own signs of life, for the time when nobody reads: `peer` sends better ones.
+/// TCP keepalive, a fallback for when the connection is not being read. The protocol's pings detect failures sooner.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(10);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(3);
 
-/// Where a node listens and how it dials. Addresses are `host:port`.
+/// Listens and dials. Addresses are `host:port`.
 pub trait Network: Debug + Send + Sync + 'static {
-    /// Port 0 asks for any free one; see [`Listener::local_address`].
-    fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
-
-    /// The addresses to dial for `address`, at least one. Waits at most `patience`.
+    /// Listens on `address`. Port 0 selects a free port; see [`Listener::local_address`].
     ///
     /// # Errors
-    /// `WouldBlock` while the lookup is still running: it goes on, and a later call gets its result.
-    fn resolve(&self, address: &str, _patience: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
+    /// The address is invalid or cannot be bound.
+    fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
+
+    /// Resolves `address` to one or more addresses to dial. Waits at most `max_wait`.
+    ///
+    /// # Errors
+    /// `WouldBlock` if the lookup is still running; a later call gets its result. Any other error means that it failed.
+    fn resolve(&self, address: &str, _max_wait: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
         std::future::ready(Ok(vec![address.to_owned()])).boxed()
     }
 
-    /// Takes an address from [`Network::resolve`]. May take very long when nothing answers: whoever dials sets the limit.
+    /// Connects to an address from [`Network::resolve`]. Has no timeout; the caller must apply one.
+    ///
+    /// # Errors
+    /// The connection was refused, or the host is unreachable.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>>;
 }
 
-/// Takes connections in. An error concerns one connection, or passes: accepting may go on.
+/// Accepts inbound connections.
 pub trait Listener: Debug + Send + 'static {
-    /// The next connection and the address that it comes from. Dropping the future loses nothing.
+    /// Returns the next connection and its source address. Cancel-safe.
+    ///
+    /// # Errors
+    /// Errors are transient or affect only one connection, so the caller can keep accepting.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, String)>>;
 
+    /// Returns the bound address, including the actual port.
     fn local_address(&self) -> String;
 }
 
@@ -68,9 +75,9 @@ impl Network for TcpNetwork {
         .boxed()
     }
 
-    fn resolve(&self, address: &str, patience: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
+    fn resolve(&self, address: &str, max_wait: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
         let address = address.to_owned();
-        async move { Ok(resolve::SYSTEM.resolve(&address, patience).await?.iter().map(ToString::to_string).collect()) }
+        async move { Ok(resolve::SYSTEM.resolve(&address, max_wait).await?.iter().map(ToString::to_string).collect()) }
             .boxed()
     }
 
@@ -106,7 +113,7 @@ impl Listener for TcpAcceptor {
     }
 }
 
-/// Frames are gathered before they are written, so the kernel need not wait for more.
+/// Enables keepalive and disables Nagle's algorithm, since frames are already batched before each write.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_EVERY);

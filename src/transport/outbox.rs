@@ -1,12 +1,9 @@
-//! The bounded queue of frames that wait to be written to one connection.
+//! The bounded send queue of one connection.
 //!
 //! # Contract
-//! Frames leave in the order in which they came in, each with a number of its own that is never used
-//! again. A frame is encoded when it is taken, so one whose caller has gone costs nothing, and the
-//! time that a caller still waits is right when it is sent. Any number of tasks put in; one takes.
-//!
-//! # Used by
-//! `link.rs` (calls and notices), `serve.rs` (answers).
+//! Frames are sent in FIFO order, and each gets a sequence number that is never reused. A frame is encoded only when it
+//! is dequeued, so a cancelled call costs nothing and a request carries its actual remaining time. There can be many
+//! producers but only one consumer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,19 +22,19 @@ use crate::memory::{Budget, Charge, Priority, Tenant};
 
 /// Payload bytes after which a batch is full.
 const BATCH_BYTES: usize = 1 << 20;
-/// How long frames of a gathering outbox wait for others, once there are many of them.
-pub(super) const GATHER_TIME: Duration = Duration::from_millis(5);
-/// So many frames within [`GATHER_TIME`] leave at once; those beyond wait until it is over.
-pub(super) const GATHER_FRAMES: usize = 8;
+/// The window in which a coalescing outbox collects frames into one write.
+pub(super) const COALESCE_WINDOW: Duration = Duration::from_millis(5);
+/// How many frames per [`COALESCE_WINDOW`] are sent immediately. Further frames wait for the end of the window.
+pub(super) const COALESCE_AFTER_FRAMES: usize = 8;
 
-/// A frame to be.
+/// A queued frame that is not encoded yet.
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) kind: Kind,
     pub(super) payload: Payload,
     /// Length of the payload.
     pub(super) bytes: usize,
-    /// `None`: the frame's own number in its outbox.
+    /// The call number. `None` makes the outbox use the frame's sequence number.
     call: Option<u64>,
     /// Held until the payload is encoded.
     charge: Option<Charge>,
@@ -53,8 +50,10 @@ pub(super) enum Payload {
 }
 
 impl Item {
+    /// Creates an item and measures its payload.
+    ///
     /// # Errors
-    /// `TooLarge`.
+    /// `TooLarge` if the payload exceeds the limit for `kind`.
     pub(super) fn new(kind: Kind, payload: Payload) -> Result<Self, PeerError> {
         let bytes = match &payload {
             Payload::Request(request, _) => request.encoded_len(),
@@ -69,33 +68,33 @@ impl Item {
         Ok(Self { kind, payload, bytes, call: None, charge: None })
     }
 
-    /// Keeps a charge for as long as the item waits.
+    /// Holds a memory charge for as long as the item is queued.
     pub(super) fn holding(self, charge: Option<Charge>) -> Self {
         Self { charge, ..self }
     }
 
-    /// Charges the item if it delivers a task; other notices are small.
+    /// Charges the item to the memory budget if it delivers a task. Other notices are small.
     ///
     /// # Errors
-    /// `Busy`: the task's namespace has no room.
+    /// `Busy` if the task's namespace has exhausted its share.
     pub(super) fn charge_task(&mut self, memory: &Budget) -> Result<(), PeerError> {
         if let Payload::Notice(notice) = &self.payload
             && let Some(notice::Kind::Deliver(delivery)) = &notice.kind
         {
             let tenant = delivery.entity.as_ref().map_or(Tenant::NONE, |entity| Tenant::of(&entity.namespace_id));
             let charge = memory.responses.try_charge(tenant, self.bytes, Priority::Completion);
-            self.charge = Some(charge.map_err(|_| PeerError::Busy("for memory"))?);
+            self.charge = Some(charge.map_err(|_| PeerError::Busy("the memory budget is exhausted"))?);
         }
         Ok(())
     }
 
-    /// Why a call has no answer.
+    /// Creates an Error frame.
     pub(super) fn fault(fault: Fault, why: &str) -> Self {
-        Self::new(Kind::Error, Payload::Raw(fault.encode(why))).expect("a fault cuts its words")
+        Self::new(Kind::Error, Payload::Raw(fault.encode(why))).expect("Fault::encode truncates the message")
     }
 
-    /// Names the call that the frame is about.
-    pub(super) fn about(self, call: u64) -> Self {
+    /// Sets the number of the call that this frame responds to or cancels.
+    pub(super) fn for_call(self, call: u64) -> Self {
         Self { call: Some(call), ..self }
     }
 
@@ -107,7 +106,7 @@ impl Item {
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: LaneLimits,
-    gathers: bool,
+    coalesces: bool,
     queue: Mutex<Queue>,
     filled: Notify,
     drained: Notify,
@@ -115,27 +114,36 @@ pub(super) struct Outbox {
 
 #[derive(Debug)]
 struct Queue {
-    /// Number of the first item.
+    /// Sequence number of the first item.
     first: u64,
-    /// `None`: withdrawn.
+    /// `None` marks a withdrawn item.
     items: VecDeque<Option<Item>>,
     frames: usize,
     bytes: usize,
-    /// Frames taken since `gather_start`.
-    gather_start: Instant,
-    gathered: usize,
+    /// Frames taken since `window_start`.
+    window_start: Instant,
+    window_frames: usize,
 }
 
 impl Outbox {
-    /// A gathering outbox lets a few frames leave at once, but many together: heartbeats of thousands
-    /// of groups then share a write, while the few that confirm a read are not kept waiting.
-    pub(super) fn new(limits: LaneLimits, gathers: bool) -> Self {
-        let queue =
-            Queue { first: 1, items: VecDeque::new(), frames: 0, bytes: 0, gather_start: Instant::now(), gathered: 0 };
-        Self { limits, gathers, queue: Mutex::new(queue), filled: Notify::new(), drained: Notify::new() }
+    /// Creates an empty outbox. With `coalesces`, bursts are coalesced: the heartbeats of thousands of groups share a
+    /// write, while the few that confirm a read barrier are still sent immediately.
+    pub(super) fn new(limits: LaneLimits, coalesces: bool) -> Self {
+        let queue = Queue {
+            first: 1,
+            items: VecDeque::new(),
+            frames: 0,
+            bytes: 0,
+            window_start: Instant::now(),
+            window_frames: 0,
+        };
+        Self { limits, coalesces, queue: Mutex::new(queue), filled: Notify::new(), drained: Notify::new() }
     }
 
-    /// Puts a frame in and returns its number, which is its call number too unless it is about another.
+    /// Queues a frame and returns its sequence number, which is also its call number unless one was set.
+    ///
+    /// # Errors
+    /// `Busy` if the queue is full.
     pub(super) fn offer(&self, item: Item) -> Result<u64, PeerError> {
         let mut queue = self.queue.lock();
         let fits = queue.frames == 0 || queue.bytes + item.bytes <= self.limits.queued_bytes_max;
@@ -143,7 +151,7 @@ impl Outbox {
         let places = queue.frames < self.limits.queued_frames_max
             && queue.items.len() < self.limits.queued_frames_max.saturating_mul(2);
         if !(fits && places) {
-            return Err(PeerError::Busy("to be sent"));
+            return Err(PeerError::Busy("the send queue is full"));
         }
         let number = queue.put(item);
         drop(queue);
@@ -151,19 +159,19 @@ impl Outbox {
         Ok(number)
     }
 
-    /// Whether half of the frames or bytes that may wait do.
+    /// Returns whether the queue has reached half of its frame or byte limit.
     pub(super) fn is_half_full(&self) -> bool {
         let queue = self.queue.lock();
         queue.frames >= self.limits.queued_frames_max / 2 || queue.bytes >= self.limits.queued_bytes_max / 2
     }
 
-    /// Puts an answer in, whatever waits already: whoever takes calls in waits for [`Outbox::room`].
-    pub(super) fn answer(&self, item: Item) {
+    /// Queues a response, ignoring the limits. The reader applies backpressure instead, by awaiting [`Outbox::wait_for_capacity`].
+    pub(super) fn respond(&self, item: Item) {
         self.queue.lock().put(item);
         self.filled.notify_one();
     }
 
-    /// Takes a frame back; `false` when it has been taken by the writer.
+    /// Removes a queued frame. Returns `false` if the writer has already taken it.
     pub(super) fn withdraw(&self, number: u64) -> bool {
         let mut queue = self.queue.lock();
         let Some(place) = number.checked_sub(queue.first) else { return false };
@@ -174,7 +182,7 @@ impl Outbox {
         true
     }
 
-    /// Throws everything out and returns it. Frames with a number below the returned one had been taken.
+    /// Empties the queue. Returns the first sequence number that the writer had not taken, and the removed items.
     pub(super) fn clear(&self) -> (u64, impl Iterator<Item = Item> + use<>) {
         let mut queue = self.queue.lock();
         let first = queue.first;
@@ -185,23 +193,23 @@ impl Outbox {
         (first, items.into_iter().flatten())
     }
 
-    /// Waits until there is a frame.
+    /// Waits until the queue is not empty.
     pub(super) async fn filled(&self) {
         while self.queue.lock().frames == 0 {
             self.filled.notified().await;
         }
     }
 
-    /// Waits until there is a frame that is due to leave.
+    /// Waits until the queue is not empty and any coalescing delay has passed.
     pub(super) async fn due(&self) {
         loop {
             self.filled().await;
-            let Some(due) = self.gathers.then(|| self.queue.lock().gather_end()).flatten() else { return };
+            let Some(due) = self.coalesces.then(|| self.queue.lock().window_end()).flatten() else { return };
             tokio::time::sleep_until(due).await;
         }
     }
 
-    /// Moves frames to `batch`, until there are no more or the batch is full.
+    /// Moves frames to `batch` until the queue is empty or the batch is full.
     pub(super) fn take(&self, batch: &mut Vec<Item>) {
         let mut queue = self.queue.lock();
         let mut bytes = 0;
@@ -215,15 +223,15 @@ impl Outbox {
                 batch.push(item);
             }
         }
-        if self.gathers {
-            queue.count_gathered(batch.len());
+        if self.coalesces {
+            queue.count_in_window(batch.len());
         }
         drop(queue);
         self.drained.notify_one();
     }
 
-    /// Waits until less is queued than the limits say.
-    pub(super) async fn room(&self) {
+    /// Waits until the queue is below its limits.
+    pub(super) async fn wait_for_capacity(&self) {
         loop {
             {
                 let queue = self.queue.lock();
@@ -258,18 +266,18 @@ impl Queue {
         }
     }
 
-    /// When the present gathering ends; `None` when frames may leave at once.
-    fn gather_end(&self) -> Option<Instant> {
-        let end = self.gather_start + GATHER_TIME;
-        (self.gathered >= GATHER_FRAMES && Instant::now() < end).then_some(end)
+    /// Returns the end of the current coalescing window, or `None` if frames can be sent immediately.
+    fn window_end(&self) -> Option<Instant> {
+        let end = self.window_start + COALESCE_WINDOW;
+        (self.window_frames >= COALESCE_AFTER_FRAMES && Instant::now() < end).then_some(end)
     }
 
-    fn count_gathered(&mut self, frames: usize) {
+    fn count_in_window(&mut self, frames: usize) {
         let now = Instant::now();
-        if now >= self.gather_start + GATHER_TIME {
-            self.gather_start = now;
-            self.gathered = 0;
+        if now >= self.window_start + COALESCE_WINDOW {
+            self.window_start = now;
+            self.window_frames = 0;
         }
-        self.gathered += frames;
+        self.window_frames += frames;
     }
 }

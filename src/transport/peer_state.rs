@@ -1,15 +1,11 @@
-//! What this node knows of one peer, whoever found it out: its address, its newest incarnation, when
-//! it was last heard of.
+//! The state of one peer, shared by all connections with it: its address, its current process, and its liveness.
 //!
 //! # Contract
-//! Connections watch the facts and end themselves when they contradict: when the peer was removed,
-//! came back as a newer process, (for those dialled from here) has moved, or (for those served here)
-//! has dialled the same lane again. A peer dials a lane again when it has given the former connection
-//! up, of which bytes may still arrive: it is served no further from then on, so that messages on a
-//! lane never overtake each other.
-//!
-//! # Used by
-//! `peers.rs` (writes), `history.rs` (admits), `link.rs` and `serve.rs` (watch).
+//! Each connection watches this state and closes itself when:
+//! - the peer was removed, or restarted as a new process;
+//! - the peer has a new address (outbound connections only);
+//! - the peer dialled the same lane again (inbound connections only). The peer has abandoned the old connection, but
+//!   bytes may still arrive on it. Ignoring them keeps the messages of a lane in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
@@ -20,50 +16,54 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
 use super::lane::{Lane, PerLane};
+use super::peer_log::OutageLog;
 use super::stream::SILENCE_MAX;
 
+/// What this node knows about one peer.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct PeerState {
     pub(super) node_id: u64,
-    /// Zero of `heard`.
+    /// The origin of the three timestamps below, which are stored as milliseconds since then plus one. 0 means never.
     since: Instant,
-    /// Milliseconds after `since`, plus one; 0: never.
-    heard: AtomicU64,
-    /// The same for when no connection to it could be made.
-    missed: AtomicU64,
-    /// The same for when it closed or reset a connection.
+    /// When bytes were last received from the peer.
+    received: AtomicU64,
+    /// When an attempt to connect to the peer last failed.
+    dial_failed: AtomicU64,
+    /// When the peer last closed or reset a connection.
     closed: AtomicU64,
     /// Admitted connections, in both directions.
     connections: AtomicUsize,
-    /// The [`StopPhase`] that it announced last.
+    /// The [`StopPhase`] that the peer announced last.
     stop_phase: AtomicI32,
-    standing: watch::Sender<Standing>,
-    turns: PerLane<Turns>,
+    registration: watch::Sender<Registration>,
+    inbound: PerLane<InboundLane>,
+    pub(super) outage: OutageLog,
 }
 
-/// The connections from the peer on one lane, of which one at a time is served.
+/// Ensures that only one inbound connection per lane is served at any time.
 #[derive(Debug, Default)]
-struct Turns {
-    /// Number of the newest.
+struct InboundLane {
+    /// Sequence number of the newest connection.
     newest: watch::Sender<u64>,
     served: Arc<Mutex<()>>,
 }
 
-/// The right of a connection to be served, until it is dropped.
+/// Held by the inbound connection that is currently served on a lane.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct LaneGuard {
     lane: Lane,
     number: u64,
     _served: OwnedMutexGuard<()>,
 }
 
+/// The part of the state whose changes can close connections.
 #[derive(Debug, Clone, Default)]
-struct Standing {
-    /// Where it is dialled.
+struct Registration {
+    /// The address to dial.
     address: Option<Arc<str>>,
     /// Its address in the metadata, which lags behind a move.
     registered: Option<Arc<str>>,
-    /// Whether `address` is what the admitted process said itself.
+    /// Whether `address` was announced by the admitted process itself.
     is_announced: bool,
     process: Process,
     removed: bool,
@@ -73,7 +73,7 @@ struct Standing {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) incarnation: u64,
-    /// 0: unknown.
+    /// Random id of the process; 0 if unknown.
     pub(super) boot: u64,
 }
 
@@ -83,19 +83,19 @@ impl Process {
     }
 }
 
-/// Counts as a connection with the peer until it is dropped.
+/// Counts as one open connection with the peer until it is dropped.
 #[derive(Debug)]
 pub(super) struct Attachment {
-    pub(super) facts: Arc<Facts>,
+    pub(super) peer_state: Arc<PeerState>,
 }
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        self.facts.connections.fetch_sub(1, Ordering::Relaxed);
+        self.peer_state.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Standing {
+impl Registration {
     /// Returns whether the address changed.
     fn move_to(&mut self, address: &str) -> bool {
         let moves = !address.is_empty() && self.address.as_deref() != Some(address);
@@ -106,108 +106,109 @@ impl Standing {
     }
 }
 
-impl Facts {
+impl PeerState {
     pub(super) fn new(node_id: u64) -> Self {
         Self {
             node_id,
             since: Instant::now(),
-            heard: AtomicU64::new(0),
-            missed: AtomicU64::new(0),
+            received: AtomicU64::new(0),
+            dial_failed: AtomicU64::new(0),
             closed: AtomicU64::new(0),
             connections: AtomicUsize::new(0),
             stop_phase: AtomicI32::new(StopPhase::Running.into()),
-            standing: watch::Sender::default(),
-            turns: PerLane::new(|_| Turns::default()),
+            registration: watch::Sender::default(),
+            inbound: PerLane::new(|_| InboundLane::default()),
+            outage: OutageLog::default(),
         }
     }
 
     pub(super) fn address(&self) -> Option<Arc<str>> {
-        self.standing.borrow().address.clone()
+        self.registration.borrow().address.clone()
     }
 
-    /// Takes the address in the metadata, when that has changed and no connected process has announced its own. Returns
-    /// whether the peer is dialled elsewhere now.
+    /// Adopts the address in the metadata if it has changed, unless a connected process has announced its own. Returns
+    /// whether the address to dial changed.
     pub(super) fn set_address(&self, address: &str) -> bool {
         let is_connected = self.is_connected();
-        self.standing.send_if_modified(|standing| {
-            if standing.registered.as_deref() == Some(address) {
+        self.registration.send_if_modified(|registration| {
+            if registration.registered.as_deref() == Some(address) {
                 return false;
             }
-            standing.registered = Some(address.into());
-            standing.is_announced &= is_connected;
-            !standing.is_announced && standing.move_to(address)
+            registration.registered = Some(address.into());
+            registration.is_announced &= is_connected;
+            !registration.is_announced && registration.move_to(address)
         })
     }
 
-    /// Takes an address at which a probe found the peer, unless it is connected. Returns whether that changed it.
+    /// Adopts an address at which a probe found the peer, unless the peer is connected. Returns whether it changed.
     pub(super) fn suggest_address(&self, address: &str) -> bool {
-        !self.is_connected() && self.standing.send_if_modified(|standing| standing.move_to(address))
+        !self.is_connected() && self.registration.send_if_modified(|registration| registration.move_to(address))
     }
 
     pub(super) fn remove(&self) {
-        self.standing.send_modify(|standing| standing.removed = true);
+        self.registration.send_modify(|registration| registration.removed = true);
     }
 
-    /// Registers a connection with an admitted process at `address` (empty: not told). Connections with another process
-    /// end.
+    /// Registers a connection with an admitted process that announced `address` (empty if it announced none).
+    /// Connections with any other process of this peer close.
     pub(super) fn attach(self: &Arc<Self>, process: Process, address: &str) -> Attachment {
         self.connections.fetch_add(1, Ordering::Relaxed);
-        self.hear();
-        self.standing.send_if_modified(|standing| {
-            standing.is_announced = !address.is_empty();
-            let moved = standing.move_to(address);
-            std::mem::replace(&mut standing.process, process) != process || moved
+        self.record_received();
+        self.registration.send_if_modified(|registration| {
+            registration.is_announced = !address.is_empty();
+            let moved = registration.move_to(address);
+            std::mem::replace(&mut registration.process, process) != process || moved
         });
-        Attachment { facts: Arc::clone(self) }
+        Attachment { peer_state: Arc::clone(self) }
     }
 
-    /// Ends all connections with the peer, so that it has to pass the handshake again.
+    /// Closes all connections with the peer, so that it has to pass the handshake again.
     pub(super) fn disconnect(&self) {
-        self.standing.send_modify(|standing| standing.process = Process::default());
+        self.registration.send_modify(|registration| registration.process = Process::default());
     }
 
-    /// Whether the peer has an open connection on which it is still heard.
+    /// Returns whether a connection is open and data arrived within [`SILENCE_MAX`].
     pub(super) fn is_connected(&self) -> bool {
         self.connections.load(Ordering::Relaxed) > 0 && self.last_heard().is_some_and(|at| at.elapsed() < SILENCE_MAX)
     }
 
-    /// Whether another process than this one is connected as the peer.
+    /// Returns whether a process other than `process` is connected as this peer.
     pub(super) fn runs_other_than(&self, process: Process) -> bool {
-        let admitted = self.standing.borrow().process;
+        let admitted = self.registration.borrow().process;
         admitted != process && admitted != Process::default() && self.is_connected()
     }
 
-    /// The peer closed or reset a connection just now.
-    pub(super) fn note_closed(&self) {
-        self.note(&self.closed);
+    /// Records that the peer just closed or reset a connection.
+    pub(super) fn record_closed(&self) {
+        self.stamp(&self.closed);
     }
 
-    /// Whether the peer's last act was to close its connections. A process that is paused or cut off falls silent instead.
+    /// Returns whether the peer closed its connections. A paused or partitioned process goes silent instead.
     pub(super) fn has_exited(&self) -> bool {
-        !self.is_connected() && self.noted(&self.closed).is_some_and(|closed| Some(closed) >= self.last_heard())
+        !self.is_connected() && self.read_stamp(&self.closed).is_some_and(|closed| Some(closed) >= self.last_heard())
     }
 
-    /// Something was received from the peer just now.
-    pub(super) fn hear(&self) {
-        self.note(&self.heard);
+    /// Records that bytes just arrived from the peer.
+    pub(super) fn record_received(&self) {
+        self.stamp(&self.received);
     }
 
-    /// When something was last received from the peer, to the millisecond.
+    /// Returns when bytes last arrived from the peer, to the millisecond.
     pub(super) fn last_heard(&self) -> Option<Instant> {
-        self.noted(&self.heard)
+        self.read_stamp(&self.received)
     }
 
-    /// No connection to the peer could be made just now.
-    pub(super) fn miss(&self) {
-        self.note(&self.missed);
+    /// Records that an attempt to connect just failed.
+    pub(super) fn record_dial_failure(&self) {
+        self.stamp(&self.dial_failed);
     }
 
-    /// When no connection to the peer could be made last, to the millisecond.
-    pub(super) fn last_missed(&self) -> Option<Instant> {
-        self.noted(&self.missed)
+    /// Returns when an attempt to connect last failed, to the millisecond.
+    pub(super) fn last_dial_failure(&self) -> Option<Instant> {
+        self.read_stamp(&self.dial_failed)
     }
 
-    /// Returns whether the phase has changed.
+    /// Records the announced phase, and returns whether it changed.
     pub(super) fn set_stop_phase(&self, phase: StopPhase) -> bool {
         self.stop_phase.swap(phase.into(), Ordering::SeqCst) != i32::from(phase)
     }
@@ -216,65 +217,73 @@ impl Facts {
         StopPhase::try_from(self.stop_phase.load(Ordering::SeqCst)).unwrap_or_default()
     }
 
-    fn note(&self, time: &AtomicU64) {
+    /// Returns whether the peer should be reachable: it was connected before and has not announced a shutdown.
+    pub(super) fn is_expected_up(&self) -> bool {
+        self.last_heard().is_some() && self.stop_phase() == StopPhase::Running
+    }
+
+    /// Stores the current time in one of the timestamps.
+    fn stamp(&self, time: &AtomicU64) {
         let millis = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
         time.store(millis + 1, Ordering::Relaxed);
     }
 
-    fn noted(&self, time: &AtomicU64) -> Option<Instant> {
+    fn read_stamp(&self, time: &AtomicU64) -> Option<Instant> {
         let millis = time.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.since + Duration::from_millis(millis))
     }
 
-    /// Waits until a connection with `process` (dialled at `address`, if from here) must end; says why.
+    /// Waits until a connection with `process` must close, and returns the reason. Outbound connections pass the
+    /// `address` that they dialled.
     pub(super) async fn superseded(&self, process: Process, address: Option<&str>) -> &'static str {
-        let mut standing = self.standing.subscribe();
+        let mut registration = self.registration.subscribe();
         loop {
             {
-                let standing = standing.borrow_and_update();
-                if standing.removed {
-                    return "the node was removed";
+                let registration = registration.borrow_and_update();
+                if registration.removed {
+                    return "the peer was removed";
                 }
-                if standing.process == Process::default() {
-                    return "the node works with a copy of another node";
+                if registration.process == Process::default() {
+                    return "the peer is connected to a copy of another node";
                 }
-                if standing.process != process {
-                    return "the node was started anew";
+                if registration.process != process {
+                    return "the peer restarted";
                 }
-                if address.is_some() && standing.address.as_deref() != address {
-                    return "the node has another address now";
+                if address.is_some() && registration.address.as_deref() != address {
+                    return "the peer moved to another address";
                 }
             }
-            if standing.changed().await.is_err() {
+            if registration.changed().await.is_err() {
                 // The sender lives in `self`.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Waits until the former connection from the peer on this lane has ended, which is at once;
-    /// `None` when there is a newer one already.
-    pub(super) async fn turn(&self, lane: Lane) -> Option<Turn> {
-        let turns = self.turns.get(lane);
+    /// Makes the previous inbound connection on this lane close, and waits until it has. Returns `None` if an even
+    /// newer connection arrived in the meantime.
+    pub(super) async fn lane_guard(&self, lane: Lane) -> Option<LaneGuard> {
+        let inbound = self.inbound.get(lane);
         let mut number = 0;
-        turns.newest.send_modify(|newest| {
+        inbound.newest.send_modify(|newest| {
             *newest += 1;
             number = *newest;
         });
-        let served = Arc::clone(&turns.served).lock_owned().await;
-        (*turns.newest.borrow() == number).then_some(Turn { lane, number, _served: served })
+        let served = Arc::clone(&inbound.served).lock_owned().await;
+        (*inbound.newest.borrow() == number).then_some(LaneGuard { lane, number, _served: served })
     }
 
     /// Waits until the peer has dialled the lane again.
-    pub(super) async fn overtaken(&self, turn: &Turn) {
+    pub(super) async fn replaced(&self, lane_guard: &LaneGuard) {
         // Cannot fail: the sender lives in `self`.
-        let _ = self.turns.get(turn.lane).newest.subscribe().wait_for(|newest| *newest != turn.number).await;
+        let _ =
+            self.inbound.get(lane_guard.lane).newest.subscribe().wait_for(|newest| *newest != lane_guard.number).await;
     }
 
-    /// Waits until the node is removed.
+    /// Waits until the peer is removed.
     pub(super) async fn removed(&self) {
         // Cannot fail: the sender lives in `self`.
-        let _ = self.standing.subscribe().wait_for(|standing| standing.removed).await;
+        let _ = self.registration.subscribe().wait_for(|registration| registration.removed).await;
     }
 }
 
@@ -287,71 +296,71 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_process_runs_until_it_closes_its_connections_or_falls_silent() {
-        let facts = Arc::new(Facts::new(3));
-        let connection = facts.attach(process(4, 40), "");
-        assert!(facts.runs_other_than(process(5, 50)) && !facts.runs_other_than(process(4, 40)));
+    async fn process_counts_as_running_until_it_disconnects_or_goes_silent() {
+        let peer_state = Arc::new(PeerState::new(3));
+        let connection = peer_state.attach(process(4, 40), "");
+        assert!(peer_state.runs_other_than(process(5, 50)) && !peer_state.runs_other_than(process(4, 40)));
         tokio::time::advance(SILENCE_MAX).await;
-        assert!(!facts.runs_other_than(process(5, 50)) && !facts.has_exited());
-        facts.hear();
-        facts.note_closed();
+        assert!(!peer_state.runs_other_than(process(5, 50)) && !peer_state.has_exited());
+        peer_state.record_received();
+        peer_state.record_closed();
         drop(connection);
-        assert!(!facts.runs_other_than(process(5, 50)) && facts.has_exited());
+        assert!(!peer_state.runs_other_than(process(5, 50)) && peer_state.has_exited());
     }
 
     #[tokio::test(start_paused = true)]
     async fn lagging_metadata_does_not_undo_a_move() {
-        let facts = Arc::new(Facts::new(3));
-        let connection = facts.attach(process(4, 40), "new:1");
-        assert!(!facts.set_address("old:1") && !facts.suggest_address("copy:1"));
+        let peer_state = Arc::new(PeerState::new(3));
+        let connection = peer_state.attach(process(4, 40), "new:1");
+        assert!(!peer_state.set_address("old:1") && !peer_state.suggest_address("copy:1"));
         drop(connection);
-        assert!(!facts.set_address("old:1"));
-        assert_eq!(facts.address().as_deref(), Some("new:1"));
-        assert!(facts.set_address("newer:1"));
+        assert!(!peer_state.set_address("old:1"));
+        assert_eq!(peer_state.address().as_deref(), Some("new:1"));
+        assert!(peer_state.set_address("newer:1"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_ends_when_the_facts_change() {
-        let facts = Arc::new(Facts::new(3));
-        facts.set_address("a:1");
-        facts.attach(process(1, 0), "");
-        let mut watch = Box::pin(facts.superseded(process(1, 0), Some("a:1")));
+    async fn connection_is_superseded_by_a_move_restart_or_removal() {
+        let peer_state = Arc::new(PeerState::new(3));
+        peer_state.set_address("a:1");
+        peer_state.attach(process(1, 0), "");
+        let mut watch = Box::pin(peer_state.superseded(process(1, 0), Some("a:1")));
         assert!(futures::poll!(&mut watch).is_pending());
-        assert!(!facts.set_address("a:1"));
+        assert!(!peer_state.set_address("a:1"));
         assert!(futures::poll!(&mut watch).is_pending());
-        assert!(facts.set_address("b:1"));
-        assert_eq!(watch.await, "the node has another address now");
-        facts.attach(process(2, 0), "");
-        assert_eq!(facts.superseded(process(1, 0), None).await, "the node was started anew");
-        facts.remove();
-        assert_eq!(facts.superseded(process(2, 0), None).await, "the node was removed");
-        facts.removed().await;
+        assert!(peer_state.set_address("b:1"));
+        assert_eq!(watch.await, "the peer moved to another address");
+        peer_state.attach(process(2, 0), "");
+        assert_eq!(peer_state.superseded(process(1, 0), None).await, "the peer restarted");
+        peer_state.remove();
+        assert_eq!(peer_state.superseded(process(2, 0), None).await, "the peer was removed");
+        peer_state.removed().await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_newest_connection_of_a_lane_is_served() {
-        let facts = Facts::new(3);
-        let first = facts.turn(Lane::Calls).await.expect("nobody else");
-        assert!(facts.turn(Lane::Control).await.is_some());
-        let mut second = Box::pin(facts.turn(Lane::Calls));
+        let peer_state = PeerState::new(3);
+        let first = peer_state.lane_guard(Lane::Calls).await.expect("the lane is free");
+        assert!(peer_state.lane_guard(Lane::Control).await.is_some());
+        let mut second = Box::pin(peer_state.lane_guard(Lane::Calls));
         assert!(futures::poll!(&mut second).is_pending());
-        let mut third = Box::pin(facts.turn(Lane::Calls));
+        let mut third = Box::pin(peer_state.lane_guard(Lane::Calls));
         assert!(futures::poll!(&mut third).is_pending());
-        facts.overtaken(&first).await;
+        peer_state.replaced(&first).await;
         drop(first);
         assert!(second.await.is_none());
         let third = third.await.expect("the newest");
-        assert!(futures::poll!(Box::pin(facts.overtaken(&third))).is_pending());
+        assert!(futures::poll!(Box::pin(peer_state.replaced(&third))).is_pending());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_noted_when_a_peer_was_heard() {
-        let facts = Facts::new(3);
-        assert_eq!(facts.last_heard(), None);
+    async fn records_when_data_last_arrived() {
+        let peer_state = PeerState::new(3);
+        assert_eq!(peer_state.last_heard(), None);
         tokio::time::advance(Duration::from_millis(70)).await;
-        facts.hear();
-        let heard = Instant::now();
+        peer_state.record_received();
+        let received = Instant::now();
         tokio::time::advance(Duration::from_millis(70)).await;
-        assert_eq!(facts.last_heard(), Some(heard));
+        assert_eq!(peer_state.last_heard(), Some(received));
     }
 }

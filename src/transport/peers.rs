@@ -1,16 +1,9 @@
-//! The node's way to its peers: calls, notices and Raft messages by node id.
+//! Sends requests, notices and Raft messages to peers by node id, and tracks their liveness.
 //!
 //! # Contract
-//! A message is queued when the function is called, not when its future is polled; messages on one
-//! lane to one peer leave in that order. Nothing is sent twice by itself. Dropping the future of a
-//! request gives it up: its place is free at once, and the other side is told. Dropping that of a Raft
-//! message gives up only the answer.
-//!
-//! # Depends on
-//! `Network` (streams), `Policy` (who we are), `Tasks` (where the links run).
-//!
-//! # Used by
-//! Everything in a node that talks to other nodes.
+//! A message is queued when the function is called, not when its future is first polled, and messages on one lane to
+//! one peer are sent in that order. Nothing is retried. Dropping the future of a request cancels it: its queue slot is
+//! freed and the peer is notified. Dropping the future of a Raft message discards only the response.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,40 +20,41 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Policy, Wanted};
+use super::handshake::{self, Expected, Policy};
 use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
 use super::outbox::{Item, Outbox, Payload};
-use super::peer_log::Reports;
-use super::peer_state::Facts;
-use super::stream::Broken;
+use super::peer_log::RejectionLog;
+use super::peer_state::PeerState;
+use super::stream::ConnectionError;
 use crate::memory::Budget;
 
-/// Nodes that one node knows at most.
+/// Limit on the number of known peers.
 const PEERS_MAX: usize = 256;
-/// No call waits longer, whatever its caller says.
+/// Upper bound on the timeout of any call.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3_600);
-/// Nodes tell their time twice a second. One that was heard so lately most likely answers;
-const LATELY: Duration = Duration::from_secs(1);
-/// one that was not heard for so long is taken for gone.
-const SILENT: Duration = Duration::from_secs(2);
+/// Nodes broadcast their clock twice a second, so a peer heard from within this time is very likely alive.
+const RECENT_WINDOW: Duration = Duration::from_secs(1);
+/// A peer that has been silent for this long is presumed down.
+const DOWN_AFTER: Duration = Duration::from_secs(2);
 
-/// Changes of connections that are kept for whoever wants to hear of them.
+/// Capacity of the channel of connection events.
 const CHANGES_MAX: usize = 1_024;
 
-/// What happened to the connection to a node over which calls and notices go.
+/// An event on an outbound connection of [`Lane::Calls`].
 #[derive(Debug)]
 pub enum Change {
+    /// A connection was established.
     Connected,
-    /// Notices of the last moments may be lost.
+    /// The connection to this node broke. Recently sent notices may be lost.
     Lost(u64),
-    /// Notices that waited for a connection, and surely have not left.
+    /// These notices were still queued when a dial or connection failed, so they were definitely not sent.
     Unsent(Vec<Notice>),
 }
 
-/// All peers of a node. Cheap to clone; the connections end with the node's `Tasks`.
+/// All peers of a node. Cheap to clone. The connections close when the node's `Tasks` stop.
 #[derive(Debug, Clone)]
 pub struct Peers {
     pub(super) context: Arc<Context>,
@@ -69,120 +63,127 @@ pub struct Peers {
 
 #[derive(Debug, Clone)]
 struct Peer {
-    facts: Arc<Facts>,
+    peer_state: Arc<PeerState>,
     links: Arc<PerLane<Arc<Link>>>,
 }
 
 impl Peer {
-    fn forget_failures(&self) {
+    fn reset_backoff(&self) {
         for link in self.links.iter() {
-            link.forget_failures();
+            link.reset_backoff();
         }
     }
 }
 
 impl Peers {
-    /// Must live inside a tokio runtime. Nothing is dialled before there is something to send.
+    /// Creates an empty set of peers, for use within a tokio runtime. Connections are dialled on demand.
     pub fn new(network: Arc<dyn Network>, policy: Arc<dyn Policy>, tasks: Tasks) -> Self {
         let context = Context {
             network,
             policy,
             history: History::new(),
             tasks,
-            reports: Reports::default(),
+            rejections: RejectionLog::default(),
             memory: OnceLock::new(),
             changes: OnceLock::new(),
         };
         Self { context: Arc::new(context), peers: Arc::default() }
     }
 
-    /// Charges calls and tasks to this budget from now on. To be called once.
+    /// Charges calls and tasks to this budget from now on. Only the first call has an effect.
     pub fn set_memory(&self, memory: Arc<Budget>) {
         drop(self.context.memory.set(memory));
     }
 
-    /// Tells of connections for calls and notices. To be called once; what the receiver has no room for is left out.
+    /// Subscribes to connection events. Only the first call has an effect. Events are dropped if the channel is full.
     pub fn changes(&self) -> mpsc::Receiver<Change> {
-        let (tell, changes) = mpsc::channel(CHANGES_MAX);
-        drop(self.context.changes.set(tell));
+        let (sender, changes) = mpsc::channel(CHANGES_MAX);
+        drop(self.context.changes.set(sender));
         changes
     }
 
-    /// Says where the metadata has a node (`host:port`). Connections to its former address end. The address that a
-    /// connected process has announced itself takes precedence.
+    /// Sets a node's address (`host:port`) from the metadata, and closes connections to its previous address. An address
+    /// announced by a connected process takes precedence.
     ///
     /// # Errors
-    /// `Busy` when 256 nodes are known already.
+    /// [`PeerError::Busy`] if 256 peers are already known.
     pub fn set_address(&self, node_id: u64, address: &str) -> Result<(), PeerError> {
         let peer = self.peer(node_id)?;
-        if peer.facts.set_address(address) {
-            peer.forget_failures();
+        if peer.peer_state.set_address(address) {
+            peer.reset_backoff();
         }
         Ok(())
     }
 
-    /// A node has just connected to this one: it can most likely be reached again, so nothing waits out what is left
-    /// of a pause after failed dials.
-    pub(super) fn is_back(&self, node_id: u64) {
+    /// Ends the dial backoff for a node that has just shown that it is reachable.
+    pub(super) fn mark_reachable(&self, node_id: u64) {
         if let Some(peer) = self.peers.read().get(&node_id) {
-            peer.forget_failures();
+            peer.reset_backoff();
         }
     }
 
+    /// Returns the address at which a node is dialled.
     pub fn address(&self, node_id: u64) -> Option<Arc<str>> {
-        self.peers.read().get(&node_id)?.facts.address()
+        self.peers.read().get(&node_id)?.peer_state.address()
     }
 
-    /// Forgets a node and ends all connections with it, in both directions. That it is not taken in
-    /// again is the policy's business.
+    /// Forgets a node and closes all connections with it, in both directions. The [`Policy`] must reject it from then on.
     pub fn remove(&self, node_id: u64) {
         if let Some(peer) = self.peers.write().remove(&node_id) {
-            peer.facts.remove();
+            peer.peer_state.remove();
         }
         self.context.history.forget(node_id);
     }
 
-    /// The nodes with which there is a live connection.
+    /// Returns the nodes that have a live connection.
     pub(super) fn connected(&self) -> Vec<u64> {
-        self.peers.read().iter().filter(|(_, peer)| peer.facts.is_connected()).map(|(node_id, _)| *node_id).collect()
+        self.peers
+            .read()
+            .iter()
+            .filter(|(_, peer)| peer.peer_state.is_connected())
+            .map(|(node_id, _)| *node_id)
+            .collect()
     }
 
-    /// When something was last received from a node, on whatever connection, to the millisecond.
+    /// Returns when data last arrived from a node on any connection, to the millisecond.
     pub fn last_heard(&self, node_id: u64) -> Option<Instant> {
-        self.peers.read().get(&node_id)?.facts.last_heard()
+        self.peers.read().get(&node_id)?.peer_state.last_heard()
     }
 
-    /// Whether a node was heard a moment ago: it is worth asking, and waiting for.
+    /// Returns whether data arrived from a node within the last second, so that it is worth calling and waiting for.
     pub fn heard_lately(&self, node_id: u64) -> bool {
-        self.heard_within(node_id, LATELY)
+        self.heard_within(node_id, RECENT_WINDOW)
     }
 
-    /// Whether a node is taken for gone: it was not heard for a while, or never.
+    /// Returns whether a node is presumed down: no data has arrived from it in the last two seconds.
     pub fn is_silent(&self, node_id: u64) -> bool {
-        !self.heard_within(node_id, SILENT)
+        !self.heard_within(node_id, DOWN_AFTER)
     }
 
-    /// Whether a node was heard less than so long ago.
+    /// Returns whether data arrived from a node within the last `time`.
     pub fn heard_within(&self, node_id: u64, time: Duration) -> bool {
         self.last_heard(node_id).is_some_and(|at| at.elapsed() < time)
     }
 
-    /// When no connection to a node could be made last, to the millisecond.
-    pub fn last_missed(&self, node_id: u64) -> Option<Instant> {
-        self.peers.read().get(&node_id)?.facts.last_missed()
+    /// Returns when an attempt to connect to a node last failed, to the millisecond.
+    pub fn last_dial_failure(&self, node_id: u64) -> Option<Instant> {
+        self.peers.read().get(&node_id)?.peer_state.last_dial_failure()
     }
 
-    /// Records the phase of its orderly stop that a node announced. Returns whether it has changed.
+    /// Records the shutdown phase that a node announced. Returns whether it changed.
     pub fn set_stop_phase(&self, node_id: u64, phase: StopPhase) -> bool {
-        self.peers.read().get(&node_id).is_some_and(|peer| peer.facts.set_stop_phase(phase))
+        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.set_stop_phase(phase))
     }
 
-    /// The phase that a node announced last. It stays after the node has exited, until its next process announces one.
+    /// Returns the shutdown phase that a node announced last. It is kept after an exit, until the next process reports.
     pub fn stop_phase(&self, node_id: u64) -> StopPhase {
-        self.peers.read().get(&node_id).map_or(StopPhase::Running, |peer| peer.facts.stop_phase())
+        self.peers.read().get(&node_id).map_or(StopPhase::Running, |peer| peer.peer_state.stop_phase())
     }
 
-    /// Sends a request and waits for its answer, for one hour at most. `timeout_ms` is filled in.
+    /// Sends a request and waits for the response, for at most one hour. Overwrites `request.timeout_ms`.
+    ///
+    /// # Errors
+    /// Any [`PeerError`]. Check [`PeerError::outcome_unknown`] before retrying a request that is not idempotent.
     pub fn call(
         &self,
         to: u64,
@@ -190,29 +191,32 @@ impl Peers {
         timeout: Duration,
     ) -> impl Future<Output = Result<Response, PeerError>> + Send + use<> {
         let (deadline, timeout_ms) = deadline(timeout);
-        // Its length must not grow any more; what is left is filled in when it is sent.
+        // Set now so that the encoded size cannot grow. It is replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
         let payload = Payload::Request(Box::new(request), deadline);
-        let answer = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));
-        async move { decode(answer?.await?) }
+        let response = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));
+        async move { decode(response?.await?) }
     }
 
-    /// Asks a node, until the deadline: [`Peers::call`] without its envelopes.
+    /// Like [`Peers::call`], but takes a deadline and works on the request and response kinds directly.
+    ///
+    /// # Errors
+    /// As for [`Peers::call`].
     pub fn ask(
         &self,
         to: u64,
-        question: request::Kind,
+        kind: request::Kind,
         deadline: Instant,
     ) -> impl Future<Output = Result<Option<response::Kind>, PeerError>> + Send + use<> {
-        let request = Request { timeout_ms: 0, kind: Some(question) };
-        let answer = self.call(to, request, deadline.saturating_duration_since(Instant::now()));
-        async move { answer.await.map(|response| response.kind) }
+        let request = Request { timeout_ms: 0, kind: Some(kind) };
+        let response = self.call(to, request, deadline.saturating_duration_since(Instant::now()));
+        async move { response.await.map(|response| response.kind) }
     }
 
-    /// Sends one request to an address of which nothing else is known, over a connection of its own.
+    /// Sends one request to whichever node listens at `address`, over a temporary connection.
     ///
     /// # Errors
-    /// As [`Peers::call`]; a node that has not joined is answered only what leads to joining.
+    /// As for [`Peers::call`]. If either node has not joined, only join and status requests are accepted.
     pub fn call_address(
         &self,
         address: &str,
@@ -226,21 +230,23 @@ impl Peers {
         async move {
             let mut sent = false;
             let call = call_once(&context, &address, Payload::Request(Box::new(request), deadline), &mut sent);
-            let answer = timeout_at(deadline, call).await;
-            answer.unwrap_or(Err(PeerError::TimedOut { sent })).and_then(decode)
+            let response = timeout_at(deadline, call).await;
+            response.unwrap_or(Err(PeerError::TimedOut { sent })).and_then(decode)
         }
     }
 
-    /// Sends a notice. Notices to one node arrive in order, but those that wait when a connection
-    /// breaks are gone.
+    /// Queues a notice. Notices to one node arrive in order, but are lost if the connection breaks first.
     ///
     /// # Errors
-    /// Never `Lost`: an error says that the notice was not sent; no error says nothing.
+    /// Any error means that the notice was not sent. `Ok` does not guarantee delivery.
     pub fn notify(&self, to: u64, notice: Notice) -> Result<(), PeerError> {
-        self.link(to, Lane::Calls)?.tell(Kind::Notice, Payload::Notice(Box::new(notice)))
+        self.link(to, Lane::Calls)?.send(Kind::Notice, Payload::Notice(Box::new(notice)))
     }
 
-    /// Sends a Raft message on a lane (any but `Calls`) and waits for its answer.
+    /// Sends a Raft message on any lane except [`Lane::Calls`], and waits for the response.
+    ///
+    /// # Errors
+    /// Any [`PeerError`].
     pub fn raft_call(
         &self,
         to: u64,
@@ -248,15 +254,15 @@ impl Peers {
         message: Bytes,
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
-        debug_assert_ne!(lane, Lane::Calls, "the acceptor takes no Raft messages there");
+        debug_assert_ne!(lane, Lane::Calls, "the acceptor rejects Raft messages on this lane");
         let (deadline, _) = deadline(timeout);
-        let answer = self.link(to, lane).map(|link| link.call(Kind::RaftCall, Payload::Raw(message), deadline));
-        async move { answer?.await }
+        let response = self.link(to, lane).map(|link| link.call(Kind::RaftCall, Payload::Raw(message), deadline));
+        async move { response?.await }
     }
 
-    /// What is known of a node; it becomes known by this.
-    pub(super) fn facts(&self, node_id: u64) -> Result<Arc<Facts>, PeerError> {
-        self.peer(node_id).map(|peer| peer.facts)
+    /// Returns the state of a peer, creating it if necessary.
+    pub(super) fn peer_state(&self, node_id: u64) -> Result<Arc<PeerState>, PeerError> {
+        self.peer(node_id).map(|peer| peer.peer_state)
     }
 
     fn peer(&self, node_id: u64) -> Result<Peer, PeerError> {
@@ -265,13 +271,13 @@ impl Peers {
         }
         let mut peers = self.peers.write();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&node_id) {
-            return Err(PeerError::Busy("to know another node"));
+            return Err(PeerError::Busy("the limit on known peers is reached"));
         }
         let peer = peers.entry(node_id).or_insert_with(|| {
-            let facts = Arc::new(Facts::new(node_id));
-            let link = |lane| Arc::new(Link::new(Arc::clone(&self.context), Arc::clone(&facts), lane));
+            let peer_state = Arc::new(PeerState::new(node_id));
+            let link = |lane| Arc::new(Link::new(Arc::clone(&self.context), Arc::clone(&peer_state), lane));
             let links = Arc::new(PerLane::new(link));
-            Peer { facts, links }
+            Peer { peer_state, links }
         });
         Ok(peer.clone())
     }
@@ -283,14 +289,14 @@ impl Peers {
     }
 }
 
-/// When a call is over, and the same in milliseconds from now.
+/// Caps `timeout`, and returns it as a deadline and in milliseconds.
 fn deadline(timeout: Duration) -> (Instant, u64) {
     let timeout = timeout.min(CALL_TIME_MAX);
     (Instant::now() + timeout, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1))
 }
 
-fn decode(answer: Bytes) -> Result<Response, PeerError> {
-    Response::decode(answer).map_err(|error| PeerError::Failed(format!("answer not understood: {error}")))
+fn decode(response: Bytes) -> Result<Response, PeerError> {
+    Response::decode(response).map_err(|error| PeerError::Failed(format!("cannot decode the response: {error}")))
 }
 
 async fn call_once(
@@ -301,18 +307,19 @@ async fn call_once(
 ) -> Result<Bytes, PeerError> {
     let outbox = Outbox::new(Lane::Calls.limits(), false);
     let number = outbox.offer(Item::new(Kind::Request, payload)?)?;
-    let mut connection = handshake::dial(context, address, Wanted::Anyone, Lane::Calls).await?;
+    let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls).await;
+    let mut connection = dialled.map_err(|failure| failure.error)?;
     *sent = true;
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
-        answer = connection.reader.next() => answer,
-        broken = connection.writer.drain(&outbox) => Err(broken),
+        response = connection.reader.next() => response,
+        error = connection.writer.drain(&outbox) => Err(error),
     };
     connection.writer.close().await;
-    let lost = |broken: Broken| PeerError::Lost(format!("{address}: {broken}"));
-    match answer.map_err(lost)? {
+    let lost = |error: ConnectionError| PeerError::Lost(format!("{address}: {error}"));
+    match response.map_err(lost)? {
         Frame { kind: Kind::Response, call, payload } if call == number => Ok(payload),
         Frame { kind: Kind::Error, call, payload } if call == number => Err(Fault::decode(&payload)),
-        Frame { kind, .. } => Err(lost(Broken::Misplaced(kind))),
+        Frame { kind, .. } => Err(lost(ConnectionError::UnexpectedFrame(kind))),
     }
 }

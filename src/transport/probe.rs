@@ -1,7 +1,7 @@
-//! What a node uses to find out whether it is a copy, and to let its peers recognize copies of it.
+//! Probes, with which a process checks whether it is a copy, and the ticks that let peers detect copies of it.
 //!
 //! # Contract
-//! A probe is a handshake that admits no process and stores nothing, on either side.
+//! A probe is a handshake that only returns a verdict. Neither side admits a process or stores anything.
 
 use std::io;
 use std::time::Duration;
@@ -15,22 +15,22 @@ use super::handshake;
 use super::history::{Addresses, Phase};
 use super::network::ByteStream;
 use super::peers::Peers;
-use super::stream::{Broken, halves};
+use super::stream::{ConnectionError, split_stream};
 
-/// How often a run's ticks are counted up. A copy is recognized as older once the original has ticked again.
+/// Interval between ticks. A copy is recognized as older once the original has ticked again.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What was found at an address.
+/// What a probe found at an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
-    /// No connection, this very process, or something that is not a node of a cluster.
+pub enum ProbeResult {
+    /// No listener, this process itself, or something that is not a member of a cluster.
     Nothing,
     /// The name lookup has not finished.
     Resolving,
-    /// Something accepts connections but reacts to nothing, as a paused process does.
+    /// A listener that accepts connections but never responds, such as a paused process.
     Hung,
     /// Another process with this node's id.
-    Twin {
+    Duplicate {
         /// Whether it was started before this one.
         is_older: bool,
         /// Whether it is connected to peers.
@@ -38,22 +38,30 @@ pub enum Found {
     },
     /// A member that would admit this process.
     Accepted {
+        /// The member's id.
         node_id: u64,
         /// Whether it saw this node's previous process close its connections.
         saw_exit: bool,
     },
-    /// A node that would refuse this process; `message` is for people.
-    Refused { node_id: u64, code: Refusal, message: String },
+    /// A node that would reject this process.
+    Refused {
+        /// The rejecting node's id.
+        node_id: u64,
+        /// The reason, for code to act on.
+        code: Refusal,
+        /// The reason, for the operator.
+        message: String,
+    },
 }
 
 impl Peers {
-    /// Refuses all members until [`Peers::open`]. Call it before serving.
+    /// Rejects all members until [`Peers::open`] is called. Call this before [`Peers::serve`].
     pub fn hold(&self) {
         self.context.history.set_phase(Phase::Loading);
     }
 
-    /// Reads the runs of this node and its peers from `log`, keeps them there from now on, and starts to answer probes.
-    /// `address` is this process's advertised internal address, `registered` the one in the metadata.
+    /// Reads the run history from `log`, persists it there from now on, and starts responding to probes.
+    /// `address` is this process's advertised internal address, and `registered` is the one in the metadata.
     ///
     /// # Errors
     /// A record cannot be decoded.
@@ -63,62 +71,62 @@ impl Peers {
         Ok(())
     }
 
-    /// Admits members from now on, and tells them every second how long this process has run.
+    /// Starts admitting members, and reporting this run's ticks to them every second.
     pub fn open(&self) {
         self.context.history.set_phase(Phase::Open);
         self.context.tasks.spawn(self.clone().tick());
     }
 
-    /// Counts a tick without waiting for the next second, so that every copy taken until now is recognized as older.
+    /// Triggers a tick immediately, so that every copy taken before now is recognized as older.
     pub fn tick_now(&self) {
         self.context.history.tick_wanted.notify_one();
     }
 
-    /// Stores that the cluster has accepted this node at its current address.
+    /// Persists that the cluster has accepted this node's current address.
     pub fn settle_address(&self) {
         self.context.history.settle();
     }
 
-    /// Where this node is, and where it was.
+    /// Returns this node's current and previous internal addresses.
     pub fn own_addresses(&self) -> Addresses {
         self.context.history.addresses()
     }
 
-    /// The node id and address of each peer, as of its last admission, also by an earlier process.
+    /// Returns each peer's id and the address at which it was last admitted, by this process or an earlier one.
     pub fn remembered_addresses(&self) -> Vec<(u64, String)> {
         self.context.history.peer_addresses()
     }
 
-    /// Asks what is at `address`, and whether it would admit this process. If a member that is not connected is found,
-    /// it is dialled at its own advertised address from then on.
+    /// Finds out what listens at `address` and whether it would admit this process. If that is a member without a
+    /// connection, it is dialled at its advertised address from then on.
     ///
-    /// The name lookup, connecting and the answer are each given `time`. A listener that has not reacted to the end of
-    /// the stream two seconds after the connection was made is [`Found::Hung`].
-    pub async fn probe(&self, address: &str, time: Duration) -> Found {
+    /// The name lookup, the connection and the response each have a timeout of `time`. A listener that still has not
+    /// reacted two seconds after the connection was made, even to the end of the stream, is [`ProbeResult::Hung`].
+    pub async fn probe(&self, address: &str, time: Duration) -> ProbeResult {
         let mut streams = match handshake::connect(&*self.context.network, address, time).await {
             Ok(streams) => streams,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Found::Resolving,
-            Err(_) => return Found::Nothing,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ProbeResult::Resolving,
+            Err(_) => return ProbeResult::Nothing,
         };
-        let (deadline, mut found) = (Instant::now() + time, Found::Nothing);
+        let (deadline, mut found) = (Instant::now() + time, ProbeResult::Nothing);
         while let Ok(Some(stream)) = timeout_at(deadline, streams.next()).await {
             let Ok(stream) = stream else { continue };
-            match self.ask_verdict(stream, time).await {
-                Found::Nothing => {}
-                other @ (Found::Twin { .. } | Found::Accepted { .. }) => return other,
-                other @ (Found::Resolving | Found::Hung | Found::Refused { .. }) => found = other,
+            match self.request_verdict(stream, time).await {
+                ProbeResult::Nothing => {}
+                other @ (ProbeResult::Duplicate { .. } | ProbeResult::Accepted { .. }) => return other,
+                other @ (ProbeResult::Resolving | ProbeResult::Hung | ProbeResult::Refused { .. }) => found = other,
             }
         }
         found
     }
 
-    async fn ask_verdict(&self, stream: Box<dyn ByteStream>, time: Duration) -> Found {
+    async fn request_verdict(&self, stream: Box<dyn ByteStream>, time: Duration) -> ProbeResult {
         let (history, me) = (&self.context.history, self.context.policy.identity());
-        let (mut reader, mut writer) = halves(stream);
+        let (mut reader, mut writer) = split_stream(stream);
         let mut question = handshake::own_hello(&self.context, &me);
         question.probe = true;
         if handshake::send(&mut writer, &question).await.is_err() {
-            return Found::Nothing;
+            return ProbeResult::Nothing;
         }
         let answer = match tokio::time::timeout(time, handshake::receive(&mut reader)).await {
             Ok(answer) => answer,
@@ -130,30 +138,30 @@ impl Peers {
         };
         let answer = match answer {
             Ok(answer) => answer,
-            Err(Broken::Silent) => return Found::Hung,
-            Err(_) => return Found::Nothing,
+            Err(ConnectionError::Silent) => return ProbeResult::Hung,
+            Err(_) => return ProbeResult::Nothing,
         };
         let node_id = answer.node_id;
         let is_same_node = node_id == me.node_id && answer.cluster_id == me.cluster_id;
         if node_id == 0 || (is_same_node && answer.boot == me.boot) {
-            return Found::Nothing;
+            return ProbeResult::Nothing;
         }
         if is_same_node {
             let is_older = Duration::from_millis(answer.uptime_ms) > history.uptime();
-            return Found::Twin { is_older, is_connected: answer.connected };
+            return ProbeResult::Duplicate { is_older, is_connected: answer.connected };
         }
         if !answer.refused.is_empty() {
-            return Found::Refused { node_id, code: answer.refusal(), message: answer.refused };
+            return ProbeResult::Refused { node_id, code: answer.refusal(), message: answer.refused };
         }
-        let is_member = handshake::judge(&me, &*self.context.policy, &answer) == Ok(handshake::Standing::Member);
-        match is_member.then(|| self.facts(node_id)) {
-            Some(Ok(facts)) if history.judge(&me, &answer, &facts).is_ok() => {
-                if facts.suggest_address(&answer.address) {
-                    self.is_back(node_id);
+        let is_member = handshake::validate(&me, &*self.context.policy, &answer) == Ok(handshake::Access::Member);
+        match is_member.then(|| self.peer_state(node_id)) {
+            Some(Ok(peer_state)) if history.validate(&me, &answer, &peer_state).is_ok() => {
+                if peer_state.suggest_address(&answer.address) {
+                    self.mark_reachable(node_id);
                 }
-                Found::Accepted { node_id, saw_exit: answer.saw_exit }
+                ProbeResult::Accepted { node_id, saw_exit: answer.saw_exit }
             }
-            Some(_) | None => Found::Nothing,
+            Some(_) | None => ProbeResult::Nothing,
         }
     }
 

@@ -1,11 +1,8 @@
-//! Raft's messages over the peers' lanes.
+//! Implements the Raft crate's `Transport` on [`Peers`].
 //!
 //! # Contract
-//! A message is queued when `call` is called, on the lane that is meant for it: heartbeats and votes
-//! apart, the appends of one group always on the same connection, snapshots apart.
-//!
-//! # Used by
-//! The node, which gives it to its groups.
+//! A message is queued as soon as `call` is called. Heartbeats and votes share one lane, snapshots have another, and
+//! all appends of a group use the same lane.
 
 use std::time::Duration;
 
@@ -40,7 +37,7 @@ impl From<RaftLane> for Lane {
     }
 }
 
-/// What a group can do about it: call again, or wait first.
+/// Reduces an error to what Raft acts on: retry after a timeout, back off after anything else.
 fn transport_error(error: PeerError) -> TransportError {
     match error {
         PeerError::TimedOut { .. } => TransportError::Timeout,

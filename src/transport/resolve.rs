@@ -1,10 +1,10 @@
-//! Name lookups that neither block the runtime nor start over with every connection attempt.
+//! Cached name lookups that do not block the runtime and that outlive a single connection attempt.
 //!
 //! # Contract
-//! The system's resolver blocks and cannot be cancelled, so each lookup runs on a detached thread: it holds none of the
-//! runtime's blocking threads and does not delay the exit. Callers share the running lookup of a name, and its result
-//! is kept even if all of them have given up. Every use of a name refreshes it. While the refresh is slow or fails, the
-//! last good answer is used.
+//! The system resolver blocks and cannot be cancelled, so each lookup runs on a detached thread, where it neither
+//! occupies the runtime's blocking pool nor delays the exit. Concurrent callers share one lookup per name, and its
+//! result is cached even if they have all timed out. Every use of a name triggers a refresh. While a refresh is slow or
+//! failing, the last good result is used.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,21 +15,21 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// A lookup that runs longer counts as failed, and the next use of the name starts another.
+/// A lookup that takes longer counts as failed, and the next use of the name starts a new one.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long after the start of a refresh a caller prefers its result to the last good answer.
+/// How long after a refresh starts callers wait for it, before they fall back to the last good result.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
 /// A result is reused for this long, so that retries do not flood the name server.
 const REUSE_TIME: Duration = Duration::from_millis(200);
 /// A lookup that takes longer is logged.
 const SLOW: Duration = Duration::from_secs(1);
-/// Least time between two log lines about one name.
+/// Minimum interval between log lines about one name.
 const LOG_EVERY: Duration = Duration::from_secs(30);
-/// Lookups that run at once.
+/// Limit on concurrent lookups.
 const THREADS_MAX: usize = 256;
-/// Names that are remembered. The one that was looked up longest ago is evicted.
+/// Limit on cached names. The name whose last lookup is oldest is evicted.
 const NAMES_MAX: usize = 1_024;
-/// Addresses that are kept of one answer.
+/// Limit on addresses kept per name.
 const ADDRESSES_MAX: usize = 16;
 
 /// The system's resolver, shared by the whole process.
@@ -40,14 +40,14 @@ type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// Resolves `host:port` through a blocking lookup function.
 pub(super) struct Resolver {
-    /// Each running thread holds one further reference.
+    /// Each lookup thread holds a clone, so the reference count also counts the threads.
     lookup: Arc<Lookup>,
     names: Mutex<HashMap<String, watch::Sender<Name>>>,
 }
 
 #[derive(Debug, Default)]
 struct Name {
-    /// The last good answer; empty before the first.
+    /// The last good result; empty until there is one.
     addresses: Vec<SocketAddr>,
     /// Why the last lookup failed, if it did.
     error: Option<String>,
@@ -63,18 +63,18 @@ impl Resolver {
         Self { lookup: Arc::new(lookup), names: Mutex::default() }
     }
 
-    /// The addresses of `host:port`, at least one. Waits at most `patience` for a name that has no answer yet.
+    /// Resolves `host:port` to one or more addresses. Waits at most `max_wait` if no result is cached.
     ///
     /// # Errors
     /// `WouldBlock`: the lookup is still running, and a later call gets its result. Otherwise the lookup failed.
-    pub(super) async fn resolve(&self, address: &str, patience: Duration) -> io::Result<Vec<SocketAddr>> {
+    pub(super) async fn resolve(&self, address: &str, max_wait: Duration) -> io::Result<Vec<SocketAddr>> {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
         let mut name = self.refresh(address);
         let wait = match &*name.borrow() {
-            known if known.addresses.is_empty() => patience,
-            known => REFRESH_WAIT.saturating_sub(known.age()).min(patience),
+            known if known.addresses.is_empty() => max_wait,
+            known => REFRESH_WAIT.saturating_sub(known.age()).min(max_wait),
         };
         // Whether it finished in time is read below.
         drop(tokio::time::timeout(wait, name.wait_for(|name| name.finished.is_some())).await);
@@ -127,7 +127,7 @@ impl Resolver {
         let thread = std::thread::Builder::new().name("name-lookup".into()).spawn(move || {
             let result = lookup(&address);
             sender.send_modify(|name| {
-                // An answer that comes after the limit is still better than none.
+                // A result that arrives after `LOOKUP_TIME_MAX` is still used if there is no other.
                 if name.started == Some(started) || (result.is_ok() && name.addresses.is_empty()) {
                     name.record(&address, result);
                 }
@@ -138,7 +138,7 @@ impl Resolver {
 }
 
 impl Name {
-    /// Time since the newest lookup started.
+    /// Returns the time since the newest lookup started.
     fn age(&self) -> Duration {
         self.started.map_or(Duration::ZERO, |started| started.elapsed())
     }
@@ -183,7 +183,7 @@ mod tests {
 
     type Answers = mpsc::Sender<io::Result<Vec<SocketAddr>>>;
 
-    /// A resolver whose lookups block until they are sent an answer, and the number of lookups that have begun.
+    /// Returns a resolver whose lookups block until the test sends a result, the sender, and a count of lookups.
     fn scripted() -> (Resolver, Answers, Arc<AtomicUsize>) {
         let (answers, answer) = mpsc::channel();
         let (answer, begun) = (Mutex::new(answer), Arc::new(AtomicUsize::new(0)));

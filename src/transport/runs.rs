@@ -1,36 +1,37 @@
-//! Compares lists of runs, to tell a restart of a node from a copy of its data directory.
+//! Compares lists of runs, to distinguish a restart of a node from a copy of its data directory.
 //!
 //! # Contract
-//! A *run* is one process of a node: its incarnation, a random boot id, and *ticks*, the seconds for which it is durably
-//! known to have run. A list holds a node's latest runs, oldest first, without omissions. The ticks of its last run are
-//! a lower bound; those of the others are final, because the next start read them from the disk. All lists that stem
-//! from one data directory agree. Lists from two copies that have both run since the copy do not.
+//! A *run* is one process of a node. It has an incarnation, a random boot id, and *ticks*: a persisted counter of the
+//! seconds that it has been running. A list holds a node's latest runs, oldest first, with no gaps. The ticks of the
+//! last run are a lower bound. Those of earlier runs are final, because the next start read them from disk.
+//!
+//! All lists that come from one data directory agree. Lists from two copies disagree once both copies have run.
 
 use bristlecone_proto::record::NodeRun;
 
-/// How a process fails to continue what is known of its node.
+/// How a process's runs conflict with the known runs of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Break {
-    /// Its disk lacks the end of one of its own runs. This proves that it is a copy; an original never does.
+pub(super) enum Conflict {
+    /// Its disk is missing the end of one of its runs. That proves it is a copy, because an original never is.
     OlderCopy,
-    /// The node has had a run that it does not know. Either of the two may be the original.
+    /// The node has had a run that this process does not know. Either of the two may be the original.
     Superseded,
 }
 
-/// Checks that `presented`, the list of a process itself, continues `known`. Runs before the start of either list
-/// cannot be checked, and pass.
-pub(super) fn continues(known: &[NodeRun], presented: &[NodeRun]) -> Result<(), Break> {
+/// Checks that `presented`, the list sent by a process, continues `known`. Runs older than the start of either list
+/// cannot be checked and are accepted.
+pub(super) fn continues(known: &[NodeRun], presented: &[NodeRun]) -> Result<(), Conflict> {
     let newest = |runs: &[NodeRun]| runs.last().map_or(0, |run| run.incarnation);
     if outran(known, presented) {
-        Err(Break::OlderCopy)
+        Err(Conflict::OlderCopy)
     } else if newest(known) > newest(presented) || !agree(known, presented) {
-        Err(Break::Superseded)
+        Err(Conflict::Superseded)
     } else {
         Ok(())
     }
 }
 
-/// Whether two lists can describe the same data directory, at whatever times.
+/// Returns whether two lists can describe the same data directory, possibly at different times.
 pub(super) fn agree(one: &[NodeRun], other: &[NodeRun]) -> bool {
     !outran(one, other) && !outran(other, one) && !missing(one, other) && !missing(other, one)
 }
@@ -39,13 +40,13 @@ pub(super) fn is_same(one: &NodeRun, other: &NodeRun) -> bool {
     (one.incarnation, one.boot) == (other.incarnation, other.boot)
 }
 
-/// Whether a run in `one` lasted longer than its final ticks in `other` allow.
+/// Returns whether a run has more ticks in `one` than its final count in `other`.
 pub(super) fn outran(one: &[NodeRun], other: &[NodeRun]) -> bool {
     let Some((_, ended)) = other.split_last() else { return false };
     one.iter().any(|run| ended.iter().any(|ended| is_same(run, ended) && run.ticks > ended.ticks))
 }
 
-/// Whether `other` lacks a run of `one` from the time that it covers.
+/// Returns whether `other` lacks a run of `one` within the range of incarnations that `other` covers.
 fn missing(one: &[NodeRun], other: &[NodeRun]) -> bool {
     let (Some(first), Some(last)) = (other.first(), other.last()) else { return false };
     let mut covered = one.iter().filter(|run| (first.incarnation..=last.incarnation).contains(&run.incarnation));
@@ -70,14 +71,14 @@ mod tests {
             // The list no longer reaches back to what is known.
             (&[(80, 1, 1), (81, 2, 0)], Ok(())),
             // Copied from a running node.
-            (&[(3, 30, 9), (5, 50, 6), (6, 61, 0)], Err(Break::OlderCopy)),
-            (&[(3, 30, 2), (99, 1, 0)], Err(Break::OlderCopy)),
+            (&[(3, 30, 9), (5, 50, 6), (6, 61, 0)], Err(Conflict::OlderCopy)),
+            (&[(3, 30, 2), (99, 1, 0)], Err(Conflict::OlderCopy)),
             // Copied from a stopped node, and started less often, as often, or more often than the original.
-            (&[(3, 30, 9), (4, 41, 0)], Err(Break::Superseded)),
-            (&[(3, 30, 9), (5, 51, 0)], Err(Break::Superseded)),
-            (&[(3, 30, 9), (999, 1, 0)], Err(Break::Superseded)),
+            (&[(3, 30, 9), (4, 41, 0)], Err(Conflict::Superseded)),
+            (&[(3, 30, 9), (5, 51, 0)], Err(Conflict::Superseded)),
+            (&[(3, 30, 9), (999, 1, 0)], Err(Conflict::Superseded)),
             // Copied before all that is known.
-            (&[(1, 10, 1), (2, 21, 0)], Err(Break::Superseded)),
+            (&[(1, 10, 1), (2, 21, 0)], Err(Conflict::Superseded)),
         ] {
             assert_eq!(continues(&known, &runs(presented)), verdict, "{presented:?}");
         }
@@ -87,8 +88,8 @@ mod tests {
     #[test]
     fn an_original_is_never_called_an_older_copy() {
         let (original, copy) = (runs(&[(5, 50, 70)]), runs(&[(5, 50, 7), (6, 61, 100)]));
-        assert_eq!(continues(&copy, &original), Err(Break::Superseded));
+        assert_eq!(continues(&copy, &original), Err(Conflict::Superseded));
         assert!(!agree(&copy, &original) && !agree(&original, &copy));
-        assert!(agree(&runs(&[(5, 50, 7)]), &copy), "a node that has not heard of either since the copy");
+        assert!(agree(&runs(&[(5, 50, 7)]), &copy), "a node that has seen neither since the copy was made");
     }
 }

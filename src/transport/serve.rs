@@ -1,24 +1,20 @@
-//! The accepting side: takes connections in, and hands what arrives on them to the node.
+//! The inbound side: accepts connections and dispatches their messages to the node's [`Handler`].
 //!
 //! # Contract
-//! - Notices and Raft messages of one connection are handed over in the order of arrival, and the
-//!   futures that answer Raft messages are first polled in that order too. Requests run side by side,
-//!   each in a task of its own.
-//! - Answers leave in whatever order they are ready.
-//! - What one connection can make this node hold is limited by its lane; calls beyond are
-//!   answered Busy, and nothing is read while too many answers wait to be taken.
+//! - Notices and Raft messages of one connection are dispatched in order of arrival, and the futures of Raft messages
+//!   are first polled in that order. Requests run concurrently, each in a separate task.
+//! - Responses are sent in order of completion.
+//! - The lane's limits bound the memory of a connection. Excess calls are rejected as busy, and reading pauses while
+//!   the response queue is full.
 //! - At the connection limit, any connection may be evicted except the lanes of cluster members.
-//! - Nothing that arrives can hurt more than its own connection.
-//!
-//! # Used by
-//! The node, once per listener.
+//! - Malformed input affects only the connection that it arrived on.
 
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{Notice, Request, Response, notice, request};
+use bristlecone_proto::node::{Notice, Refusal, Request, Response, notice, request};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
@@ -29,33 +25,36 @@ use tokio::time::Instant;
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
-use super::handshake::{self, Connection, PeerIdentity, Unserved};
+use super::handshake::{self, Connection, NotServed, PeerIdentity};
 use super::lane::{Lane, LaneLimits};
 use super::link::Context;
 use super::network::{ByteStream, Listener};
 use super::outbox::{Item, Outbox, Payload};
-use super::peer_state::{Facts, Process, Turn};
+use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
-use super::stream::{Broken, FrameReader};
+use super::stream::{ConnectionError, FrameReader};
 use crate::listen::{FileBudget, Pool, State, Usage};
 use crate::memory::{self, CallMemory, LARGE_BYTES, Priority};
 
-/// Memory of the task that serves a request, apart from the request.
+/// Memory charged for the task that serves a request, in addition to the request itself.
 const TASK_BYTES: usize = 8 << 10;
-/// A request runs no longer than this, whatever its caller says.
+/// Upper bound on the timeout of any request.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// What the node does with what its peers say.
+/// Handles the messages that peers send to this node.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a request. The future is dropped when the caller's time is over, when the caller gave
-    /// up, and when its connection broke.
+    /// Handles a request. The future is dropped if the caller's deadline passes, the caller cancels, or the connection
+    /// breaks.
     fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response>;
 
-    /// Takes a notice. Must not block; the next message of the connection waits for it.
+    /// Handles a notice. Must not block, because it delays the next message on the connection.
     fn notice(&self, from: &PeerIdentity, notice: Notice);
 
-    /// Answers a Raft message. It must take its place in the group's order at the latest when the
-    /// future is first polled. `Err`: why there is no answer, in words for people.
+    /// Handles a Raft message. To keep messages in order, it must be queued for its group no later than the first poll of
+    /// the future.
+    ///
+    /// # Errors
+    /// A description of why there is no response. The caller receives it as [`PeerError::Failed`].
     fn raft(&self, from: &PeerIdentity, lane: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>>;
 }
 
@@ -95,110 +94,117 @@ async fn serve_connection(
     let context = &*peers.context;
     let connection = match handshake::accept(peers, stream, Arc::clone(&address)).await {
         Ok(connection) => connection,
-        Err(Unserved::Because(why)) => return context.reports.connection(&address, &why),
-        Err(Unserved::Left) => return,
+        Err(NotServed::Rejected(code, why)) => return context.rejections.log(&address, code, &why),
+        Err(NotServed::Ignored) => return,
     };
-    let Connection { mut reader, mut writer, peer, process, lane, lasting, facts } = connection;
-    usage.set(if facts.is_some() && lasting { State::Busy } else { State::IdleSince(Instant::now()) });
-    if facts.is_some() {
-        peers.is_back(peer.node_id);
+    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, peer_state } = connection;
+    usage.set(if peer_state.is_some() && is_persistent { State::Busy } else { State::IdleSince(Instant::now()) });
+    if peer_state.is_some() {
+        peers.mark_reachable(peer.node_id);
     }
-    let turn = match &facts {
-        Some(facts) if lasting => match facts.turn(lane).await {
-            Some(turn) => Some(turn),
+    let lane_guard = match &peer_state {
+        Some(peer_state) if is_persistent => match peer_state.lane_guard(lane).await {
+            Some(lane_guard) => Some(lane_guard),
             None => return,
         },
         Some(_) | None => None,
     };
     let outbox = Arc::new(Outbox::new(lane.limits(), false));
     let calls = Arc::new(Calls::default());
-    let serving = Serving { context, handler, peer, process, facts: facts.as_deref(), lane, outbox, calls };
+    let session = Session { context, handler, peer, process, peer_state: peer_state.as_deref(), lane, outbox, calls };
     let superseded = async {
-        let Some(facts) = &facts else { return std::future::pending().await };
+        let Some(peer_state) = &peer_state else { return std::future::pending().await };
         tokio::select! {
-            why = facts.superseded(process, None) => Broken::Superseded(why),
-            () = overtaken(facts, &turn) => Broken::Superseded("the node has dialled again"),
+            why = peer_state.superseded(process, None) => ConnectionError::Superseded(why),
+            () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer opened a new connection on this lane"),
         }
     };
-    let broken = tokio::select! {
+    let error = tokio::select! {
         biased;
-        broken = serving.read(&mut reader) => broken,
-        broken = writer.drain(&serving.outbox) => broken,
-        broken = superseded => broken,
+        error = session.read(&mut reader) => error,
+        error = writer.drain(&session.outbox) => error,
+        error = superseded => error,
     };
-    match &broken {
-        Broken::Frame(_) | Broken::Misplaced(_) => context.reports.connection(&address, &broken),
-        Broken::Closed | Broken::Io(_) | Broken::Silent | Broken::Stalled | Broken::Superseded(_) => {
-            tracing::debug!(node = serving.peer.node_id, ?lane, "served connection ended: {broken}");
+    match &error {
+        ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
+            context.rejections.log(&address, Refusal::Unspecified, &error.to_string());
+        }
+        ConnectionError::Closed
+        | ConnectionError::Io(_)
+        | ConnectionError::Silent
+        | ConnectionError::Stalled
+        | ConnectionError::Superseded(_) => {
+            tracing::debug!(peer = session.peer.node_id, ?lane, "inbound connection closed: {error}");
         }
     }
 }
 
-async fn overtaken(facts: &Facts, turn: &Option<Turn>) {
-    match turn {
-        Some(turn) => facts.overtaken(turn).await,
+async fn replaced(peer_state: &PeerState, lane_guard: &Option<LaneGuard>) {
+    match lane_guard {
+        Some(lane_guard) => peer_state.replaced(lane_guard).await,
         None => std::future::pending().await,
     }
 }
 
-/// One connection that is served.
-struct Serving<'a> {
+/// One inbound connection, after the handshake.
+struct Session<'a> {
     context: &'a Context,
     handler: Arc<dyn Handler>,
     peer: PeerIdentity,
     process: Process,
     /// `None` on a restricted connection.
-    facts: Option<&'a Facts>,
+    peer_state: Option<&'a PeerState>,
     lane: Lane,
     outbox: Arc<Outbox>,
     calls: Arc<Calls>,
 }
 
-impl Serving<'_> {
-    /// Hands over what arrives until the connection breaks.
-    async fn read(&self, reader: &mut FrameReader) -> Broken {
-        let mut raft_answers = FuturesUnordered::new();
+impl Session<'_> {
+    /// Dispatches incoming frames until the connection breaks.
+    async fn read(&self, reader: &mut FrameReader) -> ConnectionError {
+        let mut raft_responses = FuturesUnordered::new();
         loop {
             let next = async {
-                self.outbox.room().await;
+                self.outbox.wait_for_capacity().await;
                 reader.next().await
             };
             let frame = tokio::select! {
                 biased;
-                Some(()) = raft_answers.next(), if !raft_answers.is_empty() => continue,
+                Some(()) = raft_responses.next(), if !raft_responses.is_empty() => continue,
                 frame = next => frame,
             };
             let Frame { kind, call, payload } = match frame {
                 Ok(frame) => frame,
-                Err(broken) => return broken,
+                Err(error) => return error,
             };
             match (kind, self.lane) {
-                (Kind::Request, Lane::Calls) => self.take_request(call, payload),
+                (Kind::Request, Lane::Calls) => self.handle_request(call, payload),
                 (Kind::Cancel, Lane::Calls) => self.calls.cancel(call),
-                (Kind::Notice, Lane::Calls) if self.facts.is_some() => {
-                    if let Err(broken) = self.take_notice(payload) {
-                        return broken;
+                (Kind::Notice, Lane::Calls) if self.peer_state.is_some() => {
+                    if let Err(error) = self.handle_notice(payload) {
+                        return error;
                     }
                 }
                 (Kind::RaftCall, Lane::Control | Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot)
-                    if self.facts.is_some() =>
+                    if self.peer_state.is_some() =>
                 {
-                    raft_answers.extend(self.take_raft(call, payload));
+                    raft_responses.extend(self.handle_raft(call, payload));
                 }
-                _ => return Broken::Misplaced(kind),
+                _ => return ConnectionError::UnexpectedFrame(kind),
             }
         }
     }
 
-    fn take_notice(&self, payload: Bytes) -> Result<(), Broken> {
-        let notice = Notice::decode(payload).map_err(|error| Broken::Io(format!("notice not understood: {error}")))?;
-        match (&notice.kind, self.facts) {
-            (Some(notice::Kind::Runs(report)), Some(facts)) => {
+    fn handle_notice(&self, payload: Bytes) -> Result<(), ConnectionError> {
+        let notice =
+            Notice::decode(payload).map_err(|error| ConnectionError::Io(format!("invalid notice: {error}")))?;
+        match (&notice.kind, self.peer_state) {
+            (Some(notice::Kind::Runs(report)), Some(peer_state)) => {
                 if !handshake::are_bounded(&report.peers) {
-                    return Err(Broken::Io("notice not understood: too many runs".into()));
+                    return Err(ConnectionError::Io("invalid notice: too many runs".into()));
                 }
-                if !self.context.history.hear(facts.node_id, self.process, report) {
-                    facts.disconnect();
+                if !self.context.history.apply_report(peer_state.node_id, self.process, report) {
+                    peer_state.disconnect();
                 }
             }
             _ => self.handler.notice(&self.peer, notice),
@@ -206,42 +212,42 @@ impl Serving<'_> {
         Ok(())
     }
 
-    fn take_raft(&self, call: u64, payload: Bytes) -> Option<impl Future<Output = ()> + use<>> {
-        let taken = self.enter(call, payload.len())?;
-        let answer = self.handler.raft(&self.peer, self.lane, payload);
+    fn handle_raft(&self, call: u64, payload: Bytes) -> Option<impl Future<Output = ()> + use<>> {
+        let responder = self.register(call, payload.len())?;
+        let response = self.handler.raft(&self.peer, self.lane, payload);
         Some(async move {
-            match answer.await {
-                Ok(answer) => taken.answer(Item::new(Kind::RaftAnswer, Payload::Raw(answer))),
-                Err(why) => taken.fail(Fault::Failed, &why),
+            match response.await {
+                Ok(response) => responder.respond(Item::new(Kind::RaftAnswer, Payload::Raw(response))),
+                Err(why) => responder.fail(Fault::Failed, &why),
             }
         })
     }
 
-    fn take_request(&self, call: u64, payload: Bytes) {
-        let Some(taken) = self.enter(call, payload.len()) else { return };
-        let Ok(memory) = self.charge(&payload) else { return taken.fail(Fault::Busy, "") };
-        let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.facts.is_none());
+    fn handle_request(&self, call: u64, payload: Bytes) {
+        let Some(responder) = self.register(call, payload.len()) else { return };
+        let Ok(memory) = self.charge(&payload) else { return responder.fail(Fault::Busy, "") };
+        let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.peer_state.is_none());
         let (abort, registration) = AbortHandle::new_pair();
-        self.calls.enter_abort(call, abort);
+        self.calls.set_abort(call, abort);
         let task = async move {
             match memory::within(memory.clone(), run_request(&*handler, peer, restricted, payload)).await {
                 Some(Ok(response)) => {
                     let item = Item::new(Kind::Response, Payload::Response(Box::new(response)));
-                    taken.answer(item.map(|item| item.holding(memory.as_ref().map(CallMemory::take_response))));
+                    responder.respond(item.map(|item| item.holding(memory.as_ref().map(CallMemory::take_response))));
                 }
-                Some(Err(why)) => taken.fail(Fault::Refused, &why),
-                // Nobody waits any more.
-                None => taken.forget(),
+                Some(Err(why)) => responder.fail(Fault::Refused, &why),
+                // The caller's deadline has passed too.
+                None => responder.forget(),
             }
         };
         self.context.tasks.spawn_request(async move {
-            // Aborted: the caller gave up, and the call was forgotten with that.
+            // An abort comes from `cancel` or `end`, which have already unregistered the call.
             let _ = Abortable::new(task, registration).await;
         });
     }
 
-    /// Charges a request before it is decoded. A small one is always decoded, because it may be the cluster's own; the
-    /// handler rejects it if its namespace has no room.
+    /// Charges a request to the memory budget before it is decoded. A small request is always decoded, because it may be
+    /// internal to the cluster; the handler rejects it later if its namespace is over budget.
     fn charge(&self, payload: &[u8]) -> Result<Option<CallMemory>, memory::Exhausted> {
         let Some(budget) = self.context.memory.get() else { return Ok(None) };
         let decoded_bytes = memory::weigh_encoded::<Request>(payload);
@@ -251,40 +257,40 @@ impl Serving<'_> {
         Ok(Some(CallMemory::forwarded(budget, decoded_bytes, TASK_BYTES)))
     }
 
-    /// Finds a place for a call, or answers that there is none.
-    fn enter(&self, call: u64, bytes: usize) -> Option<Taken> {
-        if !self.calls.enter(call, bytes, self.lane.limits()) {
-            self.outbox.answer(Item::fault(Fault::Busy, "").about(call));
+    /// Registers a call, or responds that this node is busy.
+    fn register(&self, call: u64, bytes: usize) -> Option<Responder> {
+        if !self.calls.register(call, bytes, self.lane.limits()) {
+            self.outbox.respond(Item::fault(Fault::Busy, "").for_call(call));
             return None;
         }
-        Some(Taken { calls: Arc::clone(&self.calls), outbox: Arc::clone(&self.outbox), call })
+        Some(Responder { calls: Arc::clone(&self.calls), outbox: Arc::clone(&self.outbox), call })
     }
 }
 
-impl Drop for Serving<'_> {
+impl Drop for Session<'_> {
     fn drop(&mut self) {
         self.calls.end();
     }
 }
 
-/// `Err`: the request was not carried out, and why. `None`: its time ran out.
+/// Decodes and handles a request. Returns `Err` if it was rejected without being executed, and `None` on a timeout.
 async fn run_request(
     handler: &dyn Handler,
     peer: PeerIdentity,
     restricted: bool,
     payload: Bytes,
 ) -> Option<Result<Response, String>> {
-    // Decoded from a slice, payloads are copied: one that is kept must not keep the whole read buffer alive.
+    // Decoding from a slice copies the payloads, so that a retained payload does not pin the whole read buffer.
     let decode = || Request::decode(&payload[..]);
     let decoded = if payload.len() > LARGE_BYTES { bristlecone_storage::runtime::compute(decode) } else { decode() };
     drop(payload);
     let request = match decoded {
-        Ok(Request { kind: None, .. }) => return Some(Err("a request that this version does not know".into())),
+        Ok(Request { kind: None, .. }) => return Some(Err("this version does not support the request".into())),
         Ok(request) => request,
-        Err(error) => return Some(Err(format!("request not understood: {error}"))),
+        Err(error) => return Some(Err(format!("cannot decode the request: {error}"))),
     };
     if restricted && !matches!(&request.kind, Some(request::Kind::Join(_) | request::Kind::Status(_))) {
-        return Some(Err("only a node of the same cluster may ask that".into()));
+        return Some(Err("this request is allowed only between members of the same cluster".into()));
     }
     let limit = match request.timeout_ms {
         0 => REQUEST_TIME_MAX,
@@ -293,7 +299,7 @@ async fn run_request(
     tokio::time::timeout(limit, handler.request(peer, request)).await.ok().map(Ok)
 }
 
-/// The calls that a connection is being answered.
+/// The calls being handled for one connection.
 #[derive(Debug, Default)]
 struct Calls {
     table: Mutex<Table>,
@@ -312,7 +318,7 @@ struct Running {
 }
 
 impl Calls {
-    fn enter(&self, call: u64, bytes: usize, limits: LaneLimits) -> bool {
+    fn register(&self, call: u64, bytes: usize, limits: LaneLimits) -> bool {
         let mut table = self.table.lock();
         let fits = table.running.is_empty() || table.bytes + bytes <= limits.call_bytes_max;
         if !fits || table.running.len() >= limits.calls_max || table.running.contains_key(&call) {
@@ -323,20 +329,20 @@ impl Calls {
         true
     }
 
-    fn enter_abort(&self, call: u64, abort: AbortHandle) {
+    fn set_abort(&self, call: u64, abort: AbortHandle) {
         if let Some(running) = self.table.lock().running.get_mut(&call) {
             running.abort = Some(abort);
         }
     }
 
     fn cancel(&self, call: u64) {
-        if let Some(Running { abort: Some(abort), .. }) = self.leave(call) {
+        if let Some(Running { abort: Some(abort), .. }) = self.unregister(call) {
             abort.abort();
         }
     }
 
-    /// `None`: the call was cancelled already.
-    fn leave(&self, call: u64) -> Option<Running> {
+    /// Unregisters a call. Returns `None` if it was already cancelled.
+    fn unregister(&self, call: u64) -> Option<Running> {
         let mut table = self.table.lock();
         let running = table.running.remove(&call)?;
         table.bytes -= running.bytes;
@@ -353,35 +359,36 @@ impl Calls {
     }
 }
 
-/// The duty to answer a call. Dropped without an answer (a handler panicked), it says so.
-struct Taken {
+/// Sends the response to one call. If it is dropped first, as when a handler panics, it sends an error instead.
+struct Responder {
     calls: Arc<Calls>,
     outbox: Arc<Outbox>,
     call: u64,
 }
 
-impl Taken {
-    fn answer(self, item: Result<Item, PeerError>) {
-        let item = item.unwrap_or_else(|error| Item::fault(Fault::Failed, &format!("its answer is {error}")));
-        if self.calls.leave(self.call).is_some() {
-            self.outbox.answer(item.about(self.call));
+impl Responder {
+    fn respond(self, item: Result<Item, PeerError>) {
+        let item =
+            item.unwrap_or_else(|error| Item::fault(Fault::Failed, &format!("cannot send the response: {error}")));
+        if self.calls.unregister(self.call).is_some() {
+            self.outbox.respond(item.for_call(self.call));
         }
     }
 
     fn fail(self, fault: Fault, why: &str) {
-        self.answer(Ok(Item::fault(fault, why)));
+        self.respond(Ok(Item::fault(fault, why)));
     }
 
     fn forget(self) {
-        self.calls.leave(self.call);
+        self.calls.unregister(self.call);
     }
 }
 
-impl Drop for Taken {
+impl Drop for Responder {
     fn drop(&mut self) {
-        if self.calls.leave(self.call).is_some() {
-            let why = Item::fault(Fault::Failed, "the request was given up unanswered");
-            self.outbox.answer(why.about(self.call));
+        if self.calls.unregister(self.call).is_some() {
+            let why = Item::fault(Fault::Failed, "the handler ended without a response");
+            self.outbox.respond(why.for_call(self.call));
         }
     }
 }

@@ -1,12 +1,9 @@
-//! Frames over the two halves of a byte stream.
+//! Reads and writes frames on the two halves of a byte stream.
 //!
 //! # Contract
-//! All frames that wait are one write. A connection stays silent for at most [`PING_AFTER`]: a Ping is
-//! sent when there is nothing else. One on which nothing arrives for [`SILENCE_MAX`] is dead, whatever
-//! TCP thinks of it; so a cut is noticed in time and healed by a new connection.
-//!
-//! # Used by
-//! `hello.rs`, `link.rs`, `serve.rs`.
+//! Queued frames are batched into one write. The writer sends a Ping after [`PING_AFTER`] of idle time, and the reader
+//! closes a connection on which nothing has arrived for [`SILENCE_MAX`]. So a partition is detected without waiting for
+//! TCP, and a new connection recovers from it without waiting for retransmissions.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -25,52 +22,54 @@ use super::peer_state::Attachment;
 
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Longest wait for a peer that is alive but takes no byte.
+/// Write timeout, for a peer that is alive but does not read.
 const STALL_MAX: Duration = Duration::from_secs(10);
-/// Payloads from this size on are written from where they lie.
-const LOOSE_BYTES_MIN: usize = 8 << 10;
-/// After reading so many bytes the reader yields, so that the tasks which it woke can charge or drop their frames.
-const READ_BYTES_PER_TURN: usize = 1 << 20;
-/// Slices of one write.
+/// Payloads of at least this size are written without being copied into the write buffer.
+const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
+/// The reader yields after this many bytes, so that the tasks it woke can charge or drop their frames.
+const YIELD_AFTER_BYTES: usize = 1 << 20;
+/// Limit on slices per vectored write.
 const SLICES: usize = 32;
-/// A write buffer that had to grow beyond this is not kept.
+/// A write buffer that has grown beyond this size is freed after the write.
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
-/// Why a connection is over.
+/// Why a connection ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Broken {
-    #[error("the other node closed the connection")]
+pub(super) enum ConnectionError {
+    #[error("connection closed by the peer")]
     Closed,
     #[error("{0}")]
     Io(String),
-    #[error("no sign of life for {} s", SILENCE_MAX.as_secs())]
+    #[error("read timeout: nothing received for {} s", SILENCE_MAX.as_secs())]
     Silent,
-    #[error("the other node takes no bytes")]
+    #[error("write timeout: the peer is not reading")]
     Stalled,
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("a {0:?} frame has no place on this connection")]
-    Misplaced(Kind),
+    #[error("invalid Hello: {0}")]
+    InvalidHello(String),
+    #[error("unexpected {0:?} frame on this connection")]
+    UnexpectedFrame(Kind),
     #[error("{0}")]
     Superseded(&'static str),
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
         Self::Io(error.to_string())
     }
 }
 
-/// Splits a stream for one reader and one writer.
-pub(super) fn halves(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWriter) {
+/// Splits a stream into a frame reader and a frame writer.
+pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWriter) {
     let (read, write) = tokio::io::split(stream);
     let now = Instant::now();
     let reader = FrameReader {
         half: read,
         decoder: Decoder::default(),
         peer: None,
-        heard: now,
-        read_in_turn: 0,
+        last_read: now,
+        read_since_yield: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
     };
     (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now })
@@ -80,17 +79,17 @@ pub(super) fn halves(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWriter) 
 pub(super) struct FrameReader {
     half: ReadHalf<Box<dyn ByteStream>>,
     decoder: Decoder,
-    /// Whom to note as heard.
+    /// The peer whose liveness is updated on every read.
     pub(super) peer: Option<Attachment>,
-    heard: Instant,
+    last_read: Instant,
     /// Bytes read since the reader last yielded.
-    read_in_turn: usize,
+    read_since_yield: usize,
     silence: Pin<Box<Sleep>>,
 }
 
 impl FrameReader {
-    /// The next frame that says something. Dropping the future loses nothing.
-    pub(super) async fn next(&mut self) -> Result<Frame, Broken> {
+    /// Returns the next frame other than a Ping. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<Frame, ConnectionError> {
         loop {
             match self.decoder.next_frame()? {
                 Some(frame) if frame.kind == Kind::Ping => {}
@@ -100,9 +99,9 @@ impl FrameReader {
         }
     }
 
-    async fn fill(&mut self) -> Result<(), Broken> {
-        if self.read_in_turn >= READ_BYTES_PER_TURN {
-            self.read_in_turn = 0;
+    async fn fill(&mut self) -> Result<(), ConnectionError> {
+        if self.read_since_yield >= YIELD_AFTER_BYTES {
+            self.read_since_yield = 0;
             tokio::task::yield_now().await;
         }
         loop {
@@ -110,30 +109,30 @@ impl FrameReader {
                 biased;
                 read = self.half.read_buf(self.decoder.room()) => {
                     if let (Ok(0) | Err(_), Some(peer)) = (&read, &self.peer) {
-                        peer.facts.note_closed();
+                        peer.peer_state.record_closed();
                     }
                     let read = read?;
-                    self.read_in_turn += read;
+                    self.read_since_yield += read;
                     if read == 0 {
                         let whole = self.decoder.is_between_frames();
-                        return Err(if whole { Broken::Closed } else { Broken::Io("the stream ends within a frame".into()) });
+                        return Err(if whole { ConnectionError::Closed } else { ConnectionError::Io("the stream ends within a frame".into()) });
                     }
-                    self.heard = Instant::now();
+                    self.last_read = Instant::now();
                     if let Some(peer) = &self.peer {
-                        peer.facts.hear();
+                        peer.peer_state.record_received();
                     }
                     return Ok(());
                 }
                 () = &mut self.silence => {
-                    // Armed once per silence, not once per read.
+                    // The timer is reset only when it fires, to keep that cost off every read.
                     let now = Instant::now();
                     let until = match now - self.silence.deadline() {
-                        // It was this node that slept: the other's bytes may be at the door.
+                        // This process was stalled, so the peer's bytes may have arrived without being read yet.
                         late if late > PING_AFTER => now + PING_AFTER,
-                        _ => self.heard + SILENCE_MAX,
+                        _ => self.last_read + SILENCE_MAX,
                     };
                     if until <= now {
-                        return Err(Broken::Silent);
+                        return Err(ConnectionError::Silent);
                     }
                     self.silence.as_mut().reset(until);
                 }
@@ -145,16 +144,16 @@ impl FrameReader {
 #[derive(Debug)]
 pub(super) struct FrameWriter {
     half: WriteHalf<Box<dyn ByteStream>>,
-    /// Small frames, one behind the other.
+    /// Encoded frames that have not been moved to `chunks` yet.
     buffer: BytesMut,
-    /// What is written before `buffer`.
+    /// Data to write before `buffer`.
     chunks: VecDeque<Bytes>,
     written: Instant,
 }
 
 impl FrameWriter {
-    /// Writes what comes out of `outbox`, until the connection breaks.
-    pub(super) async fn drain(&mut self, outbox: &Outbox) -> Broken {
+    /// Writes the frames queued in `outbox` until the connection breaks.
+    pub(super) async fn drain(&mut self, outbox: &Outbox) -> ConnectionError {
         let mut batch = Vec::new();
         loop {
             match timeout_at(self.written + PING_AFTER, outbox.due()).await {
@@ -166,8 +165,8 @@ impl FrameWriter {
                 }
                 Err(_) => frame::append(&mut self.buffer, Kind::Ping, 0, |_| {}),
             }
-            if let Err(broken) = self.flush().await {
-                return broken;
+            if let Err(error) = self.flush().await {
+                return error;
             }
         }
     }
@@ -176,7 +175,7 @@ impl FrameWriter {
     pub(super) fn put(&mut self, item: Item) {
         let (kind, call, bytes) = (item.kind, item.call(), item.bytes);
         match item.payload {
-            Payload::Raw(payload) if bytes >= LOOSE_BYTES_MIN => {
+            Payload::Raw(payload) if bytes >= ZERO_COPY_BYTES_MIN => {
                 frame::append_header(&mut self.buffer, kind, call, &payload);
                 self.chunks.push_back(self.buffer.split().freeze());
                 self.chunks.push_back(payload);
@@ -184,7 +183,7 @@ impl FrameWriter {
             Payload::Raw(payload) => frame::append(&mut self.buffer, kind, call, |buffer| buffer.put_slice(&payload)),
             Payload::Request(mut request, deadline) => {
                 let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-                // 0 would say that nothing is known.
+                // 0 would mean that the request has no timeout.
                 request.timeout_ms = u64::try_from(left).unwrap_or(u64::MAX).max(1);
                 self.encode(kind, call, &*request, bytes);
             }
@@ -193,8 +192,8 @@ impl FrameWriter {
         }
     }
 
-    /// Writes everything that was put in.
-    pub(super) async fn flush(&mut self) -> Result<(), Broken> {
+    /// Writes all frames added by [`FrameWriter::put`].
+    pub(super) async fn flush(&mut self) -> Result<(), ConnectionError> {
         let mut bytes = self.buffer.len();
         if !self.buffer.is_empty() {
             self.chunks.push_back(self.buffer.split().freeze());
@@ -202,8 +201,8 @@ impl FrameWriter {
         bytes = bytes.max(self.chunks.iter().map(Bytes::len).sum());
         while !self.chunks.is_empty() {
             let written = timeout(STALL_MAX, write_some(&mut self.half, &self.chunks));
-            match written.await.map_err(|_| Broken::Stalled)?? {
-                0 => return Err(Broken::Closed),
+            match written.await.map_err(|_| ConnectionError::Stalled)?? {
+                0 => return Err(ConnectionError::Closed),
                 written => advance(&mut self.chunks, written),
             }
         }
@@ -215,9 +214,9 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Says that nothing more will come.
+    /// Shuts down the write half.
     pub(super) async fn close(&mut self) {
-        // The connection is over either way.
+        // The connection is being discarded, so a failure does not matter.
         let _ = timeout(PING_AFTER, self.half.shutdown()).await;
     }
 

@@ -159,7 +159,7 @@ fn is_of_disk(world: &World, why: &str) -> bool {
 
 /// A start that came to nothing because nobody answered.
 fn is_passing(why: &str) -> bool {
-    why.contains("could not be joined") || why.contains("cannot found the cluster")
+    why.contains("could not be joined") || why.contains("cannot bootstrap the cluster")
 }
 
 pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {

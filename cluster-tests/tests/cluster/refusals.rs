@@ -31,7 +31,7 @@ async fn a_node_of_another_cluster() {
     other.node(1).start().expect("the program starts");
     let ended = other.node(1).wait_for_exit(TIME).await;
     assert_eq!(ended.code(), Some(1), "{ended}");
-    assert!(other.node(1).log().contains("is another cluster than"), "{}", other.node(1).log());
+    assert!(other.node(1).log().contains("cluster ID mismatch"), "{}", other.node(1).log());
     ours.wait_healthy().await;
 }
 
@@ -44,7 +44,7 @@ async fn an_address_that_another_cluster_took_over() {
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
     assert_eq!(other.node(1).wait_for_exit(TIME).await.code(), Some(1));
-    assert!(other.node(1).log().contains("is looked for at this address"), "{}", other.node(1).log());
+    assert!(other.node(1).log().contains("is expected at this address"), "{}", other.node(1).log());
     // One that was founded elsewhere may move there.
     other.node(1).location = Location::local();
     other.node(1).start().expect("the program starts");
@@ -57,7 +57,7 @@ async fn an_address_that_another_cluster_took_over() {
         until("a refusal in the log", TIME, || {
             let log = cluster.node(number).log();
             async move {
-                ensure!(log.contains("is another cluster than"), "{log}");
+                ensure!(log.contains("cluster ID mismatch"), "{log}");
                 Ok(())
             }
         })

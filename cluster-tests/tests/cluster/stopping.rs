@@ -72,6 +72,22 @@ async fn assert_clean_exit(node: &mut Node) {
     assert!(!stop.contains(" WARN ") && !stop.contains(" ERROR "), "{stop}");
 }
 
+/// Asserts that no node has ever logged an error, or a warning other than those that a busy machine can cause.
+fn assert_no_warnings(cluster: &mut Cluster) {
+    const CAUSED_BY_THE_MACHINE: [&str; 6] =
+        ["timeout", "timed out", "stalled", "wall clock", "memory pressure", "limit on open files"];
+    let is_tolerated = |line: &str| CAUSED_BY_THE_MACHINE.iter().any(|text| line.contains(text));
+    for number in cluster.numbers() {
+        let log = cluster.node(number).log();
+        let unexpected: Vec<&str> = log
+            .lines()
+            .filter(|line| line.contains(" ERROR ") || (line.contains(" WARN ") && !is_tolerated(line)))
+            .collect();
+        assert!(unexpected.is_empty(), "node {number} logged: {unexpected:#?}");
+        assert!(log.contains("node started"), "{log}");
+    }
+}
+
 /// Activities with a single attempt and a timeout of an hour, and workers that only note what they receive.
 struct Backlog {
     addresses: Vec<String>,
@@ -196,6 +212,10 @@ async fn no_kind_of_stop_strands_an_activity() {
         cluster.start_all();
         backlog.finish(&cluster).await;
         cluster.wait_healthy().await;
+        // This covers the first start and every restart so far. A later stop without a quorum may warn.
+        if at_once {
+            assert_no_warnings(&mut cluster);
+        }
     }
 
     // Removed through another node, and through itself.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const HOUR: i64 = 3_600;
-const SAYS: &str = "away from the others'";
+const SAYS: &str = "clock skew: the wall clock";
 /// Timers that are under way while the clock is wrong: in the API's clock they must never be early.
 const TIMERS: usize = 60;
 const TIMER: Duration = Duration::from_secs(8);

@@ -26,7 +26,7 @@ pub(crate) async fn remove_node(admin: &Admin, request: RemoveNodeRequest, by: I
     }
     admin.remove(node_id, &survey, by).await?;
     if !needing.is_empty() {
-        tracing::warn!(node = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
+        tracing::warn!(peer = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
     }
     Ok(RemoveNodeResponse {})
 }

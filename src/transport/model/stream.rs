@@ -1,7 +1,4 @@
-//! One end of a connection of the model network.
-//!
-//! # Used by
-//! `model.rs`.
+//! One end of a connection in the simulated network.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +12,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::World;
 use super::world::{End, wake};
 
-/// Bytes that one direction of a stream holds, as a socket's buffers would.
+/// Capacity of one direction of a stream, which models the socket buffers.
 const STREAM_BYTES_MAX: usize = 256 << 10;
 
 /// One end of a connection.
@@ -29,7 +26,7 @@ pub(super) struct ModelStream {
 }
 
 impl ModelStream {
-    /// Reads from one pipe and writes to another.
+    /// Creates a stream that reads from the pipe `read` and writes to the pipe `write`.
     pub(super) fn new(world: Arc<World>, read: u64, write: u64) -> Self {
         Self { world, read, write, arrival: None }
     }
@@ -45,7 +42,7 @@ impl AsyncRead for ModelStream {
                 let pipe = state.pipe(this.read);
                 pipe.reader = Some(cx.waker().clone());
                 match (pipe.pieces.front_mut(), pipe.end) {
-                    // A reset is told by the test, not by a packet.
+                    // A reset is injected by the test rather than sent as a packet, so a cut does not hide it.
                     _ if held && pipe.end != Some(End::Reset) => return Poll::Pending,
                     (Some((due, piece)), _) if *due <= Instant::now() => {
                         let taken = piece.len().min(buf.remaining());
@@ -87,7 +84,7 @@ impl AsyncWrite for ModelStream {
         match pipe.end {
             Some(End::Reset) => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
             Some(End::Finished) => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-            // That nobody reads can't be known across a cut.
+            // Across a cut, the writer cannot learn that the reader is gone.
             None if pipe.reader_gone && !held => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
             None => {}
         }

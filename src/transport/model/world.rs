@@ -1,7 +1,4 @@
-//! The state of the model network: what is on its way, and what stands in its way.
-//!
-//! # Used by
-//! `model.rs` (changes the conditions), `stream.rs` (moves bytes).
+//! The state of the simulated network: the bytes in flight, and the faults on each path.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -15,10 +12,10 @@ use tokio::time::Instant;
 
 use super::super::network::ByteStream;
 
-/// Longest time after a cut until TCP repeats what was lost.
-const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);
+/// Upper bound on the retransmission delay after a cut heals.
+const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// What a listener is handed: a connection, and the address that it comes from.
+/// A new connection and its source address, queued for a listener.
 pub(super) type Incoming = (Box<dyn ByteStream>, String);
 
 #[derive(Debug)]
@@ -50,7 +47,7 @@ pub(super) struct Condition {
 #[derive(Debug)]
 pub(super) struct Pipe {
     path: Path,
-    /// Bytes on their way, and when they arrive.
+    /// Chunks in flight, each with its arrival time.
     pub(super) pieces: VecDeque<(Instant, Bytes)>,
     pub(super) bytes: usize,
     pub(super) end: Option<End>,
@@ -96,7 +93,7 @@ impl State {
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
         condition.clogged = false;
-        let lasted = condition.cut_since.take().map(|since| since.elapsed().min(REPEAT_TIME_MAX));
+        let lasted = condition.cut_since.take().map(|since| since.elapsed().min(RETRANSMIT_DELAY_MAX));
         let Self { random, pipes, .. } = self;
         for pipe in pipes.values_mut().filter(|pipe| &*pipe.path.from == from && &*pipe.path.to == to) {
             if let Some(lasted) = lasted {
@@ -137,7 +134,7 @@ impl State {
         self.next_port
     }
 
-    /// Where a pipe leads, and whether anything passes there.
+    /// Returns a pipe's path, and whether a cut or clog blocks it.
     pub(super) fn path_of(&mut self, pipe: u64) -> (Path, bool) {
         let path = self.pipe(pipe).path.clone();
         let held = self.holds(&path);
@@ -148,7 +145,7 @@ impl State {
         self.pipes.get_mut(&id).expect("a pipe lives until both of its ends are dropped")
     }
 
-    /// Forgets a pipe of which nobody holds an end.
+    /// Removes a pipe once both of its ends are dropped.
     pub(super) fn sweep(&mut self, id: u64) {
         let pipe = self.pipe(id);
         if pipe.reader_gone && pipe.writer_gone {
@@ -184,7 +181,7 @@ pub(super) fn wake(waker: &mut Option<Waker>) {
     }
 }
 
-/// SplitMix64: enough randomness for a model.
+/// The SplitMix64 generator.
 #[derive(Debug)]
 pub(super) struct Random(u64);
 
@@ -196,7 +193,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a number below `end`, which must not be 0.
     pub(super) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }

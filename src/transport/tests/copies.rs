@@ -55,17 +55,17 @@ impl Disk {
     }
 }
 
-/// The code with which `other` would refuse `node`.
+/// Returns the code with which `other` would reject `node`.
 async fn refusal(node: &Node, other: &Node) -> Option<Refusal> {
     match node.peers.probe(&other.address, Duration::from_secs(1)).await {
-        Found::Accepted { .. } => None,
-        Found::Refused { code, .. } => Some(code),
+        ProbeResult::Accepted { .. } => None,
+        ProbeResult::Refused { code, .. } => Some(code),
         found => panic!("{found:?}"),
     }
 }
 
-async fn meet(one: &Node, other: &Node) {
-    eventually(one.knows(other), other.policy.identity.node_id, "hello").await;
+async fn connect(one: &Node, other: &Node) {
+    eventually(one.add_peer(other), other.policy.identity.node_id, "hello").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,7 +76,7 @@ async fn power_cuts_and_moves_never_look_like_a_copy() {
         disk.files.set_sync_delay(Duration::from_millis(3));
         let one = disk.start(&model, &format!("host{}", round % 3)).await;
         assert_eq!(refusal(&one, &two).await, None, "round {round}");
-        drop(one.knows(&two).peers.notify(2, hint(round)));
+        drop(one.add_peer(&two).peers.notify(2, hint(round)));
         // Around the write of the run, or of its first tick.
         sleep(Duration::from_millis(round % 12 + if round % 5 == 0 { 995 } else { 0 })).await;
         disk.cut_power(one).await;
@@ -84,11 +84,11 @@ async fn power_cuts_and_moves_never_look_like_a_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_copy_is_refused_while_the_original_is_down_however_often_it_starts() {
+async fn rejects_an_older_copy_after_any_number_of_restarts() {
     let model = Model::new(3);
     let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
     let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
-    meet(&one, &two).await;
+    connect(&one, &two).await;
     let mut copied = disk.copy();
     sleep(TICKS).await;
     disk.cut_power(one).await;
@@ -99,9 +99,9 @@ async fn an_older_copy_is_refused_while_the_original_is_down_however_often_it_st
     }
     let (copy, two) = (copied.start(&model, "copy").await, other_disk.start(&model, "n2").await);
     assert_eq!(refusal(&copy, &two).await, Some(Refusal::OlderCopy));
-    assert!(matches!(copy.knows(&two).ask(2, "hello").await, Err(PeerError::Refused(_))));
+    assert!(matches!(copy.add_peer(&two).ask(2, "hello").await, Err(PeerError::Refused(_))));
     assert_eq!(two.peers.address(1), None);
-    meet(&disk.start(&model, "n1").await, &two).await;
+    connect(&disk.start(&model, "n1").await, &two).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +109,7 @@ async fn a_copy_from_just_before_an_orderly_stop_is_older() {
     let model = Model::new(3);
     let mut disk = Disk::new(1);
     let (one, two) = (disk.start(&model, "n1").await, Disk::new(2).start(&model, "n2").await);
-    meet(&one, &two).await;
+    connect(&one, &two).await;
     let mut copied = disk.copy();
     one.peers.tick_now();
     sleep(Duration::from_millis(50)).await;
@@ -122,20 +122,20 @@ async fn snapshots_from_different_moments_form_a_cluster_that_never_mixes_with_t
     let model = Model::new(3);
     let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
     let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
-    meet(&one, &two).await;
+    connect(&one, &two).await;
     let mut first = disk.copy();
     sleep(TICKS).await;
     let mut second = other_disk.copy();
     sleep(TICKS).await;
     // At new addresses, and at the same ones in another network.
     let elsewhere = Model::new(4);
-    meet(&first.copy().start(&elsewhere, "n1").await, &second.copy().start(&elsewhere, "n2").await).await;
+    connect(&first.copy().start(&elsewhere, "n1").await, &second.copy().start(&elsewhere, "n2").await).await;
     let (copy_one, copy_two) = (first.start(&model, "c1").await, second.start(&model, "c2").await);
-    meet(&copy_one, &copy_two).await;
+    connect(&copy_one, &copy_two).await;
     disk.cut_power(one).await;
     assert_eq!(refusal(&copy_one, &two).await, Some(Refusal::Fork));
     assert_eq!(refusal(&two, &copy_one).await, Some(Refusal::Fork));
-    meet(&disk.start(&model, "n1").await, &two).await;
+    connect(&disk.start(&model, "n1").await, &two).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,12 +144,12 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
     let mut disk = Disk::new(1);
     let one = disk.start(&model, "n1").await;
     let (two, three) = (Disk::new(2).start(&model, "n2").await, Disk::new(3).start(&model, "n3").await);
-    meet(&one, &two).await;
-    meet(&two, &three).await;
-    meet(&three, &two).await;
+    connect(&one, &two).await;
+    connect(&two, &three).await;
+    connect(&three, &two).await;
     let mut copied = disk.copy();
     sleep(TICKS).await;
-    meet(&copied.start(&model, "copy").await, &three).await;
+    connect(&copied.start(&model, "copy").await, &three).await;
     sleep(TICKS).await;
     assert!(matches!(settled(&three, 2, "hello").await, Err(PeerError::Refused(why)) if why.contains("of node 1")));
     assert_eq!(refusal(&one, &three).await, Some(Refusal::Superseded));
@@ -157,11 +157,11 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_just_started_gives_the_original_time_to_start_too() {
+async fn starting_node_waits_for_the_original_before_admitting_a_moved_peer() {
     let model = Model::new(3);
     let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
     let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
-    meet(&one, &two).await;
+    connect(&one, &two).await;
     sleep(TICKS).await;
     disk.cut_power(one).await;
     other_disk.cut_power(two).await;
@@ -169,25 +169,25 @@ async fn a_node_that_has_just_started_gives_the_original_time_to_start_too() {
     sleep(TICKS).await;
     let two = other_disk.start(&model, "n2").await;
     assert_eq!(refusal(&moved, &two).await, Some(Refusal::NotYet));
-    meet(&moved, &two).await;
+    connect(&moved, &two).await;
     assert_eq!(two.peers.address(1).as_deref(), Some("moved:1"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_tells_a_twin_from_a_paused_process_and_from_another_server() {
+async fn probe_distinguishes_duplicates_paused_processes_and_other_servers() {
     use tokio::io::AsyncReadExt;
     let (model, time) = (Model::new(3), Duration::from_millis(500));
     let mut disk = Disk::new(1);
     let one = disk.start(&model, "n1").await;
     sleep(TICKS).await;
     let copy = disk.copy().start(&model, "copy").await;
-    assert_eq!(copy.peers.probe("n1:1", time).await, Found::Twin { is_older: true, is_connected: false });
-    assert_eq!(copy.peers.probe("copy:1", time).await, Found::Nothing);
+    assert_eq!(copy.peers.probe("n1:1", time).await, ProbeResult::Duplicate { is_older: true, is_connected: false });
+    assert_eq!(copy.peers.probe("copy:1", time).await, ProbeResult::Nothing);
     one.tasks.pause();
-    assert_eq!(copy.peers.probe("n1:1", time).await, Found::Hung);
+    assert_eq!(copy.peers.probe("n1:1", time).await, ProbeResult::Hung);
     let mut listener = model.host("other").listen("other:1").await.expect("free");
     tokio::spawn(async move { listener.accept().await.expect("probed").0.read_to_end(&mut Vec::new()).await });
-    assert_eq!(copy.peers.probe("other:1", time).await, Found::Nothing);
+    assert_eq!(copy.peers.probe("other:1", time).await, ProbeResult::Nothing);
 }
 
 #[derive(Debug)]

@@ -34,5 +34,5 @@ async fn every_address_of_a_name_is_tried() {
     let peers = Peers::new(Arc::new(Named(model.host("n1"), addresses)), policy, Tasks::single_threaded());
     peers.set_address(2, "name:1").expect("few nodes");
     let answer = peers.call(2, read("hello", 0), Duration::from_millis(200)).await;
-    assert_eq!(page(answer.expect("found without waiting for the unreachable address")).0, "hello");
+    assert_eq!(echoed(answer.expect("found without waiting for the unreachable address")).0, "hello");
 }

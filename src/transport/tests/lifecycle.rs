@@ -1,4 +1,4 @@
-//! Connections that break, nodes that die, come back, move and are removed.
+//! Broken connections, and peers that crash, restart, move or are removed.
 
 use std::io;
 
@@ -6,34 +6,34 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Ends a node as a crash would: its tasks stop, its connections close.
+/// Simulates a crash: the node's tasks stop and its connections close.
 fn kill(node: &Node) {
     node.tasks.stop();
 }
 
 over_both!(a_call_to_a_node_that_dies_is_lost, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    let call = one.peers.call(2, read("hold", 0), SOON);
-    let raft = one.peers.raft_call(2, Lane::append(1), "hold".into(), SOON);
+    let call = one.peers.call(2, read("hold", 0), TIMEOUT);
+    let raft = one.peers.raft_call(2, Lane::append(1), "hold".into(), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 2).await;
     kill(&two);
     let (call, raft) = (call.await.expect_err("dead"), raft.await.expect_err("dead"));
     assert!(matches!(call, PeerError::Lost(_)) && call.outcome_unknown(), "{call:?}");
     assert!(matches!(raft, PeerError::Lost(_)) && raft.outcome_unknown(), "{raft:?}");
-    // A dropped connection drops what ran for it.
+    // Closing a connection cancels the handlers of its calls.
     until(&two.handler.dropped, |dropped| dropped.len() == 2).await;
 });
 
-over_both!(a_dead_node_is_unreachable_at_once, |net: Net| async move {
+over_both!(call_to_a_dead_node_fails_fast, |net: Net| async move {
     let (one, two) = pair(&net).await;
     kill(&two);
-    // The listener goes when its task has ended.
+    // The listener closes only once its task has ended.
     let unreachable = async {
         while !matches!(one.ask(2, "hello").await, Err(PeerError::Unreachable(_))) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(SOON, unreachable).await.expect("in time");
+    timeout(TIMEOUT, unreachable).await.expect("in time");
     let error = one.ask(2, "hello").await.expect_err("dead");
     assert!(!error.outcome_unknown() && error.to_string().contains(&two.address), "{error}");
     let unknown = one.ask(5, "hello").await.expect_err("unknown");
@@ -54,15 +54,15 @@ over_both!(a_node_that_comes_back_is_reached_again, |net: Net| async move {
             }
         }
     };
-    drop(timeout(SOON, restarted).await.expect("the port is free"));
+    drop(timeout(TIMEOUT, restarted).await.expect("the port is free"));
     let two = Node::start_as(&net, "n2", again, Some(&two.address)).await;
     eventually(&one, 2, "hello again").await;
     assert!(two.handler.begun.borrow().contains(&"hello again".into()));
 });
 
-over_both!(a_node_that_stops_answers_its_own_callers, |net: Net| async move {
+over_both!(stopping_fails_outbound_calls, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    let call = one.peers.call(2, read("hold", 0), SOON);
+    let call = one.peers.call(2, read("hold", 0), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 1).await;
     one.tasks.stop();
     assert!(matches!(call.await, Err(PeerError::Lost(_))));
@@ -71,11 +71,11 @@ over_both!(a_node_that_stops_answers_its_own_callers, |net: Net| async move {
 
 over_both!(a_node_that_moves_is_found, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    let call = one.peers.call(2, read("hold", 0), SOON);
+    let call = one.peers.call(2, read("hold", 0), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 1).await;
     let moved = Identity { incarnation: 2, ..identity(2) };
     let moved = Node::start_as(&net, "elsewhere", moved, None).await;
-    one.knows(&moved);
+    one.add_peer(&moved);
     assert_eq!(one.peers.address(2).as_deref(), Some(&*moved.address));
     assert!(matches!(call.await, Err(PeerError::Lost(why)) if why.contains("another address")));
     eventually(&one, 2, "found").await;
@@ -84,9 +84,9 @@ over_both!(a_node_that_moves_is_found, |net: Net| async move {
 
 over_both!(a_removed_node_is_cut_off_in_both_directions, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    two.knows(&one);
-    let outward = one.peers.call(2, read("hold", 0), SOON);
-    let inward = two.peers.call(1, read("hold", 0), SOON);
+    two.add_peer(&one);
+    let outward = one.peers.call(2, read("hold", 0), TIMEOUT);
+    let inward = two.peers.call(1, read("hold", 0), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 1).await;
     until(&one.handler.begun, |begun| begun.len() == 1).await;
     one.policy.removed.lock().insert(2);
@@ -99,20 +99,20 @@ over_both!(a_removed_node_is_cut_off_in_both_directions, |net: Net| async move {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(SOON, refused).await.expect("in time");
+    timeout(TIMEOUT, refused).await.expect("in time");
 });
 
 #[tokio::test(start_paused = true)]
-async fn what_was_not_written_was_surely_not_sent() {
+async fn queued_message_fails_as_not_sent() {
     let model = Model::new(3);
     let (one, two) = pair(&Net::Model(model.clone())).await;
     let lane = Lane::append(1);
-    assert!(one.peers.raft_call(2, lane, "connect".into(), SOON).await.is_ok());
+    assert!(one.peers.raft_call(2, lane, "connect".into(), TIMEOUT).await.is_ok());
     model.cut("n1", "n2");
-    // Far more than the stream takes: the writer is stuck with it.
-    let mut written = Box::pin(one.peers.raft_call(2, lane, Bytes::from(vec![0; 4 << 20]), SOON));
+    // Much larger than the stream's buffer, so the writer blocks on it.
+    let mut written = Box::pin(one.peers.raft_call(2, lane, Bytes::from(vec![0; 4 << 20]), TIMEOUT));
     assert!(timeout(Duration::from_millis(100), &mut written).await.is_err());
-    let queued = one.peers.raft_call(2, lane, "queued".into(), SOON);
+    let queued = one.peers.raft_call(2, lane, "queued".into(), TIMEOUT);
     model.reset("n1", "n2");
     let (written, queued) = (written.await.expect_err("reset"), queued.await.expect_err("reset"));
     assert!(matches!(&written, PeerError::Lost(_)) && written.outcome_unknown(), "{written:?}");
@@ -131,7 +131,7 @@ async fn a_cut_is_noticed_and_healed() {
         let lost = one.peers.call(2, read("hold", 0), Duration::from_secs(600)).await;
         assert!(matches!(&lost, Err(PeerError::Lost(_))), "{lost:?}");
         assert!(start.elapsed() < Duration::from_millis(2_600), "{:?}", start.elapsed());
-        // A minute later it heals, and everything is well within a moment, not within TCP's.
+        // After a one-minute cut, calls recover quickly instead of waiting for TCP's retransmission.
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(one.ask(2, "cut off").await.is_err());
         model.heal(from, to);
@@ -143,21 +143,21 @@ async fn a_cut_is_noticed_and_healed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_moves_while_it_is_dialled_is_found_at_once() {
+async fn move_during_a_dial_skips_the_backoff() {
     let model = Model::new(3);
     let (one, two) = pair(&Net::Model(model.clone())).await;
     one.peers.set_address(2, "nowhere:1").expect("few nodes");
     model.cut("n1", "nowhere");
-    let call = tokio::spawn(one.peers.call(2, read("too early", 0), SOON));
+    let call = tokio::spawn(one.peers.call(2, read("too early", 0), TIMEOUT));
     tokio::time::sleep(Duration::from_millis(100)).await;
-    one.knows(&two);
+    one.add_peer(&two);
     let answer = call.await.expect("no panic");
     assert!(matches!(answer, Err(PeerError::Unreachable(_))));
     assert_eq!(one.ask(2, "found").await, Ok("found".into()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_connects_is_dialled_without_a_pause() {
+async fn inbound_connection_resets_the_backoff() {
     let net = Net::Model(Model::new(3));
     let one = Node::start(&net, 1).await;
     one.peers.set_address(2, "n2:1").expect("few nodes");
@@ -168,7 +168,7 @@ async fn whoever_connects_is_dialled_without_a_pause() {
     }
     let two = Node::start_as(&net, "n2", identity(2), Some("n2:1")).await;
     assert!(one.ask(2, "too early").await.is_err(), "it waits for up to a second");
-    two.knows(&one);
+    two.add_peer(&one);
     assert!(two.ask(1, "here I am").await.is_ok());
     assert_eq!(one.ask(2, "found").await, Ok("found".into()));
 }
@@ -179,15 +179,15 @@ async fn a_clog_delays_and_loses_nothing() {
     let (one, two) = pair(&Net::Model(model.clone())).await;
     assert!(one.ask(2, "hello").await.is_ok());
     model.clog("n1", "n2");
-    let call = one.peers.call(2, read("through the clog", 0), SOON);
+    let call = one.peers.call(2, read("through the clog", 0), TIMEOUT);
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     assert_eq!(two.handler.begun.borrow().len(), 1);
     model.heal("n1", "n2");
-    assert_eq!(page(call.await.expect("answered")).0, "through the clog");
+    assert_eq!(echoed(call.await.expect("answered")).0, "through the clog");
 }
 
 #[tokio::test(start_paused = true)]
-async fn latency_is_what_was_asked_for() {
+async fn configured_latency_is_applied() {
     let model = Model::new(3);
     let (one, _two) = pair(&Net::Model(model.clone())).await;
     let (there, back) = (Duration::from_millis(30), Duration::from_millis(70));
@@ -200,7 +200,7 @@ async fn latency_is_what_was_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_connection_lives_on_and_is_heard() {
+async fn pings_keep_an_idle_connection_alive() {
     let (one, two) = pair(&Net::Model(Model::new(3))).await;
     let call = tokio::spawn(one.peers.call(2, read("hold", 0), Duration::from_secs(3_000)));
     until(&two.handler.begun, |begun| begun.len() == 1).await;
@@ -212,13 +212,13 @@ async fn an_idle_connection_lives_on_and_is_heard() {
     assert!(call.await.expect("no panic").is_ok());
 }
 
-/// A network in which nobody answers; it notes when it was asked.
+/// A network that refuses every connection and records when it was dialled.
 #[derive(Debug, Default)]
-struct Nobody {
+struct RefusingNetwork {
     dialled: Mutex<Vec<Instant>>,
 }
 
-impl Network for Nobody {
+impl Network for RefusingNetwork {
     fn listen(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         async { Err(io::ErrorKind::Unsupported.into()) }.boxed()
     }
@@ -230,15 +230,15 @@ impl Network for Nobody {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dialling_backs_off_and_calls_fail_at_once_meanwhile() {
-    let network = Arc::new(Nobody::default());
+async fn calls_fail_fast_during_backoff() {
+    let network = Arc::new(RefusingNetwork::default());
     let policy = Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default() });
     let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
     peers.set_address(2, "nobody:1").expect("few nodes");
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(5) {
         let asked = Instant::now();
-        let answer = peers.call(2, read("hello", 0), SOON).await;
+        let answer = peers.call(2, read("hello", 0), TIMEOUT).await;
         assert!(matches!(answer, Err(PeerError::Unreachable(_))));
         assert_eq!(asked.elapsed(), Duration::ZERO);
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -246,8 +246,8 @@ async fn dialling_backs_off_and_calls_fail_at_once_meanwhile() {
     let dialled = network.dialled.lock().clone();
     let pauses = dialled.iter().zip(dialled.iter().skip(1)).map(|(a, b)| (*b - *a).as_millis()).collect::<Vec<_>>();
     assert!(pauses.starts_with(&[50, 100, 200, 400, 800, 1_000, 1_000]), "{pauses:?}");
-    // A new address is tried at once.
+    // A new address is dialled immediately.
     peers.set_address(2, "somebody:1").expect("few nodes");
-    assert!(peers.call(2, read("hello", 0), SOON).await.is_err());
+    assert!(peers.call(2, read("hello", 0), TIMEOUT).await.is_err());
     assert_eq!(network.dialled.lock().len(), dialled.len() + 1);
 }

@@ -1,4 +1,4 @@
-//! What is bounded, and what is gathered into one write.
+//! Queue and call limits, and the batching of writes.
 
 use std::io;
 use std::pin::Pin;
@@ -8,9 +8,9 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::*;
-use crate::transport::outbox::{GATHER_FRAMES, GATHER_TIME};
+use crate::transport::outbox::{COALESCE_AFTER_FRAMES, COALESCE_WINDOW};
 
-/// Node 1, and node 2 which can't be reached but is being dialled.
+/// Starts two nodes and cuts the path from 1 to 2, so that dials hang.
 async fn cut_off(model: &Model) -> (Node, Node) {
     let net = Net::Model(model.clone());
     let (one, two) = pair(&net).await;
@@ -19,18 +19,18 @@ async fn cut_off(model: &Model) -> (Node, Node) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_holds_so_many_frames() {
+async fn queue_limits_frames() {
     let model = Model::new(1);
     let (one, two) = cut_off(&model).await;
     let limits = Lane::Snapshot.limits();
-    let send = || one.peers.raft_call(2, Lane::Snapshot, "chunk".into(), SOON);
+    let send = || one.peers.raft_call(2, Lane::Snapshot, "chunk".into(), TIMEOUT);
     let mut calls: Vec<_> = (0..limits.queued_frames_max).map(|_| Box::pin(send())).collect();
     for call in &mut calls {
         assert!(futures::poll!(call).is_pending());
     }
     assert!(matches!(send().await, Err(PeerError::Busy(_))));
-    // Other lanes have room.
-    let other = one.peers.raft_call(2, Lane::Control, "vote".into(), SOON);
+    // Other lanes are unaffected.
+    let other = one.peers.raft_call(2, Lane::Control, "vote".into(), TIMEOUT);
     model.heal("n1", "n2");
     assert!(other.await.is_ok());
     for call in calls {
@@ -40,31 +40,31 @@ async fn a_queue_holds_so_many_frames() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_holds_so_many_bytes_but_always_one_frame() {
+async fn queue_limits_bytes_but_accepts_one_frame() {
     let (one, _two) = cut_off(&Model::new(1)).await;
     let largest = Bytes::from(vec![0; Lane::Snapshot.limits().queued_bytes_max]);
-    let first = one.peers.raft_call(2, Lane::Snapshot, largest, SOON);
-    let second = one.peers.raft_call(2, Lane::Snapshot, "one more".into(), SOON).await;
-    assert_eq!(second, Err(PeerError::Busy("to be sent")));
+    let first = one.peers.raft_call(2, Lane::Snapshot, largest, TIMEOUT);
+    let second = one.peers.raft_call(2, Lane::Snapshot, "one more".into(), TIMEOUT).await;
+    assert_eq!(second, Err(PeerError::Busy("the send queue is full")));
     assert!(matches!(first.await, Err(PeerError::Unreachable(_))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_that_wait_are_bounded_and_given_up_ones_do_not_count() {
+async fn limit_on_calls_in_flight_ignores_dropped_calls() {
     let net = Net::Model(Model::new(1));
     let (one, two) = pair(&net).await;
     let calls_max = Lane::Snapshot.limits().calls_max;
-    let send = || one.peers.raft_call(2, Lane::Snapshot, "hold".into(), SOON);
+    let send = || one.peers.raft_call(2, Lane::Snapshot, "hold".into(), TIMEOUT);
     let mut calls = Vec::new();
     for number in 1..=calls_max {
         calls.push(send());
         until(&two.handler.begun, |begun| begun.len() == number).await;
     }
-    assert_eq!(send().await, Err(PeerError::Busy("to be answered")));
+    assert_eq!(send().await, Err(PeerError::Busy("too many calls are in flight")));
     drop(calls.pop());
     let last = one.peers.raft_call(2, Lane::Snapshot, "goes".into(), Duration::from_secs(1)).await;
-    // The other side still works on the one that was given up.
-    assert_eq!(last, Err(PeerError::Busy("at the other node")));
+    // The peer is still handling the dropped call.
+    assert_eq!(last, Err(PeerError::Busy("the peer is overloaded")));
     two.handler.release.send_replace(true);
     for call in calls {
         assert!(call.await.is_ok());
@@ -72,23 +72,23 @@ async fn calls_that_wait_are_bounded_and_given_up_ones_do_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_are_given_up_leave_the_queue() {
+async fn cancelled_requests_leave_the_queue() {
     let model = Model::new(1);
     let (one, two) = cut_off(&model).await;
     let frames_max = Lane::Calls.limits().queued_frames_max;
     for _ in 0..3 * frames_max {
-        drop(one.peers.call(2, read("abandoned", 0), SOON));
+        drop(one.peers.call(2, read("abandoned", 0), TIMEOUT));
     }
     let timed_out = one.peers.call(2, read("timed out", 0), Duration::from_millis(10)).await;
     assert_eq!(timed_out, Err(PeerError::TimedOut { sent: false }));
-    let wanted = one.peers.call(2, read("wanted", 0), SOON);
+    let wanted = one.peers.call(2, read("wanted", 0), TIMEOUT);
     model.heal("n1", "n2");
-    assert_eq!(page(wanted.await.expect("answered")).0, "wanted");
+    assert_eq!(echoed(wanted.await.expect("answered")).0, "wanted");
     assert_eq!(*two.handler.begun.borrow(), ["wanted"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn updates_and_queries_leave_room_for_other_calls_and_other_namespaces() {
+async fn long_polls_do_not_starve_other_calls_or_namespaces() {
     use bristlecone_proto::entity::{Input, input};
     let (one, _two) = cut_off(&Model::new(1)).await;
     let calls_max = Lane::Calls.limits().calls_max;
@@ -98,7 +98,7 @@ async fn updates_and_queries_leave_room_for_other_calls_and_other_namespaces() {
             EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) };
         // A call that was admitted is pending, because the other node is cut off.
-        let mut call = Box::pin(one.peers.call(2, request, SOON));
+        let mut call = Box::pin(one.peers.call(2, request, TIMEOUT));
         (&mut call).now_or_never().is_none().then_some(call)
     };
     let fill =
@@ -118,10 +118,10 @@ async fn offers_leave_half_of_the_queue_to_calls() {
     let frames_max = Lane::Calls.limits().queued_frames_max;
     let offer = || Notice { kind: Some(notice::Kind::Offer(Default::default())) };
     assert_eq!((0..frames_max).filter(|_| one.peers.notify(2, offer()).is_ok()).count(), frames_max / 2);
-    assert!(one.peers.call(2, read("queued", 0), SOON).now_or_never().is_none());
+    assert!(one.peers.call(2, read("queued", 0), TIMEOUT).now_or_never().is_none());
 }
 
-/// A network that counts what its streams write.
+/// A network that counts the writes on its outbound streams.
 #[derive(Debug)]
 struct Counting {
     network: Arc<dyn Network>,
@@ -166,24 +166,24 @@ impl AsyncWrite for CountingStream {
     }
 }
 
-/// Node 1 with a counting network, and node 2.
+/// Starts two nodes, and returns them with a count of node 1's writes.
 async fn counted(net: &Net) -> (Node, Node, Arc<AtomicUsize>) {
     let (mut one, two) = (Node::start(net, 1).await, Node::start(net, 2).await);
     let writes = Arc::new(AtomicUsize::new(0));
     let counting = Counting { network: net.host("n1"), writes: Arc::clone(&writes) };
     let policy = Arc::clone(&one.policy) as Arc<dyn Policy>;
     one.peers = Peers::new(Arc::new(counting), policy, one.tasks.clone());
-    one.knows(&two);
+    one.add_peer(&two);
     (one, two, writes)
 }
 
-over_both!(what_waits_together_is_written_together, |net: Net| async move {
+over_both!(queued_frames_share_a_write, |net: Net| async move {
     let (one, two, writes) = counted(&net).await;
     for number in 0..1_000 {
         one.peers.notify(2, hint(number)).expect("queued");
     }
     until(&two.handler.notices, |notices| notices.len() == 1_000).await;
-    // The Hello, the notices, the rest of a short write now and then.
+    // One for the Hello, one for the notices, and a few to complete short writes.
     assert!(writes.load(Ordering::Relaxed) <= 8, "{writes:?}");
 });
 
@@ -195,8 +195,8 @@ async fn heartbeats_of_many_groups_share_writes() {
     let start = tokio::time::Instant::now();
     let mut calls = Vec::new();
     for group in 0..BEATS {
-        calls.push(one.peers.raft_call(2, Lane::Control, format!("{group}").into(), SOON));
-        tokio::time::advance(GATHER_TIME / 50).await;
+        calls.push(one.peers.raft_call(2, Lane::Control, format!("{group}").into(), TIMEOUT));
+        tokio::time::advance(COALESCE_WINDOW / 50).await;
         tokio::task::yield_now().await;
     }
     for call in calls {
@@ -204,18 +204,18 @@ async fn heartbeats_of_many_groups_share_writes() {
     }
     assert_eq!(two.handler.begun.borrow().len(), BEATS);
     let (writes, windows) = (writes.load(Ordering::Relaxed), BEATS / 50);
-    assert!(writes <= 3 * windows + GATHER_FRAMES, "{writes} writes in {windows} windows");
-    assert!(start.elapsed() <= GATHER_TIME * (windows as u32 + 3));
+    assert!(writes <= 3 * windows + COALESCE_AFTER_FRAMES, "{writes} writes in {windows} windows");
+    assert!(start.elapsed() <= COALESCE_WINDOW * (windows as u32 + 3));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_few_control_messages_wait_for_nothing() {
+async fn sparse_control_messages_are_not_delayed() {
     let net = Net::Model(Model::new(1));
     let (one, _two) = pair(&net).await;
-    assert!(one.peers.raft_call(2, Lane::Control, "connect".into(), SOON).await.is_ok());
+    assert!(one.peers.raft_call(2, Lane::Control, "connect".into(), TIMEOUT).await.is_ok());
     for _ in 0..20 {
         let start = tokio::time::Instant::now();
-        assert!(one.peers.raft_call(2, Lane::Control, "beat".into(), SOON).await.is_ok());
+        assert!(one.peers.raft_call(2, Lane::Control, "beat".into(), TIMEOUT).await.is_ok());
         // Two hops of at most 300 µs; tokio's timers round up to the millisecond.
         assert!(start.elapsed() <= Duration::from_millis(2), "{:?}", start.elapsed());
     }

@@ -1,4 +1,4 @@
-//! Nodes that talk, over TCP and over the model network: what they are made of, and how they answer.
+//! Fixtures for the transport's tests: minimal nodes that run over TCP or the simulated network.
 
 mod calls;
 mod chaos;
@@ -29,8 +29,8 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Time in which whatever is expected has happened, or the test fails.
-const SOON: Duration = Duration::from_secs(20);
+/// Timeout for everything that a test waits for.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs one test over TCP in real time and over the model in virtual time.
 macro_rules! over_both {
@@ -97,7 +97,7 @@ fn identity(node_id: u64) -> Identity {
     Identity { cluster_id: "blue".into(), node_id, incarnation: 1, boot: node_id * 100 }
 }
 
-/// One node: it listens, and can call.
+/// A node with only a transport and an echo handler.
 pub(super) struct Node {
     pub(super) peers: Peers,
     pub(super) tasks: Tasks,
@@ -122,27 +122,27 @@ impl Node {
         Self { peers, tasks, address, handler, policy }
     }
 
-    /// Tells this node where another is.
-    fn knows(&self, other: &Self) -> &Self {
+    /// Gives this node the address of `other`.
+    fn add_peer(&self, other: &Self) -> &Self {
         self.peers.set_address(other.policy.identity.node_id, &other.address).expect("few nodes");
         self
     }
 
-    async fn ask(&self, to: u64, words: &str) -> Result<String, PeerError> {
-        self.peers.call(to, read(words, 0), SOON).await.map(|response| page(response).0)
+    async fn ask(&self, to: u64, text: &str) -> Result<String, PeerError> {
+        self.peers.call(to, read(text, 0), TIMEOUT).await.map(|response| echoed(response).0)
     }
 }
 
 /// Two nodes, 1 and 2, where 1 knows 2.
 async fn pair(net: &Net) -> (Node, Node) {
     let (one, two) = (Node::start(net, 1).await, Node::start(net, 2).await);
-    one.knows(&two);
+    one.add_peer(&two);
     (one, two)
 }
 
-/// Something to ask: the words say how it is answered, `padding` bytes longer.
-pub(super) fn read(words: &str, padding: u64) -> Request {
-    let entity = EntityId { workflow_id: words.into(), ..EntityId::default() };
+/// Builds a request that [`TestHandler`] echoes with `padding` extra bytes.
+pub(super) fn read(text: &str, padding: u64) -> Request {
+    let entity = EntityId { workflow_id: text.into(), ..EntityId::default() };
     let call = EntityCall { entity: Some(entity), generation: padding, ..EntityCall::default() };
     Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) }
 }
@@ -151,10 +151,10 @@ fn status() -> Request {
     Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) }
 }
 
-/// The words and the padding of an answer.
-pub(super) fn page(response: Response) -> (String, usize) {
+/// Returns the echoed text and the padding length of a response.
+pub(super) fn echoed(response: Response) -> (String, usize) {
     let Some(response::Kind::Status(StatusReply { node: Some(node), .. })) = response.kind else {
-        panic!("not an answer of the test's handler: {response:?}")
+        panic!("not a response of the test handler: {response:?}")
     };
     (node.name, node.shedding.len())
 }
@@ -164,13 +164,12 @@ pub(super) fn hint(number: u64) -> Notice {
     Notice { kind: Some(notice::Kind::LeaderHint(hint)) }
 }
 
-/// Answers with what it was asked. Words that begin with "hold" wait to be released, "panic" panics,
-/// "fail" fails.
+/// Echoes each message. A text that starts with "hold" waits for `release`, "panic" panics, and "fail" fails.
 #[derive(Debug)]
 pub(super) struct TestHandler {
     node_id: u64,
     pub(super) notices: watch::Sender<Vec<u64>>,
-    /// Words of all requests and Raft messages, when their handling began.
+    /// The text of every request and Raft message, in the order in which handling began.
     pub(super) begun: watch::Sender<Vec<String>>,
     /// Requests whose future was dropped before it was done.
     pub(super) dropped: watch::Sender<Vec<String>>,
@@ -192,38 +191,38 @@ impl TestHandler {
         }
     }
 
-    fn answer(&self, words: String) -> impl Future<Output = Result<String, String>> + Send + use<> {
+    fn answer(&self, text: String) -> impl Future<Output = Result<String, String>> + Send + use<> {
         let (begun, mut release) = (self.begun.clone(), self.release.subscribe());
-        let mut unfinished = Unfinished { words: Some(words.clone()), dropped: self.dropped.clone() };
+        let mut unfinished = Unfinished { text: Some(text.clone()), dropped: self.dropped.clone() };
         async move {
-            if !words.is_empty() {
-                begun.send_modify(|begun| begun.push(words.clone()));
+            if !text.is_empty() {
+                begun.send_modify(|begun| begun.push(text.clone()));
             }
-            if words.starts_with("hold") {
+            if text.starts_with("hold") {
                 release.wait_for(|released| *released).await.expect("the handler lives");
             }
             unfinished.done();
-            assert!(!words.starts_with("panic"), "the handler was asked to panic");
-            if words.starts_with("fail") { Err(words) } else { Ok(words) }
+            assert!(!text.starts_with("panic"), "the handler was asked to panic");
+            if text.starts_with("fail") { Err(text) } else { Ok(text) }
         }
     }
 }
 
 struct Unfinished {
-    words: Option<String>,
+    text: Option<String>,
     dropped: watch::Sender<Vec<String>>,
 }
 
 impl Unfinished {
     fn done(&mut self) {
-        self.words = None;
+        self.text = None;
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        if let Some(words) = self.words.take() {
-            self.dropped.send_modify(|dropped| dropped.push(words));
+        if let Some(text) = self.text.take() {
+            self.dropped.send_modify(|dropped| dropped.push(text));
         }
     }
 }
@@ -233,11 +232,11 @@ impl Handler for TestHandler {
         self.callers.lock().push(from);
         self.timeouts_ms.lock().push(request.timeout_ms);
         let node_id = self.node_id;
-        let (words, padding) = match request.kind {
+        let (text, padding) = match request.kind {
             Some(request::Kind::Entity(call)) => (call.entity.expect("words").workflow_id, call.generation as usize),
             _ => (String::new(), 0),
         };
-        let answer = self.answer(words);
+        let answer = self.answer(text);
         async move {
             let name = answer.await.unwrap_or_else(|why| why);
             let node = NodeStatus { node_id, name, shedding: "p".repeat(padding), ..NodeStatus::default() };
@@ -253,36 +252,36 @@ impl Handler for TestHandler {
     }
 
     fn raft(&self, _: &PeerIdentity, _: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
-        let words = String::from_utf8_lossy(message.get(..16).unwrap_or(&message)).into_owned();
-        let answer = self.answer(words);
+        let text = String::from_utf8_lossy(message.get(..16).unwrap_or(&message)).into_owned();
+        let answer = self.answer(text);
         async move { answer.await.map(|_| message) }.boxed()
     }
 }
 
-/// Waits until what a watch shows is as wanted.
+/// Waits until the watched value satisfies `wanted`.
 async fn until<T>(watched: &watch::Sender<T>, wanted: impl FnMut(&T) -> bool) {
-    timeout(SOON, watched.subscribe().wait_for(wanted)).await.expect("in time").expect("the sender lives");
+    timeout(TIMEOUT, watched.subscribe().wait_for(wanted)).await.expect("in time").expect("the sender lives");
 }
 
-/// Repeats a call while the former connection is on its way out.
-async fn settled(node: &Node, to: u64, words: &str) -> Result<String, PeerError> {
+/// Retries a call for as long as it fails on a connection that is closing.
+async fn settled(node: &Node, to: u64, text: &str) -> Result<String, PeerError> {
     let attempts = async {
         loop {
-            match node.ask(to, words).await {
+            match node.ask(to, text).await {
                 Err(PeerError::NotSent(_) | PeerError::Lost(_)) => tokio::task::yield_now().await,
                 answer => return answer,
             }
         }
     };
-    timeout(SOON, attempts).await.expect("settles in time")
+    timeout(TIMEOUT, attempts).await.expect("settles in time")
 }
 
-/// Repeats a call until it succeeds.
-async fn eventually(node: &Node, to: u64, words: &str) {
+/// Retries a call until it succeeds.
+async fn eventually(node: &Node, to: u64, text: &str) {
     let attempts = async {
-        while node.ask(to, words).await.is_err() {
+        while node.ask(to, text).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(SOON, attempts).await.expect("succeeds in time");
+    timeout(TIMEOUT, attempts).await.expect("succeeds in time");
 }

@@ -1,4 +1,4 @@
-//! The model network itself: bytes in order, breaks where TCP has them.
+//! Tests that the simulated network orders bytes and fails as TCP does.
 
 use std::io;
 
@@ -17,7 +17,7 @@ fn numbered(bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_keeps_bytes_and_order_and_has_an_end() {
+async fn stream_delivers_all_bytes_in_order_then_ends() {
     for seed in 0..20 {
         let (mut near, mut far) = connected(&Model::new(seed)).await;
         let sent = numbered(1 << 20);
@@ -34,7 +34,7 @@ async fn a_stream_keeps_bytes_and_order_and_has_an_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_cuts_what_is_on_its_way() {
+async fn reset_truncates_bytes_in_flight() {
     let mut lengths = BTreeSet::new();
     for seed in 0..20 {
         let model = Model::new(seed);
@@ -57,14 +57,14 @@ async fn a_writer_waits_for_a_reader() {
     let (mut near, mut far) = connected(&Model::new(1)).await;
     let sent = numbered(1 << 20);
     let mut write = Box::pin(near.write_all(&sent));
-    assert!(timeout(SOON, &mut write).await.is_err());
+    assert!(timeout(TIMEOUT, &mut write).await.is_err());
     let mut received = vec![0; sent.len()];
     let (written, read) = tokio::join!(write, far.read_exact(&mut received));
     assert!(written.is_ok() && read.is_ok() && received == sent);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_listens_or_nobody_hears() {
+async fn dial_is_refused_without_a_listener_and_hangs_across_a_cut() {
     let model = Model::new(1);
     let network = model.host("a");
     assert_eq!(network.connect("b:1").await.expect_err("nobody").kind(), io::ErrorKind::ConnectionRefused);
@@ -73,7 +73,7 @@ async fn nobody_listens_or_nobody_hears() {
     assert_eq!(model.host("b").listen("b:1").await.expect_err("taken").kind(), io::ErrorKind::AddrInUse);
     for (from, to) in [("a", "b"), ("b", "a")] {
         model.cut(from, to);
-        assert!(timeout(SOON, network.connect("b:1")).await.is_err());
+        assert!(timeout(TIMEOUT, network.connect("b:1")).await.is_err());
         model.heal(from, to);
         assert!(network.connect("b:1").await.is_ok());
     }
@@ -83,7 +83,7 @@ async fn nobody_listens_or_nobody_hears() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_cut_held_comes_later_than_what_a_clog_held() {
+async fn cut_adds_a_retransmission_delay_but_clog_does_not() {
     let held = Duration::from_secs(10);
     let after = |cut: bool, seed| async move {
         let model = Model::new(seed);
