@@ -206,7 +206,7 @@ async fn bootstrap_cluster(
             leadership.wait_for(|now| now.is_local).await.context("the meta group has stopped")?;
             match meta.begin().await {
                 Ok(epoch) => break epoch,
-                // Right after the election, parts of the group may not have seen the new leadership yet.
+                // Right after the election, the group may not be ready to open an epoch yet.
                 Err(ProposeError::NotLeader { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
                 Err(error) => return Err(error.into()),
             }

@@ -1,4 +1,6 @@
-//! A node's environment: network, file system, state store, clock, randomness and tasks. The simulation supplies its own.
+//! A node's environment: network, file system, state store, clock, randomness and tasks.
+//!
+//! The simulation supplies its own.
 
 use std::path::PathBuf;
 use std::sync::Arc;

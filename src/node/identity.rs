@@ -16,7 +16,7 @@
 //! | --- | --- | --- |
 //! | `founding` is written | a partial cluster | the next `--bootstrap` discards it and starts over |
 //! | `identity` is written | a complete cluster | any start; `founding` is ignored |
-//! | a node id is allocated, or its log is created | `join`, no `identity` | the next `--join` discards the log and gets the same node id |
+//! | a node id is allocated | `join`, no `identity` | the next `--join` discards any log and gets the same node id |
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -133,7 +133,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
-    // Resident size is meaningless for a simulated node, which shares its process, and includes an in-memory node's data.
+    // Not for a simulated node, which shares its process, or an in-memory one, whose data would be counted.
     if env.tasks.has_threads() && config.data_dir.is_some() {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
@@ -141,8 +141,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
-    // Before the API port, so that a client that reaches the API also reaches the metrics, and before the data directory
-    // is initialized, so that a port conflict leaves nothing behind.
+    // Before the API port, so that a client that reaches the API also reaches the metrics, and before the data
+    // directory is initialized, so that a port conflict leaves nothing behind.
     let metrics = match config.metrics_listen {
         Some(address) => Some(bind(address).await?),
         None => None,
@@ -350,7 +350,6 @@ pub struct Internals {
 }
 
 impl Node {
-    /// Returns the handle to the node's components.
     /// Returns the identity and addresses of this node.
     pub fn info(&self) -> &NodeInfo {
         self.reconciler.control.node()

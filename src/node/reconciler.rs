@@ -172,7 +172,7 @@ async fn check_disk(ctx: &ReconcilerContext) {
     ctx.health.set_shedding(&ctx.disk.check(used, shedding).unwrap_or_default());
 }
 
-/// Members that answer, this one included.
+/// Returns the members that are not presumed down, including this node.
 pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
     let members = view.present_members().map(|member| member.node_id);
     members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()

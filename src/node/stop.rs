@@ -56,8 +56,8 @@ impl Node {
         self.config.shutdown_delay.unwrap_or_else(by_key)
     }
 
-    /// Shuts down gracefully: fails readiness checks, keeps serving for `delay`, transfers leaderships, withdraws polls,
-    /// sends GOAWAY, finishes calls and task deliveries, and flushes storage.
+    /// Shuts down gracefully: fails readiness checks, keeps serving for `delay`, transfers leaderships, withdraws
+    /// polls, sends GOAWAY, finishes calls and task deliveries, and flushes storage.
     ///
     /// # Errors
     /// Storage or a background task failed during the shutdown. The process must exit immediately.

@@ -251,7 +251,8 @@ impl History {
         self.state.lock().validate(me, hello, peer_state, self.uptime())
     }
 
-    /// Runs [`History::validate`] and, on success, records the sender as that peer and disconnects its earlier processes.
+    /// Runs [`History::validate`] and, on success, records the sender as that peer and disconnects its earlier
+    /// processes.
     pub(super) fn admit(
         &self,
         me: &Identity,

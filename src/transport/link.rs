@@ -204,7 +204,8 @@ impl Link {
                     self.context.emit(self.lane, Change::Connected);
                     let error = self.exchange(connection).await;
                     self.context.emit(self.lane, Change::Lost(self.peer_state.node_id));
-                    tracing::debug!(peer = self.peer_state.node_id, lane = ?self.lane, "outbound connection closed: {error}");
+                    let peer = self.peer_state.node_id;
+                    tracing::debug!(peer, lane = ?self.lane, "outbound connection closed: {error}");
                     let was_stable =
                         connected.elapsed() >= STABLE_AFTER || matches!(error, ConnectionError::Superseded(_));
                     failures = if was_stable { 0 } else { failures + 1 };

@@ -165,7 +165,8 @@ impl Outbox {
         queue.frames >= self.limits.queued_frames_max / 2 || queue.bytes >= self.limits.queued_bytes_max / 2
     }
 
-    /// Queues a response, ignoring the limits. The reader applies backpressure instead, by awaiting [`Outbox::wait_for_capacity`].
+    /// Queues a response, ignoring the limits. The reader applies backpressure instead, by awaiting
+    /// [`Outbox::wait_for_capacity`].
     pub(super) fn respond(&self, item: Item) {
         self.queue.lock().put(item);
         self.filled.notify_one();

@@ -102,8 +102,8 @@ impl Peers {
         changes
     }
 
-    /// Sets a node's address (`host:port`) from the metadata, and closes connections to its previous address. An address
-    /// announced by a connected process takes precedence.
+    /// Sets a node's address (`host:port`) from the metadata, and closes connections to its previous address. An
+    /// address announced by a connected process takes precedence.
     ///
     /// # Errors
     /// [`PeerError::Busy`] if 256 peers are already known.
@@ -127,7 +127,8 @@ impl Peers {
         self.peers.read().get(&node_id)?.peer_state.address()
     }
 
-    /// Forgets a node and closes all connections with it, in both directions. The [`Policy`] must reject it from then on.
+    /// Forgets a node and closes all connections with it, in both directions. The [`Policy`] must reject it from then
+    /// on.
     pub fn remove(&self, node_id: u64) {
         if let Some(peer) = self.peers.write().remove(&node_id) {
             peer.peer_state.remove();

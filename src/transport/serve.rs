@@ -50,8 +50,8 @@ pub trait Handler: Send + Sync + 'static {
     /// Handles a notice. Must not block, because it delays the next message on the connection.
     fn notice(&self, from: &PeerIdentity, notice: Notice);
 
-    /// Handles a Raft message. To keep messages in order, it must be queued for its group no later than the first poll of
-    /// the future.
+    /// Handles a Raft message. To keep messages in order, it must be queued for its group no later than the first poll
+    /// of the future.
     ///
     /// # Errors
     /// A description of why there is no response. The caller receives it as [`PeerError::Failed`].
@@ -116,7 +116,7 @@ async fn serve_connection(
         let Some(peer_state) = &peer_state else { return std::future::pending().await };
         tokio::select! {
             why = peer_state.superseded(process, None) => ConnectionError::Superseded(why),
-            () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer opened a new connection on this lane"),
+            () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer reconnected"),
         }
     };
     let error = tokio::select! {
@@ -246,8 +246,8 @@ impl Session<'_> {
         });
     }
 
-    /// Charges a request to the memory budget before it is decoded. A small request is always decoded, because it may be
-    /// internal to the cluster; the handler rejects it later if its namespace is over budget.
+    /// Charges a request to the memory budget before it is decoded. A small request is always decoded, because it may
+    /// be internal to the cluster; the handler rejects it later if its namespace is over budget.
     fn charge(&self, payload: &[u8]) -> Result<Option<CallMemory>, memory::Exhausted> {
         let Some(budget) = self.context.memory.get() else { return Ok(None) };
         let decoded_bytes = memory::weigh_encoded::<Request>(payload);

@@ -115,7 +115,8 @@ impl FrameReader {
                     self.read_since_yield += read;
                     if read == 0 {
                         let whole = self.decoder.is_between_frames();
-                        return Err(if whole { ConnectionError::Closed } else { ConnectionError::Io("the stream ends within a frame".into()) });
+                        let truncated = || ConnectionError::Io("the stream ends within a frame".into());
+                        return Err(if whole { ConnectionError::Closed } else { truncated() });
                     }
                     self.last_read = Instant::now();
                     if let Some(peer) = &self.peer {
