@@ -1,17 +1,14 @@
-//! Tokens that clients carry for the server: of tasks, and of places in histories and lists.
+//! Signed tokens that the server gives to clients: task tokens, page tokens and long poll tokens.
 //!
 //! # Contract
 //! ```text
 //! byte 0      format, 1
-//! byte 1      kind (see `Token::KIND`): a token of one kind is never taken for another
-//! bytes 2-17  first half of HMAC-SHA256(the cluster's key, format | kind | body)
-//! the rest    body, an encoded message
+//! byte 1      kind (`Token::KIND`), so that one kind of token is never accepted as another
+//! bytes 2-17  first half of HMAC-SHA256(cluster key, format | kind | body)
+//! bytes 18..  body, an encoded message
 //! ```
-//! A token opens only if this cluster sealed it: what stands in it needs no other check than that it
-//! belongs to what the caller may touch (its namespace). Tokens are not encrypted.
-//!
-//! # Used by
-//! `src/frontend` (opens what clients bring, seals pages), and whoever answers polls (seals tasks).
+//! A token opens only if this cluster sealed it, so its contents can be trusted. The caller still has to check that the
+//! token belongs to the request's namespace. Tokens are not encrypted.
 
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -20,12 +17,12 @@ use prost::Message;
 use sha2::Sha256;
 
 const FORMAT: u8 = 1;
-const CODE_BYTES: usize = 16;
-const HEADER_BYTES: usize = 2 + CODE_BYTES;
+const MAC_BYTES: usize = 16;
+const HEADER_BYTES: usize = 2 + MAC_BYTES;
 
-/// A message that clients carry as a token.
+/// A message that can be sealed into a token.
 pub trait Token: Message + Default {
-    /// Never reused for another message.
+    /// Identifies the message type. Values are never reused.
     const KIND: u8;
 }
 
@@ -45,15 +42,16 @@ impl Token for HistoryPageToken {
     const KIND: u8 = 4;
 }
 
-/// A place in a listing of executions.
+/// A position in a list of executions.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ListPageToken {
-    /// Sort key of the last row that was shown.
+    /// Sort key of the last row returned.
     #[prost(bytes = "bytes", tag = "1")]
     pub after: Bytes,
+    /// Id of the namespace being listed.
     #[prost(string, tag = "2")]
     pub namespace_id: String,
-    /// Hash of the query: a token is good for its own query only.
+    /// Hash of the query. The token is valid only for that query.
     #[prost(fixed64, tag = "3")]
     pub query_hash: u64,
 }
@@ -62,13 +60,13 @@ impl Token for ListPageToken {
     const KIND: u8 = 5;
 }
 
-/// A place in a listing that is sorted by name (namespaces, workers).
+/// A position in a list that is sorted by name, such as namespaces or workers.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct NamePageToken {
-    /// The last name that was shown.
+    /// The last name returned.
     #[prost(string, tag = "1")]
     pub after: String,
-    /// The namespace whose listing this is; empty for a listing of the whole cluster.
+    /// Id of the namespace being listed. Empty for a cluster-wide list.
     #[prost(string, tag = "2")]
     pub namespace_id: String,
 }
@@ -77,15 +75,19 @@ impl Token for NamePageToken {
     const KIND: u8 = 6;
 }
 
-/// What the reader of a standalone activity knows of it.
+/// The version of a standalone activity that a long-polling client has seen.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ActivityChangeToken {
+    /// Id of the activity's namespace.
     #[prost(string, tag = "1")]
     pub namespace_id: String,
+    /// Id of the activity.
     #[prost(string, tag = "2")]
     pub activity_id: String,
+    /// Id of the activity's run.
     #[prost(string, tag = "3")]
     pub run_id: String,
+    /// The run's state transition count.
     #[prost(int64, tag = "4")]
     pub transitions: i64,
 }
@@ -94,7 +96,7 @@ impl Token for ActivityChangeToken {
     const KIND: u8 = 20;
 }
 
-/// The token is garbage, forged, of another kind, or from another cluster.
+/// The token is malformed, forged, of another kind, or from another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a token of this cluster")]
 pub struct BadToken;
@@ -106,37 +108,43 @@ pub struct Tokens {
 }
 
 impl Tokens {
+    /// Creates a signer from the cluster's token key.
     pub fn new(key: &[u8]) -> Self {
-        Self { keyed: Hmac::new_from_slice(key).expect("HMAC takes keys of every length") }
+        Self { keyed: Hmac::new_from_slice(key).expect("HMAC accepts keys of any length") }
     }
 
+    /// Encodes and signs a token.
     pub fn seal<T: Token>(&self, token: &T) -> Bytes {
         let body_bytes = token.encoded_len();
         let mut sealed = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
         sealed.put_u8(FORMAT);
         sealed.put_u8(T::KIND);
-        sealed.put_bytes(0, CODE_BYTES);
+        sealed.put_bytes(0, MAC_BYTES);
         token.encode(&mut sealed).expect("a BytesMut grows as needed");
         let (header, body) = sealed.split_at_mut(HEADER_BYTES);
-        let code = self.code(T::KIND, body).finalize().into_bytes();
-        for (place, byte) in header.iter_mut().skip(2).zip(code) {
-            *place = byte;
+        let mac = self.mac(T::KIND, body).finalize().into_bytes();
+        for (slot, byte) in header.iter_mut().skip(2).zip(mac) {
+            *slot = byte;
         }
         sealed.freeze()
     }
 
+    /// Verifies and decodes a token.
+    ///
+    /// # Errors
+    /// [`BadToken`] unless `sealed` is a `T` that was sealed with the same key.
     pub fn open<T: Token>(&self, sealed: &[u8]) -> Result<T, BadToken> {
-        let ([FORMAT, kind, code @ ..], body) = sealed.split_first_chunk::<HEADER_BYTES>().ok_or(BadToken)? else {
+        let ([FORMAT, kind, mac @ ..], body) = sealed.split_first_chunk::<HEADER_BYTES>().ok_or(BadToken)? else {
             return Err(BadToken);
         };
         if *kind != T::KIND {
             return Err(BadToken);
         }
-        self.code(*kind, body).verify_truncated_left(code).map_err(|_| BadToken)?;
+        self.mac(*kind, body).verify_truncated_left(mac).map_err(|_| BadToken)?;
         T::decode(body).map_err(|_| BadToken)
     }
 
-    fn code(&self, kind: u8, body: &[u8]) -> Hmac<Sha256> {
+    fn mac(&self, kind: u8, body: &[u8]) -> Hmac<Sha256> {
         self.keyed.clone().chain_update([FORMAT, kind]).chain_update(body)
     }
 }
@@ -162,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_as_it_was() {
+    fn token_round_trips() {
         let tokens = Tokens::new(b"key");
         let sealed = tokens.seal(&token());
         assert_eq!(tokens.open::<ActivityTaskToken>(&sealed), Ok(token()));
@@ -171,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn another_cluster_and_another_kind_are_refused() {
+    fn rejects_other_key_and_other_kind() {
         let sealed = Tokens::new(b"key").seal(&token());
         assert_eq!(Tokens::new(b"other").open::<ActivityTaskToken>(&sealed), Err(BadToken));
         assert_eq!(Tokens::new(b"key").open::<WorkflowTaskToken>(&sealed), Err(BadToken));
     }
 
     #[test]
-    fn every_changed_bit_is_noticed() {
+    fn rejects_any_bit_flip_or_truncation() {
         let tokens = Tokens::new(b"key");
         let sealed = tokens.seal(&token());
         for bit in 0..sealed.len() * 8 {

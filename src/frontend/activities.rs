@@ -1,9 +1,9 @@
-//! Standalone activities at the edge: which chain is meant, waiting for changes, listings.
+//! Shared code for the RPCs of standalone activities: addressing, long polls and visibility.
 //!
 //! # Contract
-//! A long poll waits for `activity.longPollTimeout` at most and ends `activity.longPollBuffer` before its caller's
-//! deadline; then the answer is empty, and the caller asks again. The token of a description names the run and how
-//! many transitions it had: the next call answers when it has more.
+//! A long poll waits for at most `activity.longPollTimeout` and ends `activity.longPollBuffer` before the caller's
+//! deadline. The response is then empty, and the caller polls again. The token in a description holds the run id and
+//! the run's transition count. A call with that token returns once the count is higher.
 
 use std::time::Duration;
 
@@ -21,20 +21,20 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use tokio::time::Instant;
 
-use super::history::Histories;
+use super::history::HistorySource;
 use super::namespaces::entity_id;
 use super::{Call, Frontend, Result, errors};
 use crate::memory;
 use crate::query::{self, Filter, NAMESPACE_DIVISION};
 use crate::token::{ActivityChangeToken, BadToken};
 
-/// The chain of a standalone activity.
+/// Returns the entity id of a standalone activity.
 pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> EntityId {
     entity_id(namespace, &standalone::entity_workflow_id(activity_id))
 }
 
-/// The execution that an operator's request means, as the requests for a workflow's activities name it: a
-/// standalone activity when no workflow is named.
+/// Returns the execution that contains an activity: the named workflow, or the standalone activity itself if
+/// `workflow_id` is empty.
 pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> WorkflowExecution {
     let workflow_id =
         if workflow_id.is_empty() { standalone::entity_workflow_id(activity_id) } else { workflow_id.to_owned() };
@@ -42,8 +42,8 @@ pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> W
 }
 
 impl Frontend {
-    /// The chain in which an operator's request finds its activity, and the name of its execution.
-    pub(super) fn operated(
+    /// Validates the ids in a request to pause, unpause, reset or update an activity, and returns its entity and execution.
+    pub(super) fn resolve_activity(
         &self,
         namespace: &str,
         workflow_id: &str,
@@ -62,13 +62,14 @@ impl Frontend {
         Ok((entity_id(&namespace.record, &execution.workflow_id), execution))
     }
 
+    /// Describes a standalone activity and adds the token for long polling its next change.
     pub(super) async fn describe_standalone(
         &self,
         entity: &EntityId,
         request: DescribeActivityExecutionRequest,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<DescribeActivityExecutionResponse> {
-        let mut response = *self.router().call(entity, request, by).await?;
+        let mut response = *self.router().call(entity, request, deadline).await?;
         response.long_poll_token = self.tokens().seal(&ActivityChangeToken {
             namespace_id: entity.namespace_id.clone(),
             activity_id: standalone::activity_id(&entity.workflow_id).unwrap_or_default().to_owned(),
@@ -78,8 +79,8 @@ impl Frontend {
         Ok(response)
     }
 
-    /// The number of transitions that the token's holder knows of.
-    pub(super) fn open_change(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
+    /// Verifies a long poll token and returns the transition count that its holder has seen.
+    pub(super) fn open_change_token(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
         let opened = self.tokens().open(token);
         let token: ActivityChangeToken =
             opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
@@ -93,7 +94,7 @@ impl Frontend {
         }
     }
 
-    /// Where the run is, once it has more transitions than that or is closed, or when the time is up.
+    /// Waits until the run has more than `after` transitions, the run closes, or the long poll expires.
     pub(super) async fn await_change(
         &self,
         entity: &EntityId,
@@ -106,11 +107,12 @@ impl Frontend {
         self.end(entity, head, Some(after), self.wait_until(entity, call)).await
     }
 
-    /// Lets the time of a reader pass to whom nothing new will ever be said.
-    pub(super) async fn await_nothing(&self, entity: &EntityId, call: &Call) {
+    /// Waits out the long poll for a run that is closed and can no longer change.
+    pub(super) async fn await_expiry(&self, entity: &EntityId, call: &Call) {
         self.unless_draining(tokio::time::sleep_until(self.wait_until(entity, call))).await;
     }
 
+    /// Parses a visibility query on standalone activities.
     pub(super) fn activity_filter(&self, query: &str, namespace: &record::Namespace) -> Result<Filter> {
         let _parsing = memory::scratch(query::parsing_bytes(query))?;
         Filter::parse_for_activities(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
@@ -128,8 +130,8 @@ impl Frontend {
     }
 }
 
-/// What a listing shows of an activity.
-pub(super) fn listed(run: WorkflowExecutionInfo) -> ActivityExecutionListInfo {
+/// Converts a visibility record into an activity's list entry.
+pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInfo {
     let status = match run.status() {
         WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused => ActivityExecutionStatus::Running,
         WorkflowExecutionStatus::Completed => ActivityExecutionStatus::Completed,
@@ -168,10 +170,10 @@ mod tests {
     use prost_types::Timestamp;
 
     #[test]
-    fn a_listing_shows_an_activity_and_not_its_entity() {
+    fn list_entry_hides_internal_fields() {
         let at = |seconds| Some(Timestamp { seconds, nanos: 0 });
         let fields = [NAMESPACE_DIVISION, "Mine"].map(|name| (name.to_owned(), Payload::default()));
-        let shown = listed(WorkflowExecutionInfo {
+        let shown = list_entry(WorkflowExecutionInfo {
             execution: Some(execution("", "a", "r")),
             start_time: at(10),
             execution_time: at(15),
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_name_activities_of_workflows_and_standalone_ones() {
+    fn empty_workflow_id_means_standalone_activity() {
         assert_eq!(execution("w", "a", "").workflow_id, "w");
         assert_eq!(standalone::activity_id(&execution("", "a", "").workflow_id), Some("a"));
     }

@@ -1,4 +1,4 @@
-//! What a call brings besides its request: who calls, and how long the caller waits.
+//! The context of a call: which client made it, and how long that client waits.
 
 use std::time::Duration;
 
@@ -6,18 +6,18 @@ use tokio::time::Instant;
 
 use super::{Result, errors, version};
 
-/// Deadline of calls that come without one.
-const CALL_TIME_DEFAULT: Duration = Duration::from_secs(30);
-/// No plain call is worked on for longer, whatever its caller says.
-const CALL_TIME_MAX: Duration = Duration::from_secs(120);
+/// Timeout for calls that have none.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// Maximum time for a call that is not a task poll, whatever its deadline.
+const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// A call without a deadline is canceled after this time. Its handler normally ends it earlier.
 const HARD_TIMEOUT: Duration = Duration::from_secs(180);
-/// A poll with less time than this is refused.
-const POLL_TIME_MIN: Duration = Duration::from_secs(2);
-/// A poll ends this long before the caller's deadline, so that its answer arrives in time.
-const POLL_TAIL: Duration = Duration::from_secs(1);
-/// Whoever waits for something new hears so long before its deadline that there is nothing.
-const WAIT_TAIL: Duration = Duration::from_secs(1);
+/// A task poll with less time than this is rejected.
+const POLL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// A task poll ends this long before the caller's deadline, so that its response arrives in time.
+const POLL_MARGIN: Duration = Duration::from_secs(1);
+/// A long poll for events ends this long before the caller's deadline, for the same reason.
+const WAIT_MARGIN: Duration = Duration::from_secs(1);
 
 /// What a transport knows about a call before it reads the request. A string is empty if the client did not send it.
 #[derive(Debug, Clone, Copy, Default)]
@@ -36,20 +36,21 @@ pub struct CallMetadata<'a> {
     pub polls_end: Option<Instant>,
 }
 
-/// One call.
+/// The context that a handler receives with its request.
 #[derive(Debug, Clone)]
 pub struct Call {
+    /// When the call arrived.
     pub started: Instant,
-    /// The caller's own; `None` when it did not say.
+    /// The caller's deadline, if it set one.
     pub deadline: Option<Instant>,
     /// When a long poll must return because its connection is about to be closed.
     pub polls_end: Option<Instant>,
-    /// Empty when the caller did not say.
+    /// Name of the SDK or tool. Empty if the caller did not send one.
     pub client_name: String,
-    /// Whether the caller goes from a run to the one that a retry or a cron schedule made after it.
+    /// Whether the caller follows a run to the successor that a retry or cron schedule started.
     pub follows_runs: bool,
-    /// Whether it can do with activities that come with the answer to its workflow task.
-    pub takes_eager_activities: bool,
+    /// Whether the caller can run eager activities, which are returned in the response to a completed workflow task.
+    pub supports_eager_activities: bool,
 }
 
 impl Call {
@@ -61,15 +62,19 @@ impl Call {
             polls_end: metadata.polls_end,
             client_name: metadata.client_name.to_owned(),
             follows_runs: metadata.supported_features.split(',').any(|feature| feature == "follows-next-run-id"),
-            takes_eager_activities: version::takes_eager_activities(metadata.client_name, metadata.client_version),
+            supports_eager_activities: version::supports_eager_activities(
+                metadata.client_name,
+                metadata.client_version,
+            ),
         }
     }
 
-    /// A call that the server makes of itself.
+    /// Creates the context for a call that the server makes itself, with the default timeout.
     pub fn own() -> Self {
-        Self::own_within(CALL_TIME_DEFAULT)
+        Self::own_within(TIMEOUT_DEFAULT)
     }
 
+    /// Creates the context for a call that the server makes itself, with the given timeout.
     pub fn own_within(time: Duration) -> Self {
         let started = Instant::now();
         Self {
@@ -78,15 +83,15 @@ impl Call {
             polls_end: None,
             client_name: String::new(),
             follows_runs: true,
-            takes_eager_activities: true,
+            supports_eager_activities: true,
         }
     }
 
-    /// When a call that only waits for its work must be answered.
+    /// Returns the deadline for the handler's work: the caller's deadline, capped at 120 s, or 30 s if there is none.
     pub fn answer_by(&self) -> Instant {
         match self.deadline {
-            Some(deadline) => deadline.min(self.started + CALL_TIME_MAX),
-            None => self.started + CALL_TIME_DEFAULT,
+            Some(deadline) => deadline.min(self.started + TIMEOUT_MAX),
+            None => self.started + TIMEOUT_DEFAULT,
         }
     }
 
@@ -95,19 +100,23 @@ impl Call {
         self.deadline.unwrap_or(self.started + HARD_TIMEOUT)
     }
 
-    /// Until when a poll may wait for a task.
+    /// Returns until when a poll may wait for a task.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the call has no deadline, `FAILED_PRECONDITION` if its timeout is under two seconds.
     pub fn poll_until(&self) -> Result<Instant> {
         let deadline = self.deadline.ok_or_else(errors::no_deadline)?;
-        if deadline.saturating_duration_since(self.started) < POLL_TIME_MIN {
+        if deadline.saturating_duration_since(self.started) < POLL_TIMEOUT_MIN {
             return Err(errors::deadline_too_short());
         }
-        Ok(self.within_connection(deadline - POLL_TAIL))
+        Ok(self.within_connection(deadline - POLL_MARGIN))
     }
 
-    /// Until when a reader waits for something new, for `longest` at most. One with little time doesn't wait.
+    /// Returns until when a long poll may wait for events, at most `longest` from the start. A call with a very short
+    /// timeout does not wait.
     pub fn wait_until(&self, longest: Duration) -> Instant {
         let longest = self.within_connection(self.started + longest);
-        match self.deadline.map(|deadline| deadline.checked_sub(WAIT_TAIL)) {
+        match self.deadline.map(|deadline| deadline.checked_sub(WAIT_MARGIN)) {
             None => longest,
             Some(deadline) => deadline.unwrap_or(self.started).clamp(self.started, longest),
         }
@@ -117,8 +126,8 @@ impl Call {
         self.polls_end.map_or(until, |end| until.min(end.max(self.started)))
     }
 
-    /// Whether the caller takes events that stand in no row yet. People look at a history through these
-    /// two, and should see what is written; workers and their test tools need the rest.
+    /// Returns whether histories include events that are not persisted yet. Workers and their test tools need them. The
+    /// CLI and the UI show histories to people, who should see only persisted events.
     pub fn wants_virtual_events(&self) -> bool {
         !matches!(self.client_name.as_str(), "temporal-cli" | "temporal-ui")
     }
@@ -140,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn polls_end_before_their_callers_do() {
+    fn polls_end_before_the_deadline() {
         assert_eq!(call(None).poll_until(), Err(errors::no_deadline()));
         assert_eq!(call(Some(1_999)).poll_until(), Err(errors::deadline_too_short()));
         for (timeout_ms, seconds) in [(2_000, 1), (10_000, 9), (70_000, 69)] {
@@ -151,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_answered_in_time() {
+    fn work_deadline_has_default_and_cap() {
         for (timeout_ms, seconds) in [(None, 30), (Some(5_000), 5), (Some(3_600_000), 120)] {
             let call = call(timeout_ms);
             assert_eq!(left(&call, call.answer_by()), Duration::from_secs(seconds), "{timeout_ms:?}");
@@ -159,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_hear_in_time_that_there_is_nothing_new() {
+    fn long_polls_end_before_the_deadline() {
         for (timeout_ms, seconds) in [(None, 20), (Some(5_000), 4), (Some(60_000), 20), (Some(500), 0)] {
             let call = call(timeout_ms);
             assert_eq!(left(&call, call.wait_until(WAIT)), Duration::from_secs(seconds), "{timeout_ms:?}");

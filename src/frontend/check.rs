@@ -1,4 +1,4 @@
-//! Checks of requests that need no workflow, beside those that the state machine makes anyway.
+//! Request validation that needs no workflow state. The state machine makes further checks.
 
 use bristlecone_machine::activity::standalone;
 use bristlecone_machine::{Limits, reply, validate};
@@ -14,7 +14,7 @@ use super::{Result, search_attributes};
 use crate::config::Settings;
 use crate::metadata::MetaView;
 
-/// The execution that a request is about; an empty run id is the current run.
+/// Validates the execution that a request targets. An empty run id means the current run.
 pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) -> Result<&'a WorkflowExecution> {
     let execution = execution.ok_or_else(|| reply::invalid_argument("Execution is not set on request."))?;
     workflow_id(&execution.workflow_id, limits)?;
@@ -22,13 +22,18 @@ pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) 
     Ok(execution)
 }
 
-/// The execution whose activities an operator's request is about: without one, its id is what is missing.
-pub fn operated<'a>(execution: &'a mut Option<WorkflowExecution>, limits: &Limits) -> Result<&'a WorkflowExecution> {
+/// Like [`execution`], for requests that change a workflow's activities. A missing execution is reported as a missing
+/// workflow id.
+pub fn activity_execution<'a>(
+    execution: &'a mut Option<WorkflowExecution>,
+    limits: &Limits,
+) -> Result<&'a WorkflowExecution> {
     self::execution(Some(execution.get_or_insert_default()), limits)
 }
 
-/// The run that an operator changes, in the words of a server that looks at its ids only when it looks for it.
-pub fn changed_run(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<()> {
+/// Validates the ids in a request that pauses, unpauses or reconfigures a run. The messages differ from those of
+/// [`execution`] because Temporal validates these ids only when it loads the run.
+pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<()> {
     if workflow_id.is_empty() {
         return Err(reply::invalid_argument("Can't load workflow execution.  WorkflowId not set."));
     }
@@ -36,6 +41,7 @@ pub fn changed_run(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<(
     self::run_id(run_id).map_err(|_| reply::invalid_argument("RunId is not valid UUID."))
 }
 
+/// Validates a workflow id: it must be set, within the length limit, and free of reserved prefixes.
 pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
     validate::required(workflow_id, "WorkflowId", limits).map_err(reply::invalid_argument)?;
     match standalone::activity_id(workflow_id) {
@@ -44,7 +50,7 @@ pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
     }
 }
 
-/// Empty, or a UUID.
+/// Validates a run id, which must be empty or a UUID.
 pub fn run_id(run_id: &str) -> Result<()> {
     if run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok() {
         Ok(())
@@ -53,11 +59,12 @@ pub fn run_id(run_id: &str) -> Result<()> {
     }
 }
 
+/// Checks the length of a caller's identity.
 pub fn identity(identity: &str, limits: &Limits) -> Result<()> {
     validate::length(identity, "Identity", limits).map_err(reply::invalid_argument)
 }
 
-/// The queue of a poll or a description, with its kind filled in.
+/// Validates the task queue of a poll or describe request, and returns it with its kind filled in.
 pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueue> {
     let queue = validate::task_queue(queue, "", limits).map_err(reply::invalid_argument)?;
     if queue.kind() == TaskQueueKind::Sticky || queue.normal_name.is_empty() {
@@ -68,12 +75,12 @@ pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueu
     Err(reply::invalid_argument(message))
 }
 
-/// Nobody but the server starts workflows on its own queue.
-pub fn start_queue(queue: Option<&TaskQueue>) -> Result<()> {
+/// Rejects starting a workflow on the server's internal task queue.
+pub fn start_task_queue(queue: Option<&TaskQueue>) -> Result<()> {
     validate::internal_queue_access(queue.map_or("", |queue| &queue.name), "").map_err(reply::invalid_argument)
 }
 
-/// What a worker says of its version: `(build id, whether it uses versioning)`, and its deployment.
+/// Validates a worker's versioning fields. `build` is its build id and whether it uses versioning.
 pub fn versioning(
     build: Option<(&str, bool)>,
     deployment: Option<&WorkerDeploymentOptions>,
@@ -103,11 +110,12 @@ pub fn versioning(
         .map_err(reply::invalid_argument)
 }
 
-/// The two parts of a version are also written as one text, with a dot or a colon between them: so the first has none.
+/// Validates a deployment version. Its name and build id are joined with a dot or a colon elsewhere, so the name must
+/// contain neither.
 fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::result::Result<(), String> {
-    const BEFORE_BOTH: usize = "temporal-sys-worker-deployment-version:".len();
-    let most = id_bytes_max.saturating_sub(BEFORE_BOTH) / 2;
-    if name.len() > most {
+    const ID_PREFIX_BYTES: usize = "temporal-sys-worker-deployment-version:".len();
+    let max = id_bytes_max.saturating_sub(ID_PREFIX_BYTES) / 2;
+    if name.len() > max {
         return Err("size of WorkerDeploymentName larger than the maximum allowed".into());
     }
     if let Some(sign) = ['.', ':'].into_iter().find(|sign| name.contains(*sign)) {
@@ -116,7 +124,7 @@ fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::r
     if name.starts_with("__") {
         return Err("WorkerDeploymentName cannot start with '__'".into());
     }
-    if build_id.len() > most {
+    if build_id.len() > max {
         return Err("size of BuildID larger than the maximum allowed".into());
     }
     if build_id.starts_with("__") {
@@ -125,9 +133,9 @@ fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::r
     Ok(())
 }
 
-/// Adds the registered type to each value that names none, because readers of histories decode by it. A type that the
-/// caller sent is kept: it is part of a typed key in some SDKs.
-pub fn note_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
+/// Adds the registered type to each value that lacks one, because history readers need it for decoding. A type that the
+/// caller sent is kept, because it is part of a typed key in some SDKs.
+pub fn annotate_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
     let Some(attributes) = attributes else { return };
     for (name, payload) in &mut attributes.indexed_fields {
         if let Some(kind) = search_attributes::type_of(name, namespace) {
@@ -136,8 +144,9 @@ pub fn note_types(attributes: Option<&mut SearchAttributes>, namespace: &record:
     }
 }
 
-/// The same for whatever search attributes a worker's commands set. A child goes by its own namespace.
-pub fn note_types_in_commands(commands: &mut [Command], namespace: &record::Namespace, meta: &MetaView) {
+/// Applies [`annotate_types`] to the search attributes in a worker's commands. A child workflow's attributes use the types
+/// of the child's namespace.
+pub fn annotate_types_in_commands(commands: &mut [Command], namespace: &record::Namespace, meta: &MetaView) {
     for command in commands {
         let attributes = match &mut command.attributes {
             Some(Attributes::UpsertWorkflowSearchAttributesCommandAttributes(upsert)) => {
@@ -147,12 +156,12 @@ pub fn note_types_in_commands(commands: &mut [Command], namespace: &record::Name
             Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) => {
                 #[expect(deprecated, reason = "it is the only way to name another namespace")]
                 let of_child = meta.namespace(&child.namespace).map_or(namespace, |entry| &entry.record);
-                note_types(child.search_attributes.as_mut(), of_child);
+                annotate_types(child.search_attributes.as_mut(), of_child);
                 continue;
             }
             _ => None,
         };
-        note_types(attributes, namespace);
+        annotate_types(attributes, namespace);
     }
 }
 
@@ -167,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn executions_are_named_properly() {
+    fn validates_execution_ids() {
         let limits = Limits::default();
         let check = |run: Option<&WorkflowExecution>| execution(run, &limits).map(|_| ()).map_err(|r| r.message);
         assert_eq!(check(None), Err("Execution is not set on request.".into()));
@@ -177,14 +186,14 @@ mod tests {
         assert_eq!(check(Some(&run("w", "32049b68-7872-4094-8e63-d0dd59896a83"))), Ok(()));
         assert_eq!(check(Some(&run("w", ""))), Ok(()));
         let changed =
-            |workflow_id: &str, run_id: &str| changed_run(workflow_id, run_id, &limits).map_err(|r| r.message);
+            |workflow_id: &str, run_id: &str| run_to_change(workflow_id, run_id, &limits).map_err(|r| r.message);
         assert_eq!(changed("", ""), Err("Can't load workflow execution.  WorkflowId not set.".into()));
         assert_eq!(changed("w", "1"), Err("RunId is not valid UUID.".into()));
         assert_eq!(changed("w", ""), Ok(()));
     }
 
     #[test]
-    fn versions_are_complete() {
+    fn validates_versioning_fields() {
         let long = "b".repeat(256);
         let sticky = TaskQueue { name: "s".into(), kind: TaskQueueKind::Sticky.into(), normal_name: String::new() };
         let versioned = |name: &str, build_id: &str| WorkerDeploymentOptions {
@@ -207,27 +216,27 @@ mod tests {
     }
 
     #[test]
-    fn only_sticky_queues_belong_to_others_and_only_the_server_has_its_own() {
+    fn validates_normal_name_and_rejects_internal_queue() {
         let limits = Limits::default();
         let queue = |kind: TaskQueueKind| TaskQueue { name: "a".into(), kind: kind.into(), normal_name: "b".into() };
         assert!(task_queue(Some(&queue(TaskQueueKind::Sticky)), &limits).is_ok());
         let error = task_queue(Some(&queue(TaskQueueKind::Normal)), &limits).expect_err("it is not sticky");
         assert_eq!(error.message, "only sticky queues can have normal name. tq: a, normal name: b");
-        assert_eq!(start_queue(Some(&queue(TaskQueueKind::Normal))), Ok(()));
+        assert_eq!(start_task_queue(Some(&queue(TaskQueueKind::Normal))), Ok(()));
         let own = TaskQueue { name: validate::INTERNAL_TASK_QUEUE.into(), ..TaskQueue::default() };
-        let error = start_queue(Some(&own)).expect_err("it is the server's");
+        let error = start_task_queue(Some(&own)).expect_err("the queue is internal");
         assert_eq!(error.message, "cannot use internal per-namespace task queue:temporal-sys-per-ns-tq");
     }
 
     #[test]
-    fn values_are_noted_with_their_types() {
+    fn annotates_values_with_registered_types() {
         let namespace = record::Namespace {
             search_attributes: [("Amount".to_owned(), IndexedValueType::Int.into())].into(),
             ..record::Namespace::default()
         };
         let fields = ["Amount", "BuildIds", "Unknown"].map(|name| (name.to_owned(), Payload::default()));
         let mut attributes = SearchAttributes { indexed_fields: fields.into() };
-        note_types(Some(&mut attributes), &namespace);
+        annotate_types(Some(&mut attributes), &namespace);
         let noted: Vec<_> = attributes.indexed_fields.values().map(|payload| payload.metadata.get("type")).collect();
         assert_eq!(noted, [Some(&Bytes::from("Int")), Some(&Bytes::from("KeywordList")), None]);
     }

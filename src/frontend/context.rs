@@ -1,8 +1,8 @@
-//! What every handler has in hand: the cluster, and whether the node serves or is about to stop.
+//! [`Frontend`]: the state that handlers share, including admission limits and the shutdown signal.
 //!
 //! # Contract
-//! A call counts against the rate limits once, when its namespace is known, and only if admission lets it in: a call
-//! that any limit here rejects uses up no other.
+//! A call counts against the rate limits once, when its namespace is known, and only if it is admitted. A call that one
+//! limit rejects consumes nothing from the others.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,30 +15,30 @@ use tokio::time::Instant;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
-use super::waits::{Place, Waits};
+use super::waits::{WaitLimiter, WaitPermit};
 use super::{Backends, Call, Result, errors};
 use crate::memory::{self, Priority};
 use crate::metadata::NamespaceEntry;
 
-/// With tasks waiting this long for a thread, further starts would only make commits and Raft heartbeats time out.
+/// If tasks wait this long for a thread, admitting more starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
-/// How long a query or an update may go on waiting for its worker on a node that is about to stop.
+/// How long a query or update may keep waiting for its worker after the node begins to shut down.
 const WORKER_GRACE: Duration = Duration::from_secs(3);
 
-/// The edge of one node. Cheap to clone.
+/// A handle to a node's frontend, passed to every handler. Cheap to clone.
 #[derive(Clone)]
 pub struct Frontend {
     inner: Arc<Inner>,
-    /// `None` for what the server does of itself.
-    call: Option<Admission>,
+    /// `None` for calls that the server makes itself, which are not rate limited.
+    call: Option<CallQuota>,
 }
 
-/// How a client's call is admitted.
+/// The rate limit state of one client call.
 #[derive(Clone)]
-struct Admission {
+struct CallQuota {
     rpc: &'static str,
     quota: Quota,
-    /// What it took from the rate limits; `None` until it is admitted.
+    /// The tokens that the call took. `None` until it is admitted.
     tokens: Arc<Mutex<Option<Tokens>>>,
 }
 
@@ -46,7 +46,7 @@ struct Inner {
     backends: Backends,
     draining: watch::Sender<bool>,
     rates: Rates,
-    waits: Waits,
+    waits: WaitLimiter,
     starts: Starts,
     barriers: PacedBarriers,
 }
@@ -59,31 +59,31 @@ impl Frontend {
         Self { inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers }), call: None }
     }
 
-    /// The edge for a client's call, which is not admitted yet.
+    /// Returns a handle for a new client call, which has not been counted against any limit yet.
     pub(super) fn for_call(&self, rpc: &'static str, quota: Quota) -> Self {
-        Self { inner: Arc::clone(&self.inner), call: Some(Admission { rpc, quota, tokens: Arc::default() }) }
+        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, tokens: Arc::default() }) }
     }
 
-    /// The same for a call that waits for news, whatever its RPC is otherwise.
-    pub(super) fn of_reader(self) -> Self {
-        Self { call: self.call.map(|call| Admission { quota: Quota::READER, ..call }), ..self }
+    /// Reclassifies the call as a client's long poll, regardless of its RPC's quota.
+    pub(super) fn into_long_poll(self) -> Self {
+        Self { call: self.call.map(|call| CallQuota { quota: Quota::LONG_POLL, ..call }), ..self }
     }
 
     /// Admits a client's call that belongs to no namespace.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: the node's rate limit.
+    /// `RESOURCE_EXHAUSTED` if the node's rate limit is reached.
     pub(super) fn admit_to_node(&self) -> Result<()> {
         self.take_tokens(None)
     }
 
-    /// Admits a client's call to its namespace and the node. Does nothing if it is admitted already.
+    /// Admits a client's call to its namespace and to the node. Does nothing if the call is already admitted.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: the namespace's share of memory, its rate limit, or the node's.
+    /// `RESOURCE_EXHAUSTED` if the namespace's memory share, its rate limit or the node's rate limit is reached.
     pub(super) fn admit_to(&self, namespace: &NamespaceEntry) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
-        memory::assign(&namespace.record.id, (call.quota == Quota::READER).then_some(Priority::Waiter))?;
+        memory::assign(&namespace.record.id, (call.quota == Quota::LONG_POLL).then_some(Priority::Waiter))?;
         self.take_tokens(Some(&namespace.record.name))
     }
 
@@ -91,22 +91,25 @@ impl Frontend {
         let Some(call) = &self.call else { return Ok(()) };
         let mut tokens = call.tokens.lock();
         if tokens.is_none() {
-            // The node's limit cannot be set per namespace, so each namespace's settings have the same.
+            // The node's limit cannot be overridden per namespace, so any namespace's settings have the right value.
             let settings = namespace.map_or_else(|| self.settings(), |name| self.settings_of(name));
             *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.frontend, || self.nodes())?);
         }
         Ok(())
     }
 
-    /// Gives the call's tokens back to the rate limits.
+    /// Returns the call's tokens to the rate limiters.
     pub(super) fn refund(&self) {
         if let Some(tokens) = self.call.as_ref().and_then(|call| call.tokens.lock().take()) {
             tokens.refund();
         }
     }
 
-    /// A place for a client's call that is about to wait, to be kept as long as it does.
-    pub(super) fn wait_in(&self, namespace: &str) -> Result<Option<Place>> {
+    /// Counts a client's call against the namespace's limit on concurrent long polls, until the permit is dropped.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the limit is reached.
+    pub(super) fn acquire_wait_permit(&self, namespace: &str) -> Result<Option<WaitPermit>> {
         let Some(call) = &self.call else { return Ok(None) };
         let limit = self.settings_of(namespace).frontend.waits.per_node(|| self.nodes());
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
@@ -116,8 +119,8 @@ impl Frontend {
     /// the runtime and not in a mailbox, so it has to be shed here.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: the namespace has many starts in flight, and the runtime is behind or this one would wait
-    /// for more than half of its time.
+    /// `RESOURCE_EXHAUSTED` if the namespace has many starts in flight, and either the runtime is saturated or this start
+    /// would spend more than half of its time waiting.
     pub(super) async fn admit_start(&self, namespace: &str, call: &Call) -> Result<Option<Start>> {
         if self.call.is_none() {
             return Ok(None);
@@ -143,11 +146,12 @@ impl Frontend {
         &self.inner.barriers
     }
 
-    /// Nodes among which what the cluster takes is shared.
+    /// Returns the number of nodes that share the cluster-wide limits.
     fn nodes(&self) -> usize {
         self.meta().present_members().count()
     }
 
+    /// Returns the client for the rest of the cluster.
     pub(super) fn backends(&self) -> &Backends {
         &self.inner.backends
     }
@@ -157,12 +161,12 @@ impl Frontend {
         *self.inner.draining.borrow()
     }
 
-    /// Ends the calls that wait for events, updates or queries, now and from now on: the node is about to stop.
+    /// Ends all current and future waits for events, updates and queries, because the node is shutting down.
     pub fn drain(&self) {
         self.inner.draining.send_replace(true);
     }
 
-    /// The outcome of something that waits, or `None` when the node stops meanwhile.
+    /// Runs `waiting` to completion, or returns `None` if the node starts draining first.
     pub(crate) async fn unless_draining<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -171,8 +175,8 @@ impl Frontend {
         }
     }
 
-    /// As [`Frontend::unless_draining`], for a call that a worker usually answers soon: it gets a few seconds more.
-    pub(super) async fn unless_draining_late<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
+    /// Like [`Frontend::unless_draining`], but allows a few more seconds, for calls that a worker usually completes soon.
+    pub(super) async fn unless_draining_with_grace<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         let too_late = async {
             self.drained().await;
             tokio::time::sleep(WORKER_GRACE).await;
@@ -184,7 +188,7 @@ impl Frontend {
         }
     }
 
-    /// Completes once [`Frontend::drain`] was called.
+    /// Completes once [`Frontend::drain`] has been called.
     pub(crate) async fn drained(&self) {
         // Cannot fail: the sender lives in `self`.
         let _ = self.inner.draining.subscribe().wait_for(|draining| *draining).await;
@@ -193,6 +197,6 @@ impl Frontend {
 
 impl std::fmt::Debug for Frontend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Edge")
+        f.write_str("Frontend")
     }
 }

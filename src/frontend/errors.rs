@@ -1,4 +1,4 @@
-//! Rejections that only the edge has reason for, in the API's words.
+//! Rejections that originate in the frontend. Most messages match Temporal's.
 
 pub use bristlecone_machine::reply::namespace_not_found;
 use bristlecone_machine::reply::{code, failed_precondition, invalid_argument, plain, with_detail};
@@ -17,7 +17,7 @@ pub fn namespace_not_set() -> Rejection {
     invalid_argument("Namespace not set on request.")
 }
 
-/// What requests are told that may do without a namespace elsewhere.
+/// The variant of [`namespace_not_set`] that the operator service returns.
 pub fn namespace_missing() -> Rejection {
     invalid_argument("Namespace is not set on request.")
 }
@@ -38,18 +38,19 @@ pub fn namespace_in_wrong_state(namespace: &record::Namespace, allowed: &[Namesp
     with_detail(code::FAILED_PRECONDITION, message, &detail)
 }
 
-/// The node takes no new workflows, for this reason.
+/// The node has just started and its metadata may be incomplete.
 pub fn starting() -> Rejection {
-    plain(code::UNAVAILABLE, "this node has just started and does not know everything yet; try again, or another node")
+    plain(code::UNAVAILABLE, "this node has just started and is still catching up; retry, or use another node")
 }
 
-/// The node stops, and the caller should go on with another one.
+/// The node is shutting down, and the caller should retry on another.
 pub fn stopping() -> Rejection {
-    plain(code::UNAVAILABLE, "this node is about to stop")
+    plain(code::UNAVAILABLE, "this node is shutting down")
 }
 
+/// The node is shedding new workflows for the given reason.
 pub fn overloaded(reason: &str) -> Rejection {
-    routing::overloaded(&format!("no new workflows are taken at the moment: {reason}"))
+    routing::overloaded(&format!("not accepting new workflows: {reason}"))
 }
 
 pub fn namespace_rate_exceeded() -> Rejection {
@@ -66,14 +67,14 @@ fn rate_exceeded(scope: ResourceExhaustedScope, message: &str) -> Rejection {
 }
 
 pub fn too_many_batches() -> Rejection {
-    too_many_at_once("Max concurrent batch operations is reached")
+    concurrency_limit_reached("Max concurrent batch operations is reached")
 }
 
-pub fn too_many_wait() -> Rejection {
-    too_many_at_once("namespace concurrent poller limit exceeded")
+pub fn too_many_long_polls() -> Rejection {
+    concurrency_limit_reached("namespace concurrent poller limit exceeded")
 }
 
-fn too_many_at_once(message: &str) -> Rejection {
+fn concurrency_limit_reached(message: &str) -> Rejection {
     let detail = ResourceExhaustedFailure {
         cause: ResourceExhaustedCause::ConcurrentLimit.into(),
         scope: ResourceExhaustedScope::Namespace.into(),
@@ -114,7 +115,7 @@ pub fn incomplete_metadata_reply() -> Rejection {
     plain(code::INTERNAL, "the metadata reply lacks the changed record")
 }
 
-/// A gRPC method that this server does not have.
+/// The RPC is not implemented by this server.
 pub fn unimplemented(rpc: &str) -> Rejection {
     plain(code::UNIMPLEMENTED, format!("method {rpc} not implemented"))
 }

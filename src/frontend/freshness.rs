@@ -1,13 +1,13 @@
-//! Keeps a stale copy of the metadata from producing a final answer.
+//! Prevents stale metadata from causing a non-retryable error.
 //!
 //! # Contract
-//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that show or change
-//! metadata, or parse a query with it, pass a read barrier first. All others use the local copy at no cost, and pass
-//! the barrier only before they report that a namespace is missing or in the wrong state. A rejection that cannot be
-//! confirmed, or that turns out to be outdated, becomes UNAVAILABLE, which clients retry.
+//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that return or change
+//! metadata, or parse a query with it, pass a read barrier first. All others use the local copy, and pass the barrier
+//! only before reporting that a namespace is missing or in the wrong state. A rejection that cannot be confirmed, or
+//! that turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
 //!
-//! A barrier is a round trip to a quorum, so a call is admitted before it may start one. Calls that no rate limit
-//! covers, such as those for unknown namespaces, share [`PacedBarriers`] and one tenant's share of memory.
+//! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Calls that no rate limit
+//! covers, such as those for unknown namespaces, share [`PacedBarriers`] and a single tenant's memory share.
 
 use std::time::Duration;
 
@@ -26,19 +26,20 @@ use crate::memory::{self, Priority};
 
 /// Time between two rounds of [`PacedBarriers`].
 const BARRIER_PAUSE: Duration = Duration::from_millis(20);
-/// The memory tenant of all calls that wait for such a round. No namespace has this id.
+/// The memory tenant of all calls that wait for a round of [`PacedBarriers`]. No namespace has this id.
 const UNADMITTED: &str = "unadmitted";
 
-/// What one call knows about the age of this node's metadata.
+/// What a call knows about how current this node's metadata is.
 pub(super) enum Freshness {
-    /// It shows every change that was acknowledged before the call.
+    /// The metadata includes every change that was acknowledged before the call.
     Current,
     /// The barrier failed.
     Unconfirmed(Rejection),
+    /// No barrier was attempted.
     Unchecked,
 }
 
-/// Gathers calls into rounds that share a barrier, so that the load on the meta group does not grow with their number.
+/// Batches calls into rounds that share a barrier, so that more calls do not put more load on the meta group.
 #[derive(Debug, Default)]
 pub(super) struct PacedBarriers {
     latest_round: Mutex<Option<Instant>>,
@@ -48,7 +49,7 @@ impl Freshness {
     /// Passes the read barrier if the RPC needs it up front. `namespace` is `None` for an RPC that has none.
     ///
     /// # Errors
-    /// UNAVAILABLE: the barrier failed and the RPC changes metadata. RESOURCE_EXHAUSTED: the call is not admitted.
+    /// `UNAVAILABLE` if the barrier fails and the RPC changes metadata. `RESOURCE_EXHAUSTED` if the call is not admitted.
     pub async fn before(access: MetadataAccess, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
         if planted::has(Bug::StaleMetadataFinal) {
             return Ok(Self::Current);
@@ -68,7 +69,7 @@ impl Freshness {
         }
     }
 
-    /// Returns the handler's rejection, or UNAVAILABLE if stale metadata may have caused it.
+    /// Returns the handler's rejection, or `UNAVAILABLE` if stale metadata may have caused it.
     pub async fn confirm(self, frontend: &Frontend, rejection: Rejection) -> Rejection {
         let may_be_stale =
             matches!(rejection.code, code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION);
@@ -81,10 +82,10 @@ impl Freshness {
 }
 
 impl PacedBarriers {
-    /// Waits until the caller may start a barrier: at once, unless there was a round a moment ago.
+    /// Waits until the caller may start a barrier. Returns immediately unless there was a recent round.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED: such calls hold their share of memory.
+    /// `RESOURCE_EXHAUSTED` if the waiting calls have used up their memory share.
     async fn next_round(&self) -> Result<()> {
         memory::assign(UNADMITTED, Some(Priority::Waiter))?;
         let now = Instant::now();
@@ -100,7 +101,7 @@ impl PacedBarriers {
     }
 }
 
-/// Checks a rejection that is about a namespace against current metadata.
+/// Rechecks a rejection about a namespace against current metadata.
 async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejection {
     let missing = detail::<NamespaceNotFoundFailure>(&rejection).map(|detail| (detail.namespace, None));
     let wrong_state =

@@ -1,26 +1,26 @@
-//! Reading a run's history page by page.
+//! Reads a run's history page by page.
 //!
 //! # Contract
-//! | the reader asks for | and the run is | answer |
+//! | Request | Run state | Response |
 //! |---|---|---|
-//! | all events | any | the next page, and a token while there is more |
-//! | all events, waiting | open, all read | new events when there are any, or none after 20 s; always a token |
-//! | the close event | closed | that event |
-//! | the close event | open | that event once the run closes, or nothing after 20 s |
-//! | the close event, waiting | open | the same, with a token when there is nothing |
-//! | the close event, with a token and not waiting | open | nothing |
+//! | All events | Any | The next page, with a token if there are more |
+//! | All events, long poll | Open, fully read | New events as they arrive, or none after 20 s; always a token |
+//! | Close event | Closed | That event |
+//! | Close event | Open | That event once the run closes, or nothing after 20 s |
+//! | Close event, long poll | Open | The same, with a token if there is no event |
+//! | Close event, with a token but no long poll | Open | Nothing |
 //!
-//! A reader of all events sees the start of the workflow task in a worker's hands: it is written first. The last page
-//! of an open run also has the events that stand in no row yet, unless the reader waits for new ones.
+//! If a worker holds a workflow task, its started event is persisted before a reader of all events gets a response. The
+//! last page of an open run also includes virtual events, which are not persisted yet. Long polls never get virtual
+//! events, because they would see them again later, possibly changed.
 //!
-//! Batches pass through as they are stored: an encoded `History` is a row of encoded events, so
-//! joining encoded histories gives the encoding of all their events. A reader that waits never gets an
-//! event that is not written: it would see it again, perhaps changed.
+//! Stored batches are passed through without decoding. An encoded `History` is a sequence of encoded events, so
+//! concatenating encoded histories yields one history with all their events.
 //!
-//! The tokens that workers get with their tasks say `running: false`: their pages end at the token's end
-//! (and its virtual events), whatever became of the run since.
+//! The tokens that workers receive with their tasks have `running: false`. Their pages stop at the token's last event
+//! and its virtual events, regardless of what has happened to the run since.
 
-mod followed;
+mod legacy_close;
 
 use std::future::Future;
 use std::time::Duration;
@@ -39,69 +39,70 @@ use super::{Call, Frontend, Result, errors};
 use crate::config::Settings;
 use crate::token::{BadToken, Tokens};
 
-/// Events of one page; a page is never less than one batch.
+/// Maximum number of events per page. A page always has at least one whole batch, even if that is larger.
 const PAGE_EVENTS_MAX: u32 = 256;
 
-/// `GetWorkflowExecutionHistoryResponse` and `GetWorkflowExecutionHistoryReverseResponse` on the wire, with
-/// the events encoded already.
+/// Has the wire format of `GetWorkflowExecutionHistoryResponse` and `GetWorkflowExecutionHistoryReverseResponse`, but
+/// holds events that are already encoded.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HistoryResponse {
-    /// An encoded `temporal.api.history.v1.History`: there even when it is empty.
+    /// An encoded `temporal.api.history.v1.History`. Always set, even if it is empty.
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub history: Option<Bytes>,
-    /// The batches instead of `history`, with `frontend.sendRawWorkflowHistory`. Never set when reading backward.
+    /// Holds the batches instead of `history` if `frontend.sendRawWorkflowHistory` is set. Unused when reading backward.
     #[prost(message, repeated, tag = "2")]
     pub raw_history: Vec<DataBlob>,
+    /// The token for the next page. Empty after the last page.
     #[prost(bytes = "bytes", tag = "3")]
     pub next_page_token: Bytes,
 }
 
-/// Where histories are read.
-pub(super) trait Histories: Sync {
-    /// Where a run's history ends; with `wait_after`, once it has events beyond that one, the run is closed,
-    /// or the time is up.
+/// A source of history events.
+pub(super) trait HistorySource: Sync {
+    /// Returns the end of a run's history. With `wait_after`, first waits until the history grows past that event id, the
+    /// run closes, or the deadline `deadline` passes.
     fn end(
         &self,
         entity: &EntityId,
         head: HistoryHead,
         wait_after: Option<i64>,
-        by: Instant,
+        deadline: Instant,
     ) -> impl Future<Output = Result<HistoryEnd>> + Send;
 
-    /// Whole batches of `[token.next_event_id, token.end_event_id)`.
+    /// Returns whole batches from the range `[token.next_event_id, token.end_event_id)`.
     fn events(
         &self,
         entity: &EntityId,
         token: &HistoryPageToken,
         events_max: u32,
         reverse: bool,
-        by: Instant,
+        deadline: Instant,
     ) -> impl Future<Output = Result<EventPage>> + Send;
 }
 
-/// What a reader asks for.
-pub(super) struct Reading {
+/// A validated request for a page of history.
+pub(super) struct HistoryRead {
     pub entity: EntityId,
     pub execution: WorkflowExecution,
     pub page_events: u32,
-    /// The token that the reader brings; `None` on its first call.
+    /// The request's page token. `None` for the first page.
     pub token: Option<HistoryPageToken>,
     pub filter: HistoryEventFilterType,
     pub wait: bool,
-    /// How long it may wait at most.
+    /// Maximum duration of a long poll.
     pub wait_max: Duration,
     /// Whether reading forward returns encoded batches.
     pub raw: bool,
 }
 
-/// The events of a page, encoded, and where the next one begins.
+/// The encoded events of a page, and the position of the next page.
 struct Page {
     batches: Vec<Bytes>,
     next: Option<HistoryPageToken>,
 }
 
-impl Reading {
-    /// Checks what both directions have in common; the execution is one that can be.
+impl HistoryRead {
+    /// Verifies the page token and applies the defaults. `execution` must already be validated.
     pub fn begin(
         entity: EntityId,
         execution: WorkflowExecution,
@@ -123,8 +124,8 @@ impl Reading {
         })
     }
 
-    /// Oldest first.
-    pub async fn forward(self, source: &impl Histories, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
+    /// Reads a page, oldest event first.
+    pub async fn forward(self, source: &impl HistorySource, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
         let raw = self.raw;
         let page = match self.filter {
             HistoryEventFilterType::CloseEvent => self.close_event(source, call).await?,
@@ -135,8 +136,8 @@ impl Reading {
         Ok(seal(page, raw, tokens))
     }
 
-    /// Newest first; events within a batch too.
-    pub async fn backward(self, source: &impl Histories, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
+    /// Reads a page, newest event first.
+    pub async fn backward(self, source: &impl HistorySource, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
         let mut token = match self.token {
             Some(token) => token,
             None => {
@@ -148,7 +149,7 @@ impl Reading {
         let page = source.events(&self.entity, &token, self.page_events, true, call.answer_by()).await?;
         let mut events = Vec::new();
         for batch in page.batches {
-            let batch = History::decode(batch).map_err(|_| damaged())?;
+            let batch = History::decode(batch).map_err(|_| corrupt_history())?;
             events.extend(batch.events.into_iter().rev());
         }
         token.end_event_id = page.next_event_id;
@@ -156,7 +157,7 @@ impl Reading {
         Ok(seal(Page { batches: vec![encode(events)], next }, false, tokens))
     }
 
-    async fn all_events(self, source: &impl Histories, call: &Call) -> Result<Page> {
+    async fn all_events(self, source: &impl HistorySource, call: &Call) -> Result<Page> {
         let with_virtual = call.wants_virtual_events() && !self.wait;
         let mut virtual_events = None;
         let mut token = match self.token {
@@ -194,7 +195,7 @@ impl Reading {
                     let head = HistoryHead { with_start: true, with_virtual_events: true, ..head_of(&token) };
                     let end = source.end(&self.entity, head, None, call.answer_by()).await?;
                     if end.next_event_id > token.end_event_id {
-                        // More was written while the reader took its pages: this was not the last one.
+                        // More events were written while the client was paging, so this is not the last page after all.
                         token.end_event_id = end.next_event_id;
                         token.running = end.running;
                         return Ok(Page { batches, next: Some(token) });
@@ -208,10 +209,10 @@ impl Reading {
         Ok(Page { batches, next })
     }
 
-    async fn close_event(self, source: &impl Histories, call: &Call) -> Result<Page> {
+    async fn close_event(self, source: &impl HistorySource, call: &Call) -> Result<Page> {
         let mut head = self.token.as_ref().map_or_else(|| head(&self.execution), head_of);
         if let Some(execution) = head.execution.as_mut().filter(|execution| execution.run_id.is_empty()) {
-            // The run that is the current one now is meant, whichever follows it while the reader waits.
+            // Pin the current run, in case another run replaces it during the wait.
             let current = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
             execution.run_id = source.end(&self.entity, current, None, call.answer_by()).await?.run_id;
         }
@@ -225,29 +226,29 @@ impl Reading {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
         let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.answer_by()).await?;
-        let last = page.batches.into_iter().next_back().ok_or_else(damaged)?;
+        let last = page.batches.into_iter().next_back().ok_or_else(corrupt_history)?;
         if self.raw {
-            // As in Temporal 1.31: the whole batch, of which clients take the last event.
+            // Like Temporal 1.31, return the whole batch. Clients use its last event.
             return Ok(Page { batches: vec![last], next: None });
         }
-        let close = History::decode(last).map_err(|_| damaged())?.events.pop();
-        let told = |event| if call.follows_runs { event } else { followed::retold(event) };
-        Ok(Page { batches: vec![encode(close.into_iter().map(told).collect())], next: None })
+        let close = History::decode(last).map_err(|_| corrupt_history())?.events.pop();
+        let adapt = |event| if call.follows_runs { event } else { legacy_close::as_continue_as_new(event) };
+        Ok(Page { batches: vec![encode(close.into_iter().map(adapt).collect())], next: None })
     }
 }
 
-impl Histories for Frontend {
+impl HistorySource for Frontend {
     async fn end(
         &self,
         entity: &EntityId,
         head: HistoryHead,
         wait_after: Option<i64>,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<HistoryEnd> {
-        let waiting = self.history().history_end(entity, head.clone(), wait_after, by);
+        let waiting = self.history().history_end(entity, head.clone(), wait_after, deadline);
         match self.unless_draining(waiting).await {
             Some(end) => end,
-            None => self.history().history_end(entity, head, None, by).await,
+            None => self.history().history_end(entity, head, None, deadline).await,
         }
     }
 
@@ -257,10 +258,10 @@ impl Histories for Frontend {
         token: &HistoryPageToken,
         events_max: u32,
         reverse: bool,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<EventPage> {
         let (first, end) = (token.next_event_id, token.end_event_id);
-        self.history().read_events(entity, &token.run_id, first, end, events_max, reverse, by).await
+        self.history().read_events(entity, &token.run_id, first, end, events_max, reverse, deadline).await
     }
 }
 
@@ -320,8 +321,8 @@ fn encode(events: Vec<HistoryEvent>) -> Bytes {
     History { events }.encode_to_vec().into()
 }
 
-/// A batch that doesn't decode, or is missing.
-fn damaged() -> bristlecone_proto::entity::Rejection {
+/// Returns the error for a batch that is missing or does not decode.
+fn corrupt_history() -> bristlecone_proto::entity::Rejection {
     reply::plain(reply::code::DATA_LOSS, "a batch of the workflow's history cannot be read")
 }
 

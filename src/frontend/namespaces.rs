@@ -1,4 +1,4 @@
-//! Finding the namespace that a request is about, and telling clients about it.
+//! Resolves the namespace of a request, admits the call to it, and describes namespaces to clients.
 
 use std::sync::Arc;
 
@@ -18,26 +18,26 @@ use super::{Frontend, Result, errors, search_attributes};
 use crate::config::Settings;
 use crate::metadata::NamespaceEntry;
 
-/// What the API calls the cluster: a Temporal server that stands alone has this name.
+/// The cluster name that the API reports. It is the default name of a standalone Temporal server.
 pub const CLUSTER_NAME: &str = "active";
 /// States in which new workflows may be started.
 const OPEN: [NamespaceState; 1] = [NamespaceState::Registered];
-/// States in which anything else may be done.
+/// States in which all other operations are allowed.
 const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState::Deprecated];
 
 impl Frontend {
-    /// The namespace of this name, whose workflows may be worked with.
+    /// Resolves a registered or deprecated namespace and admits the call to it.
     pub(crate) fn namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         self.admitted(in_state(self.find_namespace(name)?, &USABLE)?)
     }
 
-    /// The namespace of this name, in which workflows may be started now.
-    pub(super) fn open_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+    /// Resolves a namespace that accepts new workflows and admits the call to it. Fails if the node is shedding load.
+    pub(super) fn namespace_for_start(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         let namespace = self.admitted(in_state(self.find_namespace(name)?, &OPEN)?)?;
         self.check_load().map(|()| namespace)
     }
 
-    /// Whether the node takes new work at the moment.
+    /// Fails if the node is currently shedding new work.
     pub(super) fn check_load(&self) -> Result<()> {
         let health = self.health();
         if !health.rejects_starts() {
@@ -47,23 +47,23 @@ impl Frontend {
         Err(errors::overloaded(&health.shedding()))
     }
 
-    /// The namespace of an operator's request, which may name none as far as the API's rules for all requests go.
-    pub(super) fn named_namespace(&self, name: &str) -> Result<Option<Arc<NamespaceEntry>>> {
+    /// Like [`Frontend::namespace`], but returns `None` for an empty name, which the operator service reports later.
+    pub(super) fn optional_namespace(&self, name: &str) -> Result<Option<Arc<NamespaceEntry>>> {
         if name.is_empty() { Ok(None) } else { self.namespace(name).map(Some) }
     }
 
-    /// The namespace of this name, whatever its state.
+    /// Resolves a namespace in any state and admits the call to it.
     pub(super) fn any_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         self.admitted(self.find_namespace(name)?)
     }
 
-    /// As [`Frontend::any_namespace`], without counting the call against the namespace's rate limits.
+    /// Like [`Frontend::any_namespace`], but does not count the call against the namespace's limits.
     pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         check_name(name, &self.settings().core)?;
         self.meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
     }
 
-    /// The namespace with this id, whatever its state.
+    /// Resolves a namespace by id, in any state, and admits the call to it.
     pub(super) fn namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
         self.admitted(self.find_namespace_by_id(id)?)
     }
@@ -78,15 +78,15 @@ impl Frontend {
     }
 
     fn unknown_namespace(&self, name: &str) -> Rejection {
-        self.unknown(errors::namespace_not_found(name))
+        self.unless_catching_up(errors::namespace_not_found(name))
     }
 
-    /// What is told of something that this node does not know: just started, it may not have heard of it yet.
-    pub(super) fn unknown(&self, not_found: Rejection) -> Rejection {
+    /// Returns `not_found`, or a retryable error if this node has just started and its metadata may be incomplete.
+    pub(super) fn unless_catching_up(&self, not_found: Rejection) -> Rejection {
         if self.health().is_caught_up() { not_found } else { errors::starting() }
     }
 
-    /// The namespace that a task token belongs to. A request that names a namespace must name the same.
+    /// Resolves the namespace of a task token and admits the call to it. `name`, if not empty, must be that namespace.
     pub(super) fn token_namespace(&self, namespace_id: &str, name: &str) -> Result<Arc<NamespaceEntry>> {
         if namespace_id.is_empty() {
             return Err(errors::namespace_not_set());
@@ -98,7 +98,7 @@ impl Frontend {
         self.admitted(in_state(of_token, &USABLE)?)
     }
 
-    /// What clients learn of a namespace; workers choose features by it.
+    /// Builds a namespace's description. Workers enable features based on it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
             namespace_info: Some(info(namespace, &self.settings_of(&namespace.name))),
@@ -110,7 +110,7 @@ impl Frontend {
     }
 }
 
-/// The chain of a workflow id.
+/// Returns the entity id of a workflow.
 pub(crate) fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> EntityId {
     EntityId {
         namespace_id: namespace.id.clone(),
@@ -119,6 +119,7 @@ pub(crate) fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> Ent
     }
 }
 
+/// Checks that a namespace name is set and within the length limit.
 pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
     if name.is_empty() {
         return Err(errors::namespace_not_set());
@@ -129,7 +130,7 @@ pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
     Ok(())
 }
 
-/// How long closed workflows are kept: at least what is set, cut to a hundred years.
+/// Validates a retention period against the configured minimum, and caps it at 100 years.
 pub(super) fn check_retention(retention: Option<Duration>, settings: &Settings) -> Result<Duration> {
     let retention = validate::duration(retention.as_ref()).ok().flatten();
     retention
@@ -137,7 +138,7 @@ pub(super) fn check_retention(retention: Option<Duration>, settings: &Settings) 
         .ok_or_else(|| reply::invalid_argument("A valid retention period is not set on request."))
 }
 
-/// A cluster stands alone: it is the only one that a namespace can be active in. `active` may be empty, and `clusters`.
+/// Rejects any cluster other than this one, because namespaces are not replicated. Both arguments may be empty.
 pub(super) fn check_clusters(active: &str, clusters: &[ClusterReplicationConfig]) -> Result<()> {
     let names = clusters.iter().map(|cluster| cluster.cluster_name.as_str());
     let elsewhere =
@@ -226,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_is_active_here_and_nowhere_else() {
+    fn rejects_other_clusters() {
         let check = |active: &str, clusters: &[&str]| {
             let named =
                 |name: &&str| ClusterReplicationConfig { cluster_name: (*name).to_owned(), ..Default::default() };

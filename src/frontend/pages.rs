@@ -1,4 +1,4 @@
-//! Pages of the metadata's listings, which are sorted by name or id.
+//! Pagination for lists of metadata, which are sorted by name or id.
 
 use bytes::Bytes;
 
@@ -7,10 +7,10 @@ use crate::token::NamePageToken;
 use crate::visibility::rows_in_page;
 
 impl Frontend {
-    /// The name that the page before ended with; empty for the first page.
+    /// Returns the last name of the previous page, or an empty string for the first page.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: the token is not from a page of this kind.
+    /// `INVALID_ARGUMENT` if the token is not from this kind of list.
     pub(super) fn page_after(&self, token: &[u8]) -> Result<String> {
         if token.is_empty() {
             return Ok(String::new());
@@ -19,7 +19,7 @@ impl Frontend {
         opened.filter(|token| token.namespace_id.is_empty()).map(|token| token.after).ok_or_else(errors::bad_list_token)
     }
 
-    /// The first `size` of what is left, fewer if they are large, and the token for the page after them, if there is one.
+    /// Returns up to `size` items from `rest`, or fewer if they are large, and a token if more items remain.
     pub(super) fn page<'a, T>(
         &self,
         mut rest: impl Iterator<Item = &'a T>,

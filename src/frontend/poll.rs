@@ -1,4 +1,4 @@
-//! What the polls of workflow, activity and Nexus tasks have in common.
+//! Shared code for polls of workflow, activity and Nexus tasks.
 
 use std::sync::Arc;
 
@@ -10,13 +10,13 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::waits::Place;
+use super::waits::WaitPermit;
 use super::{Call, Frontend, Result, check};
 use crate::config::TaskType;
 use crate::metadata::NamespaceEntry;
 
-/// The parts of a poll's request that all kinds have.
-pub(super) struct Polled {
+/// The fields that all kinds of poll request have.
+pub(super) struct PollFields {
     pub task_type: TaskType,
     pub namespace: String,
     pub queue: Option<TaskQueue>,
@@ -24,32 +24,33 @@ pub(super) struct Polled {
     pub version: Option<WorkerVersionCapabilities>,
     pub deployment: Option<WorkerDeploymentOptions>,
     pub worker_instance_key: String,
-    /// Rate that the worker asks for the whole queue.
+    /// The rate limit that the worker requests for the whole queue.
     pub tasks_per_second_max: Option<f64>,
 }
 
-/// A poll that may wait; the cluster gives it its ids.
-pub(super) struct Waiting {
+/// A validated poll that may start waiting. The routing layer assigns its ids.
+pub(super) struct AcceptedPoll {
     pub namespace: Arc<NamespaceEntry>,
     pub poll: Poll,
     pub until: Instant,
-    /// Held as long as it waits.
-    pub _place: Option<Place>,
+    /// Held for the duration of the poll.
+    pub _permit: Option<WaitPermit>,
 }
 
-/// Limits the bytes of all names by which a worker describes itself: brokers remember them after the call has ended.
+/// Limits the total size of a worker's identifying strings, because brokers keep them after the call has ended.
 pub(super) fn check_worker_names(bytes: usize, limits: &Limits) -> Result<()> {
     const NAMES: usize = 8;
-    let most = limits.id_bytes_max.saturating_mul(NAMES).max(8 << 10);
-    if bytes > most {
-        let text = format!("the worker's identity, instance key, version and task queue names exceed {most} bytes");
+    let max = limits.id_bytes_max.saturating_mul(NAMES).max(8 << 10);
+    if bytes > max {
+        let text = format!("the worker's identity, instance key, version and task queue names exceed {max} bytes");
         return Err(reply::invalid_argument(text));
     }
     Ok(())
 }
 
 impl Frontend {
-    pub(super) fn accept_poll(&self, call: &Call, polled: Polled) -> Result<Waiting> {
+    /// Validates a poll, admits it to its namespace, and computes its deadline.
+    pub(super) fn accept_poll(&self, call: &Call, polled: PollFields) -> Result<AcceptedPoll> {
         let settings = self.settings();
         let limits = &settings.core;
         let namespace = self.namespace(&polled.namespace)?;
@@ -72,6 +73,6 @@ impl Frontend {
         };
         check_worker_names(poll.encoded_len(), limits)?;
         let until = latest.min(call.started + longest);
-        Ok(Waiting { namespace, poll, until, _place: self.wait_in(&polled.namespace)? })
+        Ok(AcceptedPoll { namespace, poll, until, _permit: self.acquire_wait_permit(&polled.namespace)? })
     }
 }

@@ -1,16 +1,20 @@
-//! How many requests a second a node takes, in all and of one namespace; those that can wait are refused first.
+//! Request rate limits for the node and for each namespace. Less urgent calls are rejected first.
 //!
 //! # Contract
-//! ```text
-//! frontend.rps                    all that is in the table below, on this node
-//! frontend.namespaceRPS           likewise of one namespace; bursts of so many seconds: frontend.namespaceBurstRatio
-//! frontend.namespaceRPS.visibility                        lists and counts of one namespace
-//! frontend.namespaceRPS.namespaceReplicationInducingAPIs  changes of the namespace itself and of its queues' limits
-//! ```
-//! A rate of 0, the default, is no limit. The same keys with `global` (frontend.globalRPS, frontend.globalNamespaceRPS…)
-//! are for the whole cluster: each node has its share of them, and what they say goes before what is said of a node. Each level of urgency has a bucket, and what is taken from one is taken from
-//! those of all less urgent levels too: a namespace at its limit has its polls refused before its completions.
-//! Urgency as in Temporal's server, service/frontend/configs/quotas.go. Health and reflection are never refused.
+//! | Setting | Limits |
+//! | --- | --- |
+//! | `frontend.rps` | All calls on this node |
+//! | `frontend.namespaceRPS` | A namespace's other calls; `frontend.namespaceBurstRatio` is the burst in seconds |
+//! | `frontend.namespaceRPS.visibility` | A namespace's list and count calls |
+//! | `frontend.namespaceRPS.namespaceReplicationInducingAPIs` | Changes to a namespace or its task queue limits |
+//!
+//! The default rate is 0, which means no limit. The `global` variants (`frontend.globalRPS`,
+//! `frontend.globalNamespaceRPS` and so on) limit the whole cluster. Each node enforces its share of a global limit,
+//! which takes precedence over the per-node setting.
+//!
+//! Each priority level has a bucket. A call takes a token from its own level and from every less urgent one, so a
+//! namespace at its limit has its polls rejected before its completions. The levels follow Temporal's
+//! `service/frontend/configs/quotas.go`. Health checks and reflection are never rate limited.
 //!
 //! A call takes a token from its namespace and from the node, or from neither.
 
@@ -25,30 +29,31 @@ use super::{Result, errors};
 use crate::config::FrontendSettings;
 use crate::rate_limit::{Rate, TokenBucket};
 
-/// Levels of urgency, 0 the most urgent.
+/// Number of priority levels. Level 0 is the most urgent.
 const LEVELS: usize = 6;
 /// One for each level, one for visibility and one for metadata.
 const BUCKETS: usize = LEVELS + 2;
-/// The node's burst in seconds, as a namespace has it by default.
+/// The node's burst in seconds, the same as a namespace's default.
 const NODE_BURST: f64 = 2.0;
-/// Namespaces whose rates are kept; beyond, all begin anew.
+/// Maximum number of namespaces with buckets. When it is reached, all buckets are reset.
 const NAMESPACES_MAX: usize = 10_000;
 
-/// Which limit an RPC falls under.
+/// The rate limit that an RPC counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Quota {
-    /// With its level.
+    /// The general limit, at the given priority level.
     Execution(usize),
+    /// The limit on list and count calls.
     Visibility,
-    /// Changes of what all nodes know.
+    /// The limit on metadata changes, which are replicated to all nodes.
     Metadata,
 }
 
 impl Quota {
-    /// Clients that wait for news: they are refused before the polls of workers.
-    pub const READER: Self = Self::Execution(LEVELS - 1);
+    /// The quota of clients' long polls, which are rejected before workers' task polls.
+    pub const LONG_POLL: Self = Self::Execution(LEVELS - 1);
 
-    /// The buckets that a call takes from; the first one decides.
+    /// Returns the buckets that a call takes tokens from. Only the first decides whether the call is admitted.
     fn buckets(self) -> Range<usize> {
         match self {
             Self::Execution(level) => level..LEVELS,
@@ -58,7 +63,7 @@ impl Quota {
     }
 }
 
-/// The rates of a node.
+/// The rate limiters of a node.
 #[derive(Debug)]
 pub(super) struct Rates {
     begun: Instant,
@@ -66,7 +71,7 @@ pub(super) struct Rates {
     namespaces: RwLock<HashMap<String, Arc<Buckets>>>,
 }
 
-/// What an admitted call took from its namespace's limit and the node's. Dropping it keeps the tokens used.
+/// The tokens that an admitted call took from its namespace and the node. Dropping this does not refund them.
 #[derive(Debug)]
 pub(super) struct Tokens([Option<Taken>; 2]);
 
@@ -76,7 +81,7 @@ struct Buckets([TokenBucket; BUCKETS]);
 #[derive(Debug)]
 struct Taken {
     buckets: Arc<Buckets>,
-    /// Which of them had a token.
+    /// The buckets from which a token was taken.
     from: [bool; BUCKETS],
     rate: Rate,
 }
@@ -91,7 +96,7 @@ impl Rates {
     /// Counts a call against the limit of its namespace, if it has one, and against the node's.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED: one of them is reached, and nothing is counted. The namespace's is reported first.
+    /// `RESOURCE_EXHAUSTED` if either limit is reached, in which case nothing is counted. The namespace is checked first.
     pub fn admit(
         &self,
         namespace: Option<&str>,
@@ -127,7 +132,7 @@ impl Rates {
         let mut from = [false; BUCKETS];
         for index in quota.buckets() {
             let took = buckets.0.get(index)?.try_take(now, rate);
-            // That less urgent levels have nothing left is no reason to reject this call.
+            // An empty bucket at a less urgent level does not reject the call.
             if !took && index == quota.buckets().start {
                 return None;
             }
@@ -149,7 +154,7 @@ impl Rates {
 }
 
 impl Tokens {
-    /// Puts the tokens back, for a call that another limit has rejected.
+    /// Returns the tokens, for a call that another limit rejected.
     pub fn refund(self) {
         for Taken { buckets, from, rate } in self.0.into_iter().flatten() {
             for (bucket, _) in buckets.0.iter().zip(from).filter(|(_, took)| *took) {
@@ -180,16 +185,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_holds_after_its_burst() {
+    async fn enforces_rate_after_burst() {
         let (rates, settings) = (Rates::default(), settings());
         assert_eq!(count(&rates, 1, &settings), 20);
-        let refused = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
-        assert_eq!(refused, errors::namespace_rate_exceeded());
+        let rejected = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
+        assert_eq!(rejected, errors::namespace_rate_exceeded());
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(count(&rates, 1, &settings), 5);
         assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
-        assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "it has a limit of its own");
-        // Another rate holds at once.
+        assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "visibility has a separate limit");
+        // A new rate applies immediately.
         let more = FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 0.0 }, ..settings };
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(count(&rates, 1, &more) >= 990);
@@ -197,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_can_wait_is_refused_first() {
+    async fn rejects_less_urgent_calls_first() {
         let (rates, settings) = (Rates::default(), settings());
         assert_eq!(count(&rates, 4, &settings), 20);
         assert_eq!(count(&rates, 1, &settings), 20, "polls take nothing from completions");
@@ -207,15 +212,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_node_has_its_share_of_what_the_cluster_takes() {
+    async fn divides_global_limit_among_nodes() {
         let rates = Rates::default();
         let of_cluster =
             FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 30.0 }, ..settings() };
-        assert_eq!(count(&rates, 1, &of_cluster), 20, "of 30 a second a third, two seconds' worth at once");
+        assert_eq!(count(&rates, 1, &of_cluster), 20, "a third of 30 per second, with a two-second burst");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_has_a_rate_for_all_namespaces() {
+    async fn node_limit_spans_namespaces() {
         let settings =
             FrontendSettings { rps: DistributedLimit { node: 5.0, cluster: 0.0 }, ..FrontendSettings::default() };
         let rates = Rates::default();
@@ -238,7 +243,7 @@ mod tests {
             let flood =
                 |namespace, quota| (0..1_000).flat_map(|_| rates.admit(namespace, quota, &settings, || 3)).count();
             assert_eq!(flood(Some("n"), quota), admitted, "{quota:?}");
-            assert_eq!(flood(None, Quota::READER), 60 - admitted, "{quota:?}");
+            assert_eq!(flood(None, Quota::LONG_POLL), 60 - admitted, "{quota:?}");
         }
     }
 
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn urgency_is_as_in_the_servers_table() {
+    fn priorities_match_temporal() {
         let of = |name| policy(name).expect("the RPC has a handler").quota;
         assert_eq!(of("RespondWorkflowTaskCompleted"), Quota::Execution(1));
         assert_eq!(of("RespondActivityTaskCanceledById"), Quota::Execution(3));

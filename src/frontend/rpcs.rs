@@ -156,29 +156,29 @@ mod tests {
         assert_eq!(declared.symmetric_difference(&api).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
     }
 
-    /// The README says which RPCs are served, between two markers. BRISTLECONE_REWRITE=1 rewrites that part.
+    /// The compatibility page lists the RPCs between two markers. `BRISTLECONE_REWRITE=1` regenerates that section.
     #[test]
-    fn the_readme_tells_the_truth() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
-        let Ok(readme) = std::fs::read_to_string(path) else { return };
-        let expected = with_table(&readme);
+    fn documented_rpc_table_is_current() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/compatibility.md");
+        let Ok(page) = std::fs::read_to_string(path) else { return };
+        let expected = with_table(&page);
         if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
-            std::fs::write(path, expected).expect("README.md can be written");
+            std::fs::write(path, expected).expect("the page is writable");
         } else {
-            assert!(readme == expected, "README.md: its table of RPCs is out of date; set BRISTLECONE_REWRITE=1");
+            assert!(page == expected, "the RPC table in {path} is out of date; set BRISTLECONE_REWRITE=1");
         }
     }
 
-    fn with_table(readme: &str) -> String {
+    fn with_table(page: &str) -> String {
         const BEGIN: &str = "<!-- rpc-table -->";
         const END: &str = "<!-- /rpc-table -->";
         let section = format!("{BEGIN}\n{}\n{END}", table());
-        match (readme.find(BEGIN), readme.find(END)) {
+        match (page.find(BEGIN), page.find(END)) {
             (Some(begin), Some(end)) if begin < end => {
-                let (before, after) = (&readme[..begin], &readme[end + END.len()..]);
+                let (before, after) = (&page[..begin], &page[end + END.len()..]);
                 format!("{before}{section}{after}")
             }
-            _ => format!("{}\n\n## RPCs\n\n{section}\n", readme.trim_end()),
+            _ => format!("{}\n\n## RPCs\n\n{section}\n", page.trim_end()),
         }
     }
 
@@ -188,8 +188,8 @@ mod tests {
         let missing = count(|status| *status == RpcStatus::Unimplemented);
         let off = count(|status| *status == RpcStatus::Off);
         let mut text = format!(
-            "{} of the API's {} RPCs are served. {off} more are answered as where their features are switched off \
-             (deprecated versioning, archives, remote clusters, triggers of workflow rules); the others answer \
+            "{} of the API's {} RPCs are served. {off} more respond as Temporal does when the feature is disabled \
+             (deprecated versioning, archives, remote clusters, triggers of workflow rules); the others return \
              `UNIMPLEMENTED`.\n\n| RPC | |\n| --- | --- |\n",
             table.len() - missing - off,
             table.len()
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_finds_its_place() {
+    fn table_is_inserted_or_replaced() {
         let fresh = with_table("# Title\n\nText.\n");
         assert!(fresh.starts_with("# Title\n\nText.\n\n## RPCs\n\n<!-- rpc-table -->\n"), "{fresh}");
         assert_eq!(with_table(&fresh), fresh);

@@ -1,4 +1,4 @@
-//! What the RPCs of schedules have in common.
+//! Shared code for the schedule RPCs.
 
 use bristlecone_machine::schedule::{ID_PREFIX, LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
@@ -14,11 +14,11 @@ use super::{Frontend, Result, check, errors};
 use crate::memory;
 use crate::query::{self, Expr, Query};
 
-/// The server's own search attributes of a schedule.
-const OWN_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
+/// Search attributes that the server sets on a schedule and hides from list responses.
+const INTERNAL_ATTRIBUTES: [&str; 2] = ["TemporalNamespaceDivision", "TemporalSchedulePaused"];
 
 impl Frontend {
-    /// The chain of a schedule, and its namespace.
+    /// Validates a schedule id and returns the schedule's namespace and entity id.
     pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
@@ -27,22 +27,23 @@ impl Frontend {
         Ok((namespace.record.clone(), entity_id(&namespace.record, &id)))
     }
 
+    /// Checks the length of a request id.
     pub(super) fn check_request_id(&self, request_id: &str) -> Result<()> {
         validate::length(request_id, "RequestId", &self.settings().core).map_err(reply::invalid_argument)
     }
 }
 
-/// Notes the types of the search attributes that a schedule's workflows get.
-pub(super) fn note_types(schedule: Option<&mut Schedule>, namespace: &record::Namespace) {
+/// Adds the registered types to the search attributes of the workflows that a schedule starts.
+pub(super) fn annotate_types(schedule: Option<&mut Schedule>, namespace: &record::Namespace) {
     let action = schedule.and_then(|schedule| schedule.action.as_mut()?.action.as_mut());
     if let Some(schedule_action::Action::StartWorkflow(workflow)) = action {
-        check::note_types(workflow.search_attributes.as_mut(), namespace);
+        check::annotate_types(workflow.search_attributes.as_mut(), namespace);
     }
 }
 
-/// A query on schedules as one on what there is in listings.
+/// Translates a query on schedules into a visibility query on executions.
 pub(super) fn query(query: &str) -> Result<String> {
-    // The type has an index: other executions are not looked at.
+    // The workflow type is indexed, so the search skips other executions.
     let schedules = format!("WorkflowType = '{WORKFLOW_TYPE}' AND TemporalNamespaceDivision = '{NAMESPACE_DIVISION}'");
     if query.trim().is_empty() {
         return Ok(schedules);
@@ -71,9 +72,10 @@ fn collect_names<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
     }
 }
 
-pub(super) fn list_entry(listed: WorkflowExecutionInfo) -> ScheduleListEntry {
-    let workflow_id = listed.execution.map(|execution| execution.workflow_id).unwrap_or_default();
-    let mut memo = listed.memo.unwrap_or_default();
+/// Converts a schedule's visibility record into its list entry.
+pub(super) fn list_entry(record: WorkflowExecutionInfo) -> ScheduleListEntry {
+    let workflow_id = record.execution.map(|execution| execution.workflow_id).unwrap_or_default();
+    let mut memo = record.memo.unwrap_or_default();
     let info = memo.fields.remove(LIST_INFO).and_then(|info| ScheduleListInfo::decode(info.data).ok());
     let info = info.map(|mut info| {
         if let Some(spec) = &mut info.spec {
@@ -84,13 +86,13 @@ pub(super) fn list_entry(listed: WorkflowExecutionInfo) -> ScheduleListEntry {
     ScheduleListEntry {
         schedule_id: workflow_id.strip_prefix(ID_PREFIX).unwrap_or(&workflow_id).to_owned(),
         memo: Some(memo).filter(|memo: &Memo| !memo.fields.is_empty()),
-        search_attributes: listed.search_attributes.and_then(without_own),
+        search_attributes: record.search_attributes.and_then(without_internal),
         info,
     }
 }
 
-fn without_own(mut attributes: SearchAttributes) -> Option<SearchAttributes> {
-    attributes.indexed_fields.retain(|name, _| !OWN_ATTRIBUTES.contains(&name.as_str()));
+fn without_internal(mut attributes: SearchAttributes) -> Option<SearchAttributes> {
+    attributes.indexed_fields.retain(|name, _| !INTERNAL_ATTRIBUTES.contains(&name.as_str()));
     (!attributes.indexed_fields.is_empty()).then_some(attributes)
 }
 
@@ -101,32 +103,32 @@ mod tests {
     use bristlecone_proto::temporal::api::schedule::v1::{Range, ScheduleSpec, StructuredCalendarSpec};
 
     #[test]
-    fn queries_are_about_schedules_only() {
+    fn queries_are_restricted_to_schedules() {
         let base =
             "WorkflowType = 'temporal-sys-scheduler-workflow' AND TemporalNamespaceDivision = 'TemporalScheduler'";
         assert_eq!(query(" "), Ok(base.to_owned()));
         let paused = "TemporalSchedulePaused = true OR ScheduleId = 'a'";
         assert_eq!(query(paused), Ok(format!("{base} AND ({paused})")));
-        let refused = |text: &str| query(text).map_err(|rejection| rejection.message);
+        let rejected = |text: &str| query(text).map_err(|rejection| rejection.message);
         assert_eq!(
-            refused("NOT (Mine = 1 AND WorkflowId = 'a')"),
+            rejected("NOT (Mine = 1 AND WorkflowId = 'a')"),
             Err("invalid query filter for schedules: cannot filter on \"WorkflowId\"".to_owned())
         );
         assert_eq!(
-            refused("GROUP BY ExecutionStatus"),
+            rejected("GROUP BY ExecutionStatus"),
             Err("invalid query filter for schedules: cannot filter on \"ExecutionStatus\"".to_owned())
         );
-        assert!(refused("Mine =").expect_err("no sentence").starts_with("invalid query: "));
+        assert!(rejected("Mine =").expect_err("the query is incomplete").starts_with("invalid query: "));
     }
 
     #[test]
-    fn an_entry_shows_what_the_user_gave_it() {
+    fn list_entry_hides_internal_fields() {
         let calendar =
             StructuredCalendarSpec { hour: vec![Range { start: 5, ..Range::default() }], ..Default::default() };
         let spec = ScheduleSpec { structured_calendar: vec![calendar], ..ScheduleSpec::default() };
         let info = ScheduleListInfo { spec: Some(spec), notes: "n".into(), ..ScheduleListInfo::default() };
         let payload = |data: Vec<u8>| Payload { data: data.into(), ..Payload::default() };
-        let listed = WorkflowExecutionInfo {
+        let record = WorkflowExecutionInfo {
             execution: Some(WorkflowExecution { workflow_id: format!("{ID_PREFIX}daily"), run_id: "r".into() }),
             memo: Some(Memo { fields: [(LIST_INFO.to_owned(), payload(info.encode_to_vec()))].into() }),
             search_attributes: Some(SearchAttributes {
@@ -134,9 +136,9 @@ mod tests {
             }),
             ..WorkflowExecutionInfo::default()
         };
-        let entry = list_entry(listed);
+        let entry = list_entry(record);
         assert_eq!((entry.schedule_id.as_str(), entry.memo, entry.search_attributes), ("daily", None, None));
-        let info = entry.info.expect("it is shown");
+        let info = entry.info.expect("the entry has info");
         let hours = info.spec.map(|spec| spec.structured_calendar[0].hour.clone());
         assert_eq!((info.notes.as_str(), hours), ("n", Some(vec![Range { start: 5, end: 5, step: 1 }])));
     }

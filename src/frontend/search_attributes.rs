@@ -1,10 +1,9 @@
-//! The search attributes that a namespace has of its own: how many of each type, and what the API calls them beside
-//! their names.
+//! A namespace's custom search attributes: their limits per type, and their field names in the API.
 //!
 //! # Contract
-//! The API tells of an attribute as the name of a field, `Keyword01` or `Int03`, and this server has no such fields: an
-//! attribute is stored under its name. So the fields are counted when somebody asks, type by type in the order of
-//! names. Whoever changes attributes by their fields has to ask for them first.
+//! The API presents a custom attribute as an alias for a field such as `Keyword01` or `Int03`. This server has no such
+//! fields and stores each attribute under its name. It numbers the fields on demand, per type and in name order, so a
+//! client must read the current mapping before it changes attributes by field.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +14,13 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use super::Result;
 use crate::query;
 
-/// Bytes of an attribute's name, which is part of the key of each of its index rows.
+/// Maximum length of an attribute's name in bytes. The name is part of the key of each of its index rows.
 const NAME_BYTES_MAX: usize = 1_000;
 
 /// Checks the name of a new attribute.
 ///
 /// # Errors
-/// INVALID_ARGUMENT: the name is too long.
+/// `INVALID_ARGUMENT` if the name is too long.
 pub fn check_name(name: &str) -> Result<()> {
     if name.len() <= NAME_BYTES_MAX {
         return Ok(());
@@ -32,14 +31,14 @@ pub fn check_name(name: &str) -> Result<()> {
     )))
 }
 
-/// The type of an attribute, the server's own or the namespace's; `None`: there is none of this name.
+/// Returns the type of a built-in or custom attribute, or `None` if it does not exist.
 pub fn type_of(name: &str, namespace: &record::Namespace) -> Option<Kind> {
     let custom = || namespace.search_attributes.get(name).and_then(|kind| Kind::try_from(*kind).ok());
     query::type_of(name).or_else(custom)
 }
 
-/// Attributes of one type that a namespace may have.
-pub fn most_of(kind: Kind) -> usize {
+/// Returns how many attributes of a type a namespace may have.
+pub fn max_of_type(kind: Kind) -> usize {
     match kind {
         Kind::Unspecified => 0,
         Kind::Keyword => 10,
@@ -47,7 +46,7 @@ pub fn most_of(kind: Kind) -> usize {
     }
 }
 
-/// The names of a namespace's attributes by their fields; `attributes` holds their types.
+/// Maps field names to attribute names. `attributes` maps attribute names to their types.
 pub fn by_field(attributes: &BTreeMap<String, i32>) -> BTreeMap<String, String> {
     let mut counts: BTreeMap<i32, usize> = BTreeMap::new();
     let named = |(name, number): (&String, &i32)| {
@@ -58,17 +57,17 @@ pub fn by_field(attributes: &BTreeMap<String, i32>) -> BTreeMap<String, String> 
     attributes.iter().map(named).collect()
 }
 
-/// Every field that a namespace can have, and its type.
+/// Returns every field that a namespace can use, with its type.
 pub fn fields() -> impl Iterator<Item = (String, i32)> {
     let kinds = (1..=7).filter_map(|kind| Kind::try_from(kind).ok());
-    kinds.flat_map(|kind| (1..=most_of(kind)).map(move |number| (field(kind, number), kind.into())))
+    kinds.flat_map(|kind| (1..=max_of_type(kind)).map(move |number| (field(kind, number), kind.into())))
 }
 
 fn field(kind: Kind, number: usize) -> String {
     format!("{kind:?}{number:02}")
 }
 
-/// Gives fields new names: an empty one removes the attribute, one that there is already stays where it is.
+/// Applies a map from field names to aliases. An empty alias removes the attribute, and an existing one is ignored.
 pub fn rename(attributes: &mut BTreeMap<String, i32>, names: &BTreeMap<String, String>) -> Result<()> {
     let known = by_field(attributes);
     for (field, name) in names {
@@ -100,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_counted_by_type() {
+    fn fields_are_numbered_by_type() {
         let (word, int) = (i32::from(Kind::Keyword), i32::from(Kind::Int));
         let attributes = map(&[("B", word), ("A", word), ("C", int)]);
         assert_eq!(by_field(&attributes), names(&[("Keyword01", "A"), ("Keyword02", "B"), ("Int01", "C")]));
     }
 
     #[test]
-    fn there_are_as_many_fields_as_attributes_may_be() {
+    fn field_count_matches_attribute_limits() {
         let fields: BTreeMap<String, i32> = fields().collect();
         assert_eq!(fields.len(), 28);
         assert_eq!(fields.get("Keyword10"), Some(&Kind::Keyword.into()));
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_get_and_lose_names() {
+    fn adds_and_removes_aliases() {
         let (word, list) = (i32::from(Kind::Keyword), i32::from(Kind::KeywordList));
         let renamed = |pairs: &[(&str, &str)]| {
             let mut attributes = map(&[("A", word), ("B", word)]);

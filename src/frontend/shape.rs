@@ -1,16 +1,16 @@
 //! Checks the shape of an encoded request before it is decoded.
 //!
 //! # Contract
-//! The size of a request on the wire says little about its cost: two bytes decode to a command of about 1 KiB. Nor does
-//! a request that decodes stay decodable: stored and forwarded forms nest it deeper, and the decoder stops at 100
-//! levels. One pass over the bytes, driven by the API's descriptors, therefore
-//! - estimates the memory that the decoded request takes, and rejects it above [`DECODED_BYTES_MAX`];
-//! - replaces the tail of a long chain of failure causes by a note (Temporal accepts any depth, so rejecting it would
-//!   fail a worker's completion for good);
+//! A request's wire size says little about its cost: two bytes can decode to a command of about 1 KiB. A request that
+//! decodes may also fail to decode later, because stored and forwarded forms nest it deeper and the decoder stops at
+//! 100 levels. One pass over the bytes, driven by the API's descriptors, therefore:
+//! - estimates the memory of the decoded request, and rejects it above [`DECODED_BYTES_MAX`];
+//! - replaces the tail of a long chain of failure causes with a note (Temporal accepts any depth, so rejecting it would
+//!   make a worker's completion fail permanently);
 //! - rejects any other nesting deeper than [`DEPTH_MAX`].
 //!
 //! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
-//! covered without a change here.
+//! covered automatically.
 
 #[cfg(test)]
 mod tests;
@@ -28,9 +28,9 @@ use crate::memory::schema::{Content, Field, Role, SCHEMA, Shape};
 
 /// Largest estimated size of a decoded request. Enough for more commands than a history may have events.
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
-/// Causes below a failure. The last is replaced by a note.
+/// Maximum number of causes of a failure. The last is replaced with a note.
 const CAUSES_MAX: usize = 64;
-/// Levels of nested messages. Leaves 20 of the decoder's 100 levels for events, rows and calls between nodes.
+/// Maximum message nesting. Leaves 20 of the decoder's 100 levels for events, rows and calls between nodes.
 const DEPTH_MAX: usize = 80;
 const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were dropped.";
 
@@ -39,14 +39,14 @@ const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were
 pub struct Checked {
     /// The encoded request; the original bytes unless causes were dropped.
     pub bytes: Bytes,
-    /// Estimate of what the decoded request takes on the heap, including the encoded bytes that it points into.
+    /// Estimated heap size of the decoded request, including the encoded bytes that it points into.
     pub decoded_bytes: usize,
 }
 
-/// Checks the encoding of a message of type `M`. Takes time linear in its length, and allocates only if it cuts.
+/// Checks the encoding of a message of type `M`. Runs in linear time, and allocates only if it drops causes.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`: the encoding is malformed, nests too deeply, or would take too much memory.
+/// `INVALID_ARGUMENT` if the encoding is malformed, nests too deeply, or would take too much memory.
 pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
     check_named(M::PACKAGE, M::NAME, bytes)
 }
@@ -83,10 +83,10 @@ impl Fault {
     }
 }
 
-/// The replacement for a message's encoding; `None` if it stays as it is.
+/// The replacement for a message's encoding, or `None` if it is unchanged.
 type Outcome = std::result::Result<Option<Vec<u8>>, Fault>;
 
-/// What encloses a message.
+/// How many messages and failures enclose a message.
 #[derive(Debug, Clone, Copy, Default)]
 struct Nesting {
     messages: usize,
@@ -144,7 +144,8 @@ impl Scan {
         Ok(rewritten)
     }
 
-    /// The value of an `Any`. If it is malformed, the state machine fails the workflow task with the proper cause.
+    /// Checks the value of an `Any`. A malformed value passes, so that the state machine can fail the workflow task with
+    /// the proper cause.
     fn packed(&mut self, shape: &Shape, bytes: &[u8], nesting: Nesting) -> Outcome {
         self.decoded_bytes += bytes.len();
         match self.message(shape, bytes, nesting) {
@@ -170,7 +171,7 @@ impl Scan {
 const ANY_TYPE_URL: u32 = 1;
 const ANY_VALUE: u32 = 2;
 
-/// The type that an encoded `Any` names, if the API has it.
+/// Returns the shape of the type that an encoded `Any` names, if the API defines it.
 fn packed_type(mut rest: &[u8]) -> std::result::Result<Option<&'static Shape>, Fault> {
     let mut url = None;
     while !rest.is_empty() {
@@ -182,7 +183,7 @@ fn packed_type(mut rest: &[u8]) -> std::result::Result<Option<&'static Shape>, F
     Ok(name.and_then(|(package, name)| SCHEMA.named(package, name)))
 }
 
-/// The encoded note that replaces a failure which is too far down a chain of causes.
+/// Returns the encoded note that replaces a failure that is too deep in a chain of causes.
 fn note_in_place_of(shape: &Shape, nesting: Nesting) -> Option<Vec<u8>> {
     if nesting.failures < CAUSES_MAX {
         return None;

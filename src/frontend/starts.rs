@@ -1,9 +1,10 @@
-//! The starts that a node has in flight, by namespace, and how long a further one would wait.
+//! Load shedding for starts: counts those in flight per namespace and predicts how long another would wait.
 //!
 //! # Contract
-//! Under overload a start may wait anywhere: for a thread, on the way to another node, in a mailbox, for a commit. The
-//! frontend sees the sum. While a namespace has a queue, its length divided by the rate at which it is served predicts
-//! the wait (Little's law). The rate is measured only then: without a queue it shows the demand, not the capacity.
+//! Under overload a start may wait anywhere: for a thread, on the way to another node, in a mailbox, or for a commit.
+//! The frontend sees the total. While a namespace has a queue, its length divided by its service rate predicts the wait
+//! (Little's law). The rate is measured only while there is a queue, because otherwise it reflects demand instead of
+//! capacity.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,17 +16,17 @@ use tokio::time::Instant;
 
 use super::Result;
 
-/// Starts of one namespace that a node works on at once however busy it is: enough to fill the shards' batches.
-const STARTS_ASSURED: u32 = 48;
-/// A queue predicts nothing before it is this old, so a burst is admitted whole.
+/// Concurrent starts per namespace that are admitted however busy the node is. Enough to fill the shards' batches.
+const STARTS_GUARANTEED: u32 = 48;
+/// Minimum measurement time before waits are predicted, so that a short burst is admitted in full.
 const MEASURED_MIN: Duration = Duration::from_millis(500);
-/// A measurement that gets longer than this is halved, so that the rate follows changes.
+/// A measurement that grows longer than this is halved, so that the rate adapts to changes.
 const MEASURED_MAX: Duration = Duration::from_secs(4);
 
-/// Clones share the counts.
+/// The starts in flight on a node. Clones share the counts.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Starts {
-    /// By name; only namespaces with starts in flight.
+    /// The load of each namespace that has starts in flight, by name.
     namespaces: Arc<Mutex<HashMap<String, Load>>>,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Start {
 #[derive(Debug, Default)]
 struct Load {
     in_flight: u32,
-    /// From when more than [`STARTS_ASSURED`] are in flight, until fewer than half as many are.
+    /// Set when more than [`STARTS_GUARANTEED`] starts are requested, and cleared when fewer than half as many are in flight.
     measurement: Option<Measurement>,
 }
 
@@ -52,15 +53,15 @@ struct Measurement {
 }
 
 impl Starts {
-    /// Counts a start. Beyond the assured number, it is admitted only if its predicted wait is within `wait_max`;
-    /// `None` admits none beyond that number.
+    /// Admits and counts a start. Above [`STARTS_GUARANTEED`], a start is admitted only if `wait_max` is set and the predicted
+    /// wait is within it.
     pub fn begin(&self, namespace: &str, wait_max: Option<Duration>) -> Option<Start> {
         let mut namespaces = self.namespaces.lock();
         let load = match namespaces.get_mut(namespace) {
             Some(load) => load,
             None => namespaces.entry(namespace.to_owned()).or_default(),
         };
-        if load.in_flight >= STARTS_ASSURED && wait_max.is_none_or(|wait_max| load.predicted_wait() > wait_max) {
+        if load.in_flight >= STARTS_GUARANTEED && wait_max.is_none_or(|wait_max| load.predicted_wait() > wait_max) {
             return None;
         }
         load.in_flight += 1;
@@ -69,7 +70,7 @@ impl Starts {
 }
 
 impl Start {
-    /// Ends the start with its outcome, which is passed through. One that timed out or was shed does not count as served.
+    /// Ends a start and returns its outcome unchanged. A start that timed out or was shed does not count as served.
     pub fn finish<T>(start: Option<Self>, outcome: Result<T>) -> Result<T> {
         const NOT_SERVED: [i32; 3] = [code::DEADLINE_EXCEEDED, code::RESOURCE_EXHAUSTED, code::UNAVAILABLE];
         if let Some(mut start) = start {
@@ -86,7 +87,7 @@ impl Drop for Start {
         load.in_flight -= 1;
         if load.in_flight == 0 {
             namespaces.remove(&self.namespace);
-        } else if load.in_flight < STARTS_ASSURED / 2 {
+        } else if load.in_flight < STARTS_GUARANTEED / 2 {
             load.measurement = None;
         } else if let Some(measurement) = &mut load.measurement {
             measurement.served = measurement.served.saturating_add(self.served.into());
@@ -106,8 +107,8 @@ impl Load {
         if measured < MEASURED_MIN {
             return Duration::ZERO;
         }
-        // Starts are served in batches, and the next one may be about to end.
-        measured * self.in_flight / measurement.served.saturating_add(STARTS_ASSURED)
+        // Starts complete in batches, so assume that another batch is about to finish.
+        measured * self.in_flight / measurement.served.saturating_add(STARTS_GUARANTEED)
     }
 }
 
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_ten_times_the_capacity_the_excess_is_rejected_instead_of_timing_out() {
+    async fn tenfold_overload_is_shed_instead_of_timing_out() {
         let (served, rejected, timed_out) = offer(|_| 50, Duration::from_secs(2)).await;
         assert_eq!(served, 5_000);
         assert!(timed_out <= 1_500 && rejected >= 42_000, "{rejected} rejected, {timed_out} timed out");
@@ -157,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn the_assured_number_is_always_admitted() {
+    fn guaranteed_starts_are_always_admitted() {
         let starts = Starts::default();
         let held: Vec<Start> = std::iter::from_fn(|| starts.begin("n", None)).collect();
-        assert_eq!(held.len(), STARTS_ASSURED as usize);
+        assert_eq!(held.len(), STARTS_GUARANTEED as usize);
     }
 }

@@ -1,4 +1,4 @@
-//! From what a worker sends back (a token, or the ids of an activity) to the chain that waits for it.
+//! Resolves a worker's task token, or an activity's ids, to the entity that owns the task.
 
 use bristlecone_machine::activity::standalone;
 use bristlecone_machine::reply;
@@ -11,7 +11,8 @@ use super::{Frontend, Result, activities, check, errors};
 use crate::token::{BadToken, Token};
 
 impl Frontend {
-    /// Opens a task token. `namespace` is the request's and may be empty; an unknown one is reported first.
+    /// Verifies and decodes a task token. `namespace` comes from the request and may be empty. An unknown namespace is
+    /// reported before an invalid token.
     pub(super) fn open_task<T: Token>(&self, token: &[u8], namespace: &str) -> Result<T> {
         if !namespace.is_empty() {
             self.find_namespace(namespace)?;
@@ -22,8 +23,8 @@ impl Frontend {
         self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
     }
 
-    /// The error for a token that does not open as a `T`. A valid token of another kind of task is NOT_FOUND, as in
-    /// Temporal: the Go SDK reports a failed query replay through RespondWorkflowTaskFailed.
+    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`, as
+    /// in Temporal, because the Go SDK reports a failed query replay through `RespondWorkflowTaskFailed`.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
         let tokens = self.tokens();
         let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()
@@ -37,7 +38,7 @@ impl Frontend {
         }
     }
 
-    /// The activity that a token was given out for. `namespace` is the request's and may be empty.
+    /// Resolves the activity that a token was issued for. `namespace` comes from the request and may be empty.
     pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(EntityId, ActivityRef)> {
         let token: ActivityTaskToken = self.open_task(token, namespace)?;
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
@@ -56,8 +57,8 @@ impl Frontend {
         Ok((entity, activity))
     }
 
-    /// The activity with this id in a workflow, or the standalone one when no workflow is named; an empty run id is
-    /// the current run.
+    /// Resolves an activity by id. An empty workflow id means a standalone activity, and an empty run id means the current
+    /// run.
     pub(super) fn activity_by_id(
         &self,
         namespace: &str,

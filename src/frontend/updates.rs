@@ -1,4 +1,4 @@
-//! What an update's request has to satisfy, alone or together with a start.
+//! Shared code for updates and update-with-start: validation and waiting.
 
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
@@ -7,8 +7,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecuti
 
 use super::{Frontend, Result, check};
 
-/// The request with its defaults filled in, and its workflow id.
-pub fn prepared(
+/// Validates an update request and fills in its defaults. Returns the request and its workflow id.
+pub fn prepare_update(
     frontend: &Frontend,
     mut request: UpdateWorkflowExecutionRequest,
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
@@ -38,23 +38,23 @@ pub fn prepared(
 }
 
 impl Frontend {
-    /// Waits for an update with `ask`. On a stopping node the wait ends as a long poll that expires: the request, which
-    /// is idempotent, is made again after `stop_waiting`, and returns the stage reached so far. SDKs then call again.
+    /// Waits for an update by calling `send`. If the node drains, the wait ends like an expired long poll: the request is
+    /// idempotent, so it is sent again after `stop_waiting` and returns the stage reached so far. SDKs then call again.
     pub(super) async fn wait_for_update<Q: Clone, A, F: Future<Output = Result<A>>>(
         &self,
         mut request: Q,
-        ask: impl Fn(Q) -> F,
+        send: impl Fn(Q) -> F,
         stop_waiting: impl FnOnce(&mut Q),
     ) -> Result<A> {
-        if let Some(answer) = self.unless_draining_late(ask(request.clone())).await {
-            return answer;
+        if let Some(response) = self.unless_draining_with_grace(send(request.clone())).await {
+            return response;
         }
         stop_waiting(&mut request);
-        ask(request).await
+        send(request).await
     }
 }
 
-/// The wait policy that every known update satisfies.
+/// Returns the wait policy that every known update already satisfies.
 pub fn no_wait() -> Option<WaitPolicy> {
     Some(WaitPolicy { lifecycle_stage: Stage::Admitted.into() })
 }

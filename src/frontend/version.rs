@@ -1,8 +1,8 @@
-//! Versions: which one this server reports, and which clients it takes.
+//! The version that this server reports, and the client versions that it accepts.
 //!
 //! # Contract
-//! Clients choose features by the reported version, so it is the version of Temporal's server whose
-//! behaviour is offered; the project's own stands where text is free.
+//! Clients enable features based on the reported version, so the server reports the version of Temporal whose behavior
+//! it implements. Bristlecone's own version appears only in free-text fields.
 
 use bristlecone_machine::reply::{code, invalid_argument, with_detail};
 use bristlecone_proto::temporal::api::errordetails::v1::{
@@ -11,11 +11,11 @@ use bristlecone_proto::temporal::api::errordetails::v1::{
 
 use super::{CallMetadata, Result};
 
-/// The server version that clients are told.
+/// The Temporal server version reported to clients.
 pub const SERVER_VERSION: &str = "1.32.0";
 const SERVER: Version = [1, 32, 0];
 
-/// Known clients and the first version of each that is not supported.
+/// Known clients, each with its first unsupported major version.
 pub const CLIENTS: [(&str, u64); 8] = [
     ("temporal-go", 2),
     ("temporal-java", 2),
@@ -30,12 +30,13 @@ pub const CLIENTS: [(&str, u64); 8] = [
 /// Major, minor, patch.
 type Version = [u64; 3];
 
-/// How versions of a client that are supported are written.
+/// Formats the range of a client's supported versions.
 pub fn supported(first_unsupported: u64) -> String {
     format!("<{first_unsupported}.0.0")
 }
 
-/// Whether client and server are made for each other. Only a client that says what it is has a say.
+/// Checks that the client and the server support each other's versions. A client that does not send both its name and
+/// its version is always accepted.
 pub fn check(metadata: &CallMetadata<'_>) -> Result<()> {
     let (name, version) = (metadata.client_name, metadata.client_version);
     if name.is_empty() || version.is_empty() {
@@ -68,9 +69,8 @@ pub fn check(metadata: &CallMetadata<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a worker can do with activities that come with the answer to its workflow task. Early versions of two SDKs
-/// ask for them and lose them.
-pub fn takes_eager_activities(client_name: &str, client_version: &str) -> bool {
+/// Returns whether a worker can run eager activities. Early versions of two SDKs request them and then lose them.
+pub fn supports_eager_activities(client_name: &str, client_version: &str) -> bool {
     match client_name {
         "temporal-typescript" => precedes(client_version, [1, 4, 4]) != Some(true),
         "temporal-python" => !matches!(client_version, "0.1a1" | "0.1a2" | "0.1b1" | "0.1b2"),
@@ -78,7 +78,7 @@ pub fn takes_eager_activities(client_name: &str, client_version: &str) -> bool {
     }
 }
 
-/// Whether a client's version comes before a major one; what leads up to that does, too.
+/// Returns whether a client's version precedes `major.0.0`. A pre-release of that version does.
 fn is_before(version: &str, major: u64) -> Result<bool> {
     let cause = match version.splitn(3, '.').collect::<Vec<_>>().as_slice() {
         [first, second, third] => {
@@ -98,12 +98,12 @@ fn is_before(version: &str, major: u64) -> Result<bool> {
     }
 }
 
-/// Whether a version comes before another, as what leads up to that one does; `None`: it is no version.
+/// Returns whether `version` precedes `bound`, or `None` if it does not parse. A pre-release precedes its release.
 fn precedes(version: &str, bound: Version) -> Option<bool> {
     parse(version).map(|parsed| parsed < bound || parsed == bound && version.contains('-'))
 }
 
-/// `1.2.3`, with or without something behind it.
+/// Parses `1.2.3`, ignoring any pre-release or build suffix.
 fn parse(text: &str) -> Option<Version> {
     let core = text.split(['-', '+']).next()?;
     let mut parts = core.split('.').map(str::parse::<u64>);
@@ -111,7 +111,7 @@ fn parse(text: &str) -> Option<Version> {
     parts.next().is_none().then_some(version)
 }
 
-/// Alternatives separated by `||`, each a row of bounds of which all hold: `>=1.0.0 <2.0.0`.
+/// Evaluates a range: alternatives separated by `||`, each a list of bounds that must all hold (`>=1.0.0 <2.0.0`).
 fn in_range(version: Version, range: &str) -> bool {
     range.split("||").any(|bounds| bounds.split_whitespace().all(|bound| holds(version, bound)))
 }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_the_right_age_are_taken() {
+    fn checks_client_version() {
         let client = |name, version| check_client(name, version, "");
         assert_eq!(client("temporal-go", "1.99.0"), Ok(()));
         assert_eq!(client("temporal-ui", "2.30.1"), Ok(()));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_choose_their_servers() {
+    fn checks_supported_server_versions() {
         let range = |range| check_client("other-sdk", "1.0.0", range);
         assert_eq!(check_client("", "", ">=2.0.0"), Ok(()));
         for good in [">=1.0.0 <2.0.0", ">=0.31.0 <2.0.0", "1.32.0", "<1.0.0 || >1.31.9", "garbage", ">=v1.0.0"] {
@@ -176,17 +176,19 @@ mod tests {
     }
 
     #[test]
-    fn early_workers_get_no_eager_activities() {
-        let takes = |version| takes_eager_activities("temporal-typescript", version);
+    fn old_sdks_get_no_eager_activities() {
+        let takes = |version| supports_eager_activities("temporal-typescript", version);
         assert_eq!(
             ["1.4.3", "1.4.4-rc.1", "1.4.4", "1.11.0", "?", ""].map(takes),
             [false, false, true, true, true, true]
         );
-        assert!(!takes_eager_activities("temporal-python", "0.1b2") && takes_eager_activities("temporal-go", "1.0.0"));
+        assert!(
+            !supports_eager_activities("temporal-python", "0.1b2") && supports_eager_activities("temporal-go", "1.0.0")
+        );
     }
 
     #[test]
-    fn the_reported_version_is_one_version() {
+    fn version_constants_agree() {
         assert_eq!(parse(SERVER_VERSION), Some(SERVER));
     }
 }

@@ -1,9 +1,10 @@
-//! The workers that send heartbeats: noting them, and which of them a query means.
+//! Records worker heartbeats and evaluates queries over them.
 //!
 //! # Contract
-//! The language of list filters over a worker's own attributes: texts (`=`, `!=`, `STARTS_WITH`,
-//! `NOT STARTS_WITH`) and times (comparisons, `BETWEEN`), each also `IS NULL`; `AND`, `OR` and brackets.
-//! A test that makes no sense, as of an attribute that workers do not have, is no mistake: no worker passes it.
+//! Queries use the visibility query syntax on a worker's attributes. Strings support `=`, `!=`, `STARTS_WITH` and
+//! `NOT STARTS_WITH`. Times support comparisons and `BETWEEN`. Both support `IS NULL`, and conditions combine with
+//! `AND`, `OR` and parentheses. An invalid condition, such as one on an unknown attribute, is not an error. It matches
+//! no worker.
 
 use std::cmp::Ordering;
 
@@ -15,15 +16,15 @@ use super::{Frontend, Result};
 use crate::memory;
 use crate::query::{self, Expr, Literal, Operator, Query, Test, parse_datetime};
 
-/// What a worker has of an attribute; an empty text or an unset time is none.
+/// The value of a worker's attribute. An empty string or an unset time counts as null.
 enum Attribute {
     Text(String),
     Time(Option<i64>),
 }
 
 impl Frontend {
-    /// Remembers what workers tell of themselves, unless that is switched off.
-    pub(super) fn note_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+    /// Records worker heartbeats, unless that feature is disabled.
+    pub(super) fn record_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
         if !heartbeats.is_empty() && self.settings_of(&namespace.name).frontend.worker_heartbeats {
             self.workers().record_heartbeats(&namespace.id, heartbeats)?;
         }
@@ -31,7 +32,7 @@ impl Frontend {
     }
 }
 
-/// Keeps the workers that match the query; an empty one matches all.
+/// Returns the workers that match the query. An empty query matches all.
 pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result<Vec<WorkerHeartbeat>> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     let query = Query::parse_predicate(query).map_err(|error| {
@@ -44,6 +45,7 @@ pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result
     Ok(workers)
 }
 
+/// Converts a heartbeat into a worker's list entry.
 pub(super) fn summary(worker: &WorkerHeartbeat) -> WorkerListInfo {
     let host = worker.host_info.clone().unwrap_or_default();
     WorkerListInfo {
@@ -63,21 +65,21 @@ pub(super) fn summary(worker: &WorkerHeartbeat) -> WorkerListInfo {
     }
 }
 
-/// `None`: the condition makes no sense.
+/// Evaluates a condition. Returns `None` if the condition is invalid.
 fn matches(condition: &Expr, worker: &WorkerHeartbeat) -> Option<bool> {
     match condition {
-        Expr::And(all) => up_to(false, all, worker),
-        Expr::Or(any) => up_to(true, any, worker),
+        Expr::And(all) => short_circuit(false, all, worker),
+        Expr::Or(any) => short_circuit(true, any, worker),
         Expr::Not(_) => None,
         Expr::Test(test) => match attribute(&test.name, worker)? {
-            Attribute::Text(text) => text_passes(&text, test),
-            Attribute::Time(time) => time_passes(time, test),
+            Attribute::Text(text) => matches_text(&text, test),
+            Attribute::Time(time) => matches_time(time, test),
         },
     }
 }
 
-/// The first operand with this result decides, or the first that makes no sense. What follows is not looked at.
-fn up_to(decisive: bool, operands: &[Expr], worker: &WorkerHeartbeat) -> Option<bool> {
+/// Evaluates operands in order, stopping at the first that is invalid or evaluates to `decisive`.
+fn short_circuit(decisive: bool, operands: &[Expr], worker: &WorkerHeartbeat) -> Option<bool> {
     for operand in operands {
         if matches(operand, worker)? == decisive {
             return Some(decisive);
@@ -105,7 +107,7 @@ fn attribute(name: &str, worker: &WorkerHeartbeat) -> Option<Attribute> {
     Some(Attribute::Text(text))
 }
 
-fn text_passes(text: &str, test: &Test) -> Option<bool> {
+fn matches_text(text: &str, test: &Test) -> Option<bool> {
     match (test.operator, test.literals.as_slice()) {
         (Operator::IsNull, _) => Some(text.is_empty()),
         (Operator::IsNotNull, _) => Some(!text.is_empty()),
@@ -118,8 +120,8 @@ fn text_passes(text: &str, test: &Test) -> Option<bool> {
     }
 }
 
-/// A time that is not set is compared as the beginning of 1970, and lies neither between others nor outside.
-fn time_passes(time: Option<i64>, test: &Test) -> Option<bool> {
+/// Evaluates a condition on a time. An unset time compares as the Unix epoch, and fails `BETWEEN` and `NOT BETWEEN`.
+fn matches_time(time: Option<i64>, test: &Test) -> Option<bool> {
     let bounds: Vec<i64> = test.literals.iter().map(time_of).collect::<Option<_>>()?;
     let ordered = |bound: i64, wanted: fn(Ordering) -> bool| Some(wanted(time.unwrap_or(0).cmp(&bound)));
     match (test.operator, bounds.as_slice()) {
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_choose_workers() {
+    fn queries_filter_workers() {
         for (query, expected) in [
             ("", "ab"),
             ("TaskQueue = 'orders'", "a"),
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_passed_by_no_worker() {
+    fn invalid_conditions_match_no_worker() {
         for (query, expected) in [
             ("Nothing = 'x'", ""),
             ("TaskQueue = ''", ""),
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
+    fn rejects_malformed_query() {
         let error = "malformed query: syntax error at position 39 (11 characters into the query: expected a value)";
         assert_eq!(keys("TaskQueue ="), Err(error.to_owned()));
     }

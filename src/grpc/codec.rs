@@ -56,7 +56,7 @@ fn reword_size_errors(response: http::Response<Body>) -> http::Response<Body> {
     }
 }
 
-/// A handler as tonic calls it: once.
+/// Adapts a one-shot handler to the service interface that tonic calls.
 struct Handler(Option<Handle>);
 
 impl tower::Service<tonic::Request<Bytes>> for Handler {

@@ -1,4 +1,4 @@
-//! One client connection: its socket, and the calls that it carries.
+//! The state of one client connection: its socket and its calls.
 //!
 //! # Contract
 //! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
@@ -23,15 +23,16 @@ use tonic::codegen::Body as _;
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
 
-/// After reading so many bytes a connection yields. HTTP/2 buffers whatever is read, and only the calls charge it.
-const READ_BYTES_PER_TURN: usize = 32 << 10;
-/// Silence after which the server no longer waits for the client to close its side.
+/// A connection yields after reading this many bytes. HTTP/2 buffers all that is read, and the bytes are charged to the
+/// memory budget only when the calls run.
+const READ_BYTES_PER_YIELD: usize = 32 << 10;
+/// How long the server waits on a silent client to close its side of the connection.
 const LINGER_TIME: Duration = Duration::from_secs(2);
-/// The HTTP/2 client preface, and the header of the SETTINGS frame that follows it, which begins with a 24-bit length.
+/// Sizes of the HTTP/2 client preface and of the following SETTINGS frame's header, which starts with a 24-bit length.
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
 
-/// One connection as its calls see it, in the extensions of each request.
+/// A handle to a connection's state, stored in the extensions of each of its requests.
 #[derive(Debug, Clone)]
 pub(super) struct Client(Arc<Shared>);
 
@@ -43,37 +44,37 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Activity {
-    /// Calls so far; the count numbers them.
+    /// Number of calls so far, also used to assign call ids.
     calls: u64,
-    /// Calls whose requests have arrived, with the time at which the response was ready.
+    /// Calls whose request has fully arrived, by id, with the time at which the response became ready.
     running: BTreeMap<u64, Option<Instant>>,
-    /// All but `unread_since`, which follows from `running`.
-    progress: Progress,
+    /// `unread_since` is not maintained here. It is derived from `running`.
+    progress: ConnectionState,
     polls_end: Option<Instant>,
 }
 
-/// What a connection's timers depend on.
+/// The inputs to a connection's timers.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Progress {
+pub(super) struct ConnectionState {
     pub has_handshake: bool,
     /// Requests whose headers have arrived and whose response is not ready yet.
     pub requests: usize,
-    /// Those of them that are for the admin service.
+    /// How many of `requests` are for the admin service.
     pub admin_requests: usize,
     /// When the last call ended.
     pub last_call: Option<Instant>,
-    /// When the oldest response that is not written yet was ready.
+    /// When the oldest unwritten response became ready.
     pub unread_since: Option<Instant>,
 }
 
-/// A request, from the arrival of its headers until its response is ready.
+/// A guard that counts a request from the arrival of its headers until its response is ready.
 #[derive(Debug)]
 pub(super) struct Pending {
     client: Client,
     is_admin: bool,
 }
 
-/// A call of a connection, from the arrival of its whole request until its response is written.
+/// A guard that keeps the connection busy from the arrival of a whole request until its response is written.
 #[derive(Debug)]
 pub(super) struct Running {
     client: Client,
@@ -110,12 +111,12 @@ impl Client {
         Running { client: self, call }
     }
 
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ConnectionState {
         let activity = self.0.activity.lock();
-        Progress { unread_since: activity.running.values().flatten().min().copied(), ..activity.progress }
+        ConnectionState { unread_since: activity.running.values().flatten().min().copied(), ..activity.progress }
     }
 
-    /// When long polls must return, because the connection will be closed soon after.
+    /// Returns when long polls must return, because the connection closes shortly afterward.
     pub fn polls_end(&self) -> Option<Instant> {
         self.0.activity.lock().polls_end
     }
@@ -148,8 +149,8 @@ impl Drop for Running {
     }
 }
 
-/// Ties the charge to the response's bytes, which HTTP/2 keeps after the body has been consumed. With `running` the
-/// client has a limited time to read them.
+/// Keeps `charge` alive as long as the response's bytes, which HTTP/2 retains after the body has been consumed. If
+/// `running` is set, the client has a limited time to read them.
 pub(super) fn until_sent(
     response: http::Response<Body>,
     charge: Charge,
@@ -182,7 +183,7 @@ pub(super) struct Socket {
     stream: TcpStream,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
-    read_in_turn: usize,
+    read_since_yield: usize,
 }
 
 /// Finds the end of the client's first frame, which hyper does not report.
@@ -194,9 +195,9 @@ struct Handshake {
 
 impl Socket {
     pub fn new(stream: TcpStream, client: Client) -> Self {
-        // Small responses must not wait for others; a socket that refuses still works.
+        // Send small responses without delay. The socket still works if this fails.
         let _ = stream.set_nodelay(true);
-        Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_in_turn: 0 }
+        Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_since_yield: 0 }
     }
 
     /// Discards input until the client closes its side, falls silent, or `deadline` passes. A closed socket responds to
@@ -211,7 +212,7 @@ impl Socket {
 }
 
 impl Handshake {
-    /// Takes note of received bytes; `true` when they complete the handshake.
+    /// Records received bytes and returns whether they complete the handshake.
     fn advance(&mut self, bytes: &[u8]) -> bool {
         self.received += bytes.len();
         self.head.extend(bytes.iter().take(PREFACE_BYTES + 3 - self.head.len()));
@@ -225,15 +226,15 @@ impl Handshake {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.read_in_turn >= READ_BYTES_PER_TURN {
-            self.read_in_turn = 0;
+        if self.read_since_yield >= READ_BYTES_PER_YIELD {
+            self.read_since_yield = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().get(before..).unwrap_or_default();
-        self.read_in_turn = if read.is_ready() { self.read_in_turn + bytes.len() } else { 0 };
+        self.read_since_yield = if read.is_ready() { self.read_since_yield + bytes.len() } else { 0 };
         self.handshake.take_if(|handshake| handshake.advance(bytes));
         read
     }

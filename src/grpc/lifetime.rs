@@ -1,23 +1,23 @@
-//! When a connection to the API port gets GOAWAY, and when it is closed. Does no I/O.
+//! Decides when a connection to the API port gets a GOAWAY and when it is closed. Performs no I/O.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::connections::Progress;
+use super::connections::ConnectionState;
 use crate::config::ConnectionSettings;
 
 /// Time for the client's preface and SETTINGS frame to arrive.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
 /// Time that a client has to read one response.
 const UNREAD_TIME_MAX: Duration = Duration::from_secs(30);
-/// Longest time between two checks. Changes of the settings reach open connections within it.
+/// Maximum time between two checks, and therefore the delay before new settings apply to open connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Default of `frontend.shutdownDrainDuration`.
 const DRAIN_TIME: Duration = Duration::from_secs(10);
-/// Least time that a stopping node waits for a client to react to GOAWAY.
+/// Minimum time that a stopping node waits for a client to react to GOAWAY.
 const DRAIN_TIME_MIN: Duration = Duration::from_secs(1);
-/// Long polls return this long before the grace ends, so that their responses arrive.
+/// Long polls return this long before the grace period ends, so that their responses arrive in time.
 const RESPONSE_TIME: Duration = Duration::from_secs(1);
 /// Represents "no limit" without overflowing an `Instant`.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -26,13 +26,13 @@ const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 #[derive(Debug)]
 pub(super) struct Lifetime {
     accepted: Instant,
-    /// Scales the maximum age, so that connections which began together do not end together.
+    /// Scales the maximum age, so that connections opened together do not all close together.
     jitter: f64,
     /// When GOAWAY was sent.
     goaway: Option<Instant>,
 }
 
-/// What to do with a connection. The strings are reasons, for metrics.
+/// The next action for a connection. The strings are reasons, used as metric labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     ServeUntil(Instant),
@@ -41,7 +41,7 @@ pub(super) enum Step {
 }
 
 impl Lifetime {
-    /// `jitter` is the factor on the maximum age.
+    /// Starts the timers. `jitter` multiplies the maximum age.
     pub fn new(accepted: Instant, jitter: f64) -> Self {
         Self { accepted, jitter, goaway: None }
     }
@@ -51,18 +51,18 @@ impl Lifetime {
         &mut self,
         now: Instant,
         settings: &ConnectionSettings,
-        progress: &Progress,
+        progress: &ConnectionState,
         stopping: Option<Instant>,
     ) -> Step {
         let is_open = self.goaway.is_none();
         let is_idle = progress.requests == 0 && progress.unread_since.is_none();
-        // A client that does not react to GOAWAY delays the stop only while it may still have a response to read.
+        // A client that ignores GOAWAY delays shutdown only as long as it may still have a response to read.
         let drained = stopping.map(|since| {
             let last_use = if is_idle { progress.last_call.map(|at| at.min(since)) } else { Some(since) };
             last_use.map_or(since, |at| at + drain_time(settings)).max(since + DRAIN_TIME_MIN)
         });
         let idle_since = progress.last_call.unwrap_or(self.accepted);
-        // An operator's call, such as a drain, may outlast any grace.
+        // An admin call, such as a drain, may run longer than the grace period.
         let graced = self.goaway.filter(|_| progress.admin_requests == 0);
         let timers = [
             ((!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME), Step::Close("handshake_timeout")),
@@ -73,7 +73,7 @@ impl Lifetime {
             ((is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)), Step::GoAway("idle")),
             (graced.map(|at| at + limit(settings.grace_ms)), Step::Close("grace_timeout")),
         ];
-        // A connection that is in use now may be idle in a moment.
+        // A busy connection can become idle at any time, so check again within the idle timeout.
         let mut next = now + CHECK_INTERVAL.min(limit(settings.idle_ms).max(DRAIN_TIME_MIN));
         for (at, step) in timers {
             match at {
@@ -88,8 +88,8 @@ impl Lifetime {
         Step::ServeUntil(next)
     }
 
-    /// When long polls on this connection must return. If the end of the grace cut one, the task that it was about to
-    /// deliver would be lost.
+    /// Returns when long polls on this connection must return. If the end of the grace period cut one off, the task that it
+    /// was about to deliver would be lost.
     pub fn polls_end(&self, settings: &ConnectionSettings) -> Instant {
         let grace = limit(settings.grace_ms);
         self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2))
@@ -100,12 +100,12 @@ impl Lifetime {
     }
 }
 
-/// How long calls may go on after the GOAWAY of a stopping node.
+/// Returns how long calls may continue after a stopping node has sent GOAWAY.
 pub(super) fn drain_time(settings: &ConnectionSettings) -> Duration {
     if settings.drain_ms == 0 { DRAIN_TIME } else { limit(settings.drain_ms).max(DRAIN_TIME_MIN) }
 }
 
-/// A setting in milliseconds, of which zero means no limit.
+/// Converts a setting in milliseconds, where zero means no limit.
 pub(super) fn limit(milliseconds: i64) -> Duration {
     if milliseconds == 0 { NEVER } else { Duration::from_millis(milliseconds.unsigned_abs()).min(NEVER) }
 }
@@ -114,14 +114,14 @@ pub(super) fn limit(milliseconds: i64) -> Duration {
 mod tests {
     use super::*;
 
-    const IDLE: Progress =
-        Progress { has_handshake: true, requests: 0, admin_requests: 0, last_call: None, unread_since: None };
-    const BUSY: Progress = Progress { requests: 1, ..IDLE };
+    const IDLE: ConnectionState =
+        ConnectionState { has_handshake: true, requests: 0, admin_requests: 0, last_call: None, unread_since: None };
+    const BUSY: ConnectionState = ConnectionState { requests: 1, ..IDLE };
 
-    /// The steps of a connection's first hour, each with its second.
+    /// Simulates a connection's first hour and returns each step with its time in seconds.
     fn steps(
         settings: ConnectionSettings,
-        progress: impl Fn(Instant) -> Progress,
+        progress: impl Fn(Instant) -> ConnectionState,
         stop_second: Option<u64>,
     ) -> Vec<(u64, Step)> {
         let start = Instant::now();
@@ -137,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn every_connection_ends_by_default() {
-        let of = |progress: Progress| steps(ConnectionSettings::default(), |_| progress, None);
-        assert_eq!(of(Progress { has_handshake: false, ..IDLE }), [(5, Step::Close("handshake_timeout"))]);
+    fn default_settings_limit_connection_lifetime() {
+        let of = |progress: ConnectionState| steps(ConnectionSettings::default(), |_| progress, None);
+        assert_eq!(of(ConnectionState { has_handshake: false, ..IDLE }), [(5, Step::Close("handshake_timeout"))]);
         assert_eq!(of(IDLE), [(120, Step::GoAway("idle")), (250, Step::Close("grace_timeout"))]);
         assert_eq!(of(BUSY), [(300, Step::GoAway("age")), (430, Step::Close("grace_timeout"))]);
-        assert_eq!(of(Progress { admin_requests: 1, ..BUSY }), [(300, Step::GoAway("age"))]);
-        let unread = |start| Progress { unread_since: Some(start), ..IDLE };
+        assert_eq!(of(ConnectionState { admin_requests: 1, ..BUSY }), [(300, Step::GoAway("age"))]);
+        let unread = |start| ConnectionState { unread_since: Some(start), ..IDLE };
         assert_eq!(steps(ConnectionSettings::default(), unread, None), [(30, Step::Close("unread_response"))]);
     }
 
@@ -158,10 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_waits_for_calls_and_recent_responses_only() {
+    fn shutdown_waits_only_for_calls_and_recent_responses() {
         let default = ConnectionSettings::default();
         let closed_at = |second| [(20, Step::GoAway("shutdown")), (second, Step::Close("drain_timeout"))];
-        let called_at = |second| move |start| Progress { last_call: Some(start + Duration::from_secs(second)), ..IDLE };
+        let called_at =
+            |second| move |start| ConnectionState { last_call: Some(start + Duration::from_secs(second)), ..IDLE };
         assert_eq!(steps(default, |_| BUSY, Some(20)), closed_at(30));
         assert_eq!(steps(ConnectionSettings { drain_ms: 45_000, ..default }, |_| BUSY, Some(20)), closed_at(65));
         assert_eq!(steps(default, called_at(17), Some(20)), closed_at(27));

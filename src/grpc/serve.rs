@@ -1,12 +1,12 @@
 //! The listener of the API port.
 //!
 //! # Contract
-//! - Connections are limited by the memory budget and by the file descriptor budget. When all of them have a call
-//!   running, a few more are accepted for health checks and operators; API calls on those get `UNAVAILABLE`.
-//! - Clients may ping as often as they like, with and without calls under way. A connection that does not
-//!   answer the server's own pings is closed. Its other time limits are in `lifetime.rs`.
-//! - GOAWAY has two phases (RFC 9113, section 6.8): the second frame follows the client's response to a ping, so a call
-//!   that was sent before the client saw the first one is still served.
+//! - The memory budget and the file descriptor budget limit the number of connections. When every connection is busy, a
+//!   few more are accepted for health checks and operators. API calls on those get `UNAVAILABLE`.
+//! - Clients may ping at any rate, with or without calls in flight. A connection that does not acknowledge the server's
+//!   pings is closed. The other time limits are in `lifetime.rs`.
+//! - GOAWAY has two phases (RFC 9113, section 6.8). The second frame is sent after the client acknowledges a ping, so a
+//!   call that the client sent before it saw the first frame is still served.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -30,22 +30,22 @@ use super::lifetime::{Lifetime, Step, drain_time, limit};
 use crate::config::{ConnectionSettings, DynamicConfig};
 use crate::listen::{FileBudget, Pool, Slot};
 
-/// Calls under way on one connection. A worker has one connection and as many calls as pollers and
-/// running activities.
+/// Maximum concurrent calls per connection. A worker uses one connection, with a call for each poller and each running
+/// activity.
 const STREAMS_MAX: u32 = 4_096;
-/// Bytes that a client may send ahead, for one call and for all.
+/// HTTP/2 flow control windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
 /// Connections that are reserved for health checks and operators.
 const RESERVED_CONNECTIONS: usize = 8;
-/// Their maximum age in milliseconds: short, so that an SDK which got one soon tries another node.
+/// Maximum age of a reserved connection. It is short, so that an SDK that gets one soon tries another node.
 const RESERVED_AGE_MS: i64 = 2_000;
-/// Connections that a stopping node still takes from the kernel's queue.
+/// Maximum number of connections that a stopping node still accepts from the kernel's queue.
 const LAST_ACCEPTS_MAX: usize = 128;
 
-/// Serves the API until `shutdown` completes. Then closes the port, sends GOAWAY, and returns when all connections are
-/// closed: after ten seconds at most, or `frontend.shutdownDrainDuration`. The caller ends long polls beforehand.
+/// Serves the API until `shutdown` completes, then closes the port and sends GOAWAY. Returns when all connections are
+/// closed, which takes at most `frontend.shutdownDrainDuration` (default 10 s). The caller must end long polls first.
 pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Future<Output = ()>) {
     let frontend = service.frontend().clone();
     let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max());
@@ -75,7 +75,7 @@ impl<S> GrpcService for S where
 {
 }
 
-/// As [`serve`], for any service that is always ready, with at most `connections_max` connections.
+/// Like [`serve`], for any service that is always ready, with at most `connections_max` connections.
 pub(super) async fn serve_with<S: GrpcService>(
     listener: TcpListener,
     service: S,
@@ -115,7 +115,7 @@ pub(super) async fn serve_with<S: GrpcService>(
         () = shutdown => {}
         () = accept_all => {}
     }
-    // Closing the port resets the connections in its queue, whose clients may have sent calls already.
+    // Closing the port resets the connections in its accept queue, whose clients may already have sent calls.
     for _ in 0..LAST_ACCEPTS_MAX {
         let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
         admit(stream).now_or_never();
@@ -125,7 +125,7 @@ pub(super) async fn serve_with<S: GrpcService>(
     stopping.closed().await;
 }
 
-/// What the task of one connection needs.
+/// The state of the task that serves one connection.
 struct Connection<S> {
     service: S,
     dynamic: Arc<DynamicConfig>,
@@ -150,7 +150,7 @@ impl<S: GrpcService> Connection<S> {
         }
     }
 
-    /// Serves HTTP/2 until the connection ends; `true` if it ended gracefully.
+    /// Serves HTTP/2 until the connection ends. Returns whether it ended gracefully.
     async fn serve_calls(&mut self, socket: &mut Socket, client: &Client, slot: &Slot) -> bool {
         let (service, caller, is_reserved) = (self.service.clone(), client.clone(), self.is_reserved);
         let service = hyper::service::service_fn(move |request| call(service.clone(), &caller, is_reserved, request));
@@ -169,7 +169,7 @@ impl<S: GrpcService> Connection<S> {
                         Ok(()) = self.stopping.changed() => {}
                         ended = &mut http => return ended.is_ok(),
                     }
-                    // If this process was paused, what the client sent in time may not have been read yet.
+                    // If this process was paused, data that the client sent in time may still be unread.
                     if let std::task::Poll::Ready(ended) = futures::poll!(&mut http) {
                         return ended.is_ok();
                     }
@@ -227,10 +227,10 @@ fn builder(settings: &ConnectionSettings) -> http2::Builder<TokioExecutor> {
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        // By default twenty calls that were given up before they were read pass for an attack, and end the connection
-        // with all its other calls. A node that stood still for a moment finds many more.
+        // By default, 20 calls that are canceled before they are read count as an attack and close the connection, with
+        // all its other calls. A node that stalls briefly sees many more than that.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        // Likewise for calls that are rejected before their message has arrived.
+        // The same applies to calls that are rejected before their message has arrived.
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -1,4 +1,4 @@
-//! From a path of a request to the handler of its RPC.
+//! Routes each HTTP/2 request by its path to the frontend or to one of the auxiliary services.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -31,14 +31,14 @@ use crate::memory::{Priority, Tenant};
 /// Service names that health checks may ask about. The empty name means the whole node.
 const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
 
-/// Bytes of a request to the admin, health or reflection service.
+/// Maximum size in bytes of a request to the admin, health or reflection service.
 pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 
-/// The API, health and reflection, and whatever else the node offers on its API port.
+/// All gRPC services of the API port: Temporal's API, health checks, reflection and the node's additional services.
 #[derive(Clone)]
 pub struct ApiService {
     frontend: Frontend,
-    /// By path.
+    /// The endpoints of Temporal's API, by request path.
     endpoints: Arc<HashMap<String, Endpoint>>,
     health: HealthReporter,
     others: Routes,
@@ -46,12 +46,12 @@ pub struct ApiService {
 }
 
 impl ApiService {
-    /// `own`: further services. To be called once the program's metrics recorder is installed.
+    /// Creates the service, with the additional services in `own`. The metrics recorder must already be installed.
     pub fn new(frontend: Frontend, own: Routes) -> Self {
         let endpoints = RPCS.iter().map(|rpc| (format!("/{}/{}", rpc.service, rpc.name), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
-        // SDKs compress whatever they send.
+        // SDKs that use compression also compress their health checks.
         let health = HealthServer::new(HealthService::from_health_reporter(reporter.clone()))
             .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
             .accept_compressed(CompressionEncoding::Gzip)
@@ -62,6 +62,7 @@ impl ApiService {
         Self { frontend, endpoints, health: reporter, others, uploads }
     }
 
+    /// Returns the frontend that handles the API's calls.
     pub fn frontend(&self) -> &Frontend {
         &self.frontend
     }
@@ -106,7 +107,7 @@ impl ApiService {
         until_sent(response, memory.take_response(), running)
     }
 
-    /// The request with its whole body in memory, and without the headers that nothing reads any more.
+    /// Reads the whole request body into memory and drops the headers that are no longer needed.
     async fn receive(
         &self,
         request: http::Request<Body>,
@@ -130,8 +131,8 @@ impl ApiService {
         response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
     }
 
-    /// Admin calls and health checks are small and have the highest priority. Reflection and health watches are
-    /// streams that stay open, so they count as waiting calls.
+    /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory priority.
+    /// Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
     async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
         let budget = self.frontend.memory();
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
@@ -141,7 +142,7 @@ impl ApiService {
             let charge = budget.requests.try_charge(connection, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
             charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
         } else {
-            // A client that does not read these responses is held to its connection's share, like any other.
+            // Unread responses count against the connection's memory share, as for any other call.
             let admit = |(request, running)| match budget.responses.try_charge(
                 connection,
                 OTHER_REQUEST_BYTES_MAX,
@@ -162,14 +163,14 @@ impl ApiService {
         }
     }
 
-    /// Ends an open-ended stream with `UNAVAILABLE` when the node stops, which would otherwise wait for it in vain.
+    /// Ends a long-lived stream with `UNAVAILABLE` when the node drains, so that it does not block shutdown.
     fn until_drained(&self, body: Body) -> Body {
         if http_body::Body::is_end_stream(&body) {
             return body;
         }
         let frontend = self.frontend.clone();
         let frames = BodyStream::new(body).take_until(async move { frontend.drained().await });
-        // Reached only if the stream was cut short: nothing is read after its own trailers.
+        // Reached only if the stream was cut short, because nothing is read after the stream's own trailers.
         let stopping = futures::stream::once(async {
             let mut trailers = http::HeaderMap::new();
             status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))
@@ -205,7 +206,7 @@ fn add_reflection(routes: Routes) -> Routes {
             .register_encoded_file_descriptor_set(OWN_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let valid = "the descriptors are generated with this program";
+    let valid = "the descriptors are generated at build time";
     let v1 = builder().build_v1().expect(valid).accept_compressed(CompressionEncoding::Gzip);
     let v1alpha = builder().build_v1alpha().expect(valid).accept_compressed(CompressionEncoding::Gzip);
     routes

@@ -1,9 +1,9 @@
-//! Rejections as gRPC statuses.
+//! Converts rejections into gRPC statuses.
 //!
 //! # Contract
-//! A status with a typed detail carries `grpc-status-details-bin`: a `google.rpc.Status` with the same
-//! code and message and the detail, which is where SDKs look for it. One without carries none. What is exhausted
-//! is said in headers, too.
+//! A status with a typed detail carries `grpc-status-details-bin`, where SDKs look for it. That header holds a
+//! `google.rpc.Status` with the same code and message, plus the detail. `RESOURCE_EXHAUSTED` also reports its cause and
+//! scope in headers.
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
@@ -18,15 +18,16 @@ use tonic::{Code, Status};
 
 use crate::frontend::observe::Outcome;
 
-/// Some SDKs compare whole type URLs, with this before the message's name.
+/// The prefix of a detail's type URL. Some SDKs compare the whole URL.
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 
-/// Bytes of a message, which may repeat what the client sent. It goes in a header, twice with a detail, and clients take
-/// 8 KiB of headers.
+/// Maximum length of a message, which may quote the request. The message is sent in a header, twice if there is a
+/// detail, and clients accept 8 KiB of headers.
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
-/// Bytes of a message and its detail as headers. Clients built on tonic reset a stream with more than 16 KiB of them.
+/// Maximum header size of a message and its detail. Clients built on tonic reset a stream with over 16 KiB of headers.
 const HEADER_BYTES_MAX: usize = 15 << 10;
 
+/// Converts a rejection into a status, truncating it to fit into the response headers.
 pub fn of(rejection: Rejection) -> Status {
     let Rejection { code, mut message, detail } = rejection;
     if message.len() > MESSAGE_BYTES_MAX {
@@ -36,7 +37,7 @@ pub fn of(rejection: Rejection) -> Status {
     match detail {
         None => Status::new(Code::from_i32(code), message),
         Some(mut detail) => {
-            // A detail may repeat the request too. Its type alone still tells an SDK which error this is.
+            // A detail may also quote the request. Its type alone is enough for an SDK to classify the error.
             if header_bytes(&message, &detail) > HEADER_BYTES_MAX {
                 detail.value.clear();
             }
@@ -58,7 +59,7 @@ impl Outcome for http::Response<Body> {
     }
 }
 
-/// At most this much once the message is percent-encoded, and message and detail together are in base64.
+/// Returns an upper bound on the header size: the percent-encoded message, plus the message and detail in base64.
 fn header_bytes(message: &str, detail: &Any) -> usize {
     let escaped = message.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
     message.len() + 2 * escaped + (message.len() + detail.encoded_len()) * 4 / 3
@@ -90,7 +91,7 @@ mod tests {
     use bristlecone_proto::temporal::api::errordetails::v1::WorkflowExecutionAlreadyStartedFailure;
 
     #[test]
-    fn a_detail_is_found_where_sdks_look_for_it() {
+    fn details_are_encoded_as_rpc_status() {
         let status = of(reply::already_started("taken", "request", "run", "first"));
         assert_eq!((status.code(), status.message()), (Code::AlreadyExists, "taken"));
         let details = rpc::Status::decode(status.details()).expect("details are a google.rpc.Status");
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_tell_what_is_exhausted() {
+    fn headers_report_exhaustion_cause_and_scope() {
         let status = of(reply::busy_workflow("wait"));
         let header = |name| status.metadata().get(name).and_then(|value| value.to_str().ok());
         assert_eq!(header("x-resource-exhausted-cause"), Some("BusyWorkflow"));
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn every_code_of_the_core_is_a_status_of_its_own() {
+    fn maps_every_rejection_code() {
         let codes = [
             (code::INVALID_ARGUMENT, Code::InvalidArgument),
             (code::DEADLINE_EXCEEDED, Code::DeadlineExceeded),

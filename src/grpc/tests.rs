@@ -1,4 +1,4 @@
-//! A handler behind a real socket: what clients see of sizes, compression, errors and panics.
+//! Tests of what clients see over a real socket: size limits, compression, errors and panics.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,11 +29,11 @@ use super::headers;
 use crate::frontend::observe::Meter;
 use crate::frontend::{Call, Result, encoded, errors};
 
-/// One handler, called whatever the path is.
+/// A service that sends every request to the same handler.
 #[derive(Clone)]
 struct Probe {
     meter: Arc<Meter>,
-    /// Told when a handler begins to wait, and when it is given up.
+    /// Receives a message when the handler starts waiting and another when it is canceled.
     waiting: mpsc::UnboundedSender<&'static str>,
 }
 
@@ -60,7 +60,7 @@ impl tower::Service<http::Request<Body>> for Probe {
 
 type Handled = BoxFuture<'static, Result<SignalWorkflowExecutionResponse>>;
 
-/// Does what the signal's name says.
+/// Returns a handler whose behavior depends on the signal name.
 fn signal(
     call: Call,
     waiting: mpsc::UnboundedSender<&'static str>,
@@ -68,11 +68,11 @@ fn signal(
     move |request| {
         async move {
             match request.signal_name.as_str() {
-                "take" => Ok(SignalWorkflowExecutionResponse::default()),
+                "accept" => Ok(SignalWorkflowExecutionResponse::default()),
                 "reject" => Err(errors::namespace_not_found(&request.namespace)),
-                "panic" => panic!("as it was told"),
+                "panic" => panic!("requested by the test"),
                 "wait" => {
-                    let _tell = Waiting::begin(waiting);
+                    let _guard = Waiting::begin(waiting);
                     std::future::pending().await
                 }
                 _ => Err(reply::invalid_argument(format!("left: {:?}", call.deadline.map(|d| d - call.started)))),
@@ -85,16 +85,16 @@ fn signal(
 struct Waiting(mpsc::UnboundedSender<&'static str>);
 
 impl Waiting {
-    fn begin(told: mpsc::UnboundedSender<&'static str>) -> Self {
-        // Most tests don't listen.
-        let _ = told.send("waits");
-        Self(told)
+    fn begin(events: mpsc::UnboundedSender<&'static str>) -> Self {
+        // Most tests drop the receiver.
+        let _ = events.send("waiting");
+        Self(events)
     }
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        let _ = self.0.send("given up");
+        let _ = self.0.send("canceled");
     }
 }
 
@@ -130,26 +130,26 @@ async fn outcome<A>(call: impl Future<Output = std::result::Result<tonic::Respon
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_is_refused_in_the_words_that_sdks_know() {
+async fn oversized_request_gets_the_error_that_sdks_expect() {
     let mut client = client().await;
     for bytes in [REQUEST_BYTES_MAX, 3 * REQUEST_BYTES_MAX] {
-        let (code, message) = outcome(client.signal_workflow_execution(request("take", bytes))).await;
+        let (code, message) = outcome(client.signal_workflow_execution(request("accept", bytes))).await;
         assert_eq!(code, Code::ResourceExhausted, "{message}");
-        let bytes = request("take", bytes).get_ref().encoded_len();
+        let bytes = request("accept", bytes).get_ref().encoded_len();
         assert_eq!(message, format!("grpc: received message larger than max ({bytes} vs. 4194304)"));
     }
-    let overhead = request("take", REQUEST_BYTES_MAX).get_ref().encoded_len() - REQUEST_BYTES_MAX;
+    let overhead = request("accept", REQUEST_BYTES_MAX).get_ref().encoded_len() - REQUEST_BYTES_MAX;
     let fits = REQUEST_BYTES_MAX - overhead;
-    assert_eq!(outcome(client.signal_workflow_execution(request("take", fits))).await, (Code::Ok, String::new()));
+    assert_eq!(outcome(client.signal_workflow_execution(request("accept", fits))).await, (Code::Ok, String::new()));
 }
 
 #[tokio::test]
-async fn compressed_requests_are_taken_and_measured_when_decompressed() {
+async fn size_limit_applies_after_decompression() {
     for encoding in [CompressionEncoding::Gzip, CompressionEncoding::Zstd] {
         let mut client = client().await.send_compressed(encoding);
-        let small = outcome(client.signal_workflow_execution(request("take", 1 << 20))).await;
+        let small = outcome(client.signal_workflow_execution(request("accept", 1 << 20))).await;
         assert_eq!(small, (Code::Ok, String::new()), "{encoding:?}");
-        let (code, message) = outcome(client.signal_workflow_execution(request("take", 16 << 20))).await;
+        let (code, message) = outcome(client.signal_workflow_execution(request("accept", 16 << 20))).await;
         assert_eq!(code, Code::ResourceExhausted, "{encoding:?}: {message}");
         assert_eq!(message, "grpc: message after decompression larger than max 4194304", "{encoding:?}");
     }
@@ -165,9 +165,9 @@ async fn rejections_arrive_with_their_details() {
 }
 
 #[tokio::test]
-async fn deadlines_reach_the_handler_and_end_it() {
+async fn deadline_reaches_and_cancels_the_handler() {
     let mut client = client().await;
-    let (_, message) = outcome(client.signal_workflow_execution(request("tell", 0))).await;
+    let (_, message) = outcome(client.signal_workflow_execution(request("report_deadline", 0))).await;
     assert_eq!(message, "left: Some(30s)");
     let mut waiting = request("wait", 0);
     waiting.set_timeout(Duration::from_millis(50));
@@ -176,19 +176,19 @@ async fn deadlines_reach_the_handler_and_end_it() {
 }
 
 #[tokio::test]
-async fn a_caller_that_goes_away_ends_the_work() {
-    let (waiting, mut told) = mpsc::unbounded_channel();
+async fn disconnect_cancels_the_handler() {
+    let (waiting, mut events) = mpsc::unbounded_channel();
     let mut client = client_of(waiting).await;
     let calling = tokio::spawn(async move { outcome(client.signal_workflow_execution(request("wait", 0))).await });
-    assert_eq!(told.recv().await, Some("waits"));
+    assert_eq!(events.recv().await, Some("waiting"));
     calling.abort();
-    assert_eq!(tokio::time::timeout(Duration::from_secs(10), told.recv()).await, Ok(Some("given up")));
+    assert_eq!(tokio::time::timeout(Duration::from_secs(10), events.recv()).await, Ok(Some("canceled")));
 }
 
 #[tokio::test]
-async fn a_panic_costs_one_call() {
+async fn panic_fails_only_its_call() {
     let mut client = client().await;
     let panicked = outcome(client.signal_workflow_execution(request("panic", 0))).await;
     assert_eq!(panicked, (Code::Internal, "internal error".into()));
-    assert_eq!(outcome(client.signal_workflow_execution(request("take", 0))).await, (Code::Ok, String::new()));
+    assert_eq!(outcome(client.signal_workflow_execution(request("accept", 0))).await, (Code::Ok, String::new()));
 }

@@ -1,4 +1,4 @@
-//! The operator's service of a node that belongs to no cluster yet: it takes `JoinNode` and nothing else.
+//! The admin service of a node that has not joined a cluster yet. It accepts only `JoinNode`.
 
 use std::sync::Arc;
 
@@ -19,29 +19,29 @@ use super::serve::serve_with;
 use super::service::OTHER_REQUEST_BYTES_MAX;
 use crate::config::{DynamicConfig, Settings};
 
-/// Connections at one time: only operators have a reason to connect.
+/// Maximum concurrent connections. Only operators connect to such a node.
 const CONNECTIONS_MAX: usize = 48;
 
-/// Serves on `listener` until an operator names a seed, then closes it and returns the seed.
+/// Serves on `listener` until a `JoinNode` call supplies a seed address, then closes the port and returns the seed.
 ///
 /// # Errors
-/// The service ended without a seed.
+/// Fails if the service stops before it receives a seed.
 pub async fn serve(listener: TcpListener) -> anyhow::Result<String> {
-    let (told, mut seeds) = mpsc::channel(1);
-    let service = AdminServiceServer::new(Unjoined { told }).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
+    let (seeds_tx, mut seeds) = mpsc::channel(1);
+    let service = AdminServiceServer::new(Unjoined { seeds_tx }).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let mut seed = None;
-    let was_told = async {
+    let seed_received = async {
         seed = seeds.recv().await;
         seeds.close();
     };
     let dynamic = Arc::new(DynamicConfig::fixed(Settings::default()));
-    serve_with(listener, service, CONNECTIONS_MAX, dynamic, &Tasks::threaded(), was_told).await;
-    seed.context("nobody can name a seed any more")
+    serve_with(listener, service, CONNECTIONS_MAX, dynamic, &Tasks::threaded(), seed_received).await;
+    seed.context("the admin service stopped before it received a seed address")
 }
 
 #[derive(Debug)]
 struct Unjoined {
-    told: mpsc::Sender<String>,
+    seeds_tx: mpsc::Sender<String>,
 }
 
 fn not_a_member<T>() -> Result<Response<T>, Status> {
@@ -56,10 +56,10 @@ impl AdminService for Unjoined {
         if port.is_none_or(|port| port.parse::<u16>().is_err()) {
             return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
         }
-        match self.told.try_send(seed) {
-            // Its number is known when it has joined; ClusterStatus at the same address tells it.
+        match self.seeds_tx.try_send(seed) {
+            // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
             Ok(()) => Ok(Response::new(JoinNodeResponse { node_id: 0 })),
-            Err(_) => Err(Status::failed_precondition("this node is joining a cluster already")),
+            Err(_) => Err(Status::failed_precondition("this node is already joining a cluster")),
         }
     }
 
@@ -122,7 +122,7 @@ mod tests {
     use tonic::Code;
 
     #[tokio::test]
-    async fn it_takes_a_seed_once_and_frees_its_port() {
+    async fn accepts_one_seed_and_frees_the_port() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let caller = async move {
@@ -135,11 +135,11 @@ mod tests {
                 admin.join_node(join("nowhere")).await.map_err(code).expect_err("no port"),
                 Code::InvalidArgument
             );
-            admin.join_node(join("127.0.0.1:7234")).await.expect("taken");
+            admin.join_node(join("127.0.0.1:7234")).await.expect("the seed is accepted");
             admin.join_node(join("127.0.0.1:7235")).await.expect_err("only once");
         };
         let (seed, ()) = tokio::join!(serve(listener), caller);
-        assert_eq!(seed.expect("told"), "127.0.0.1:7234");
+        assert_eq!(seed.expect("a seed was received"), "127.0.0.1:7234");
         TcpListener::bind(address).await.expect("the port is free again");
     }
 }

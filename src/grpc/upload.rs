@@ -1,8 +1,8 @@
 //! Receives the body of a request within the memory budget.
 //!
 //! # Contract
-//! A body is charged for its declared length before it is buffered. When there is no room, stalled uploads are evicted,
-//! the oldest first, so a client that leaves bodies unfinished cannot keep others out.
+//! A body is charged for its declared length before it is buffered. When memory is short, stalled uploads are evicted,
+//! oldest first, so a client that leaves bodies unfinished cannot block other clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::codec::REQUEST_BYTES_MAX;
 use super::status;
 use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 
-/// A compression flag and a big-endian length precede a gRPC message.
+/// Size of a gRPC message's prefix: a compression flag and a big-endian length.
 const PREFIX_BYTES: usize = 5;
-/// The HTTP/2 stream and the task of a call that waits for its body.
+/// Memory for the HTTP/2 stream and the task of a call that waits for its body.
 const STREAM_BYTES: usize = 8 << 10;
 /// An upload of this age counts as stalled. A small request may evict younger ones too.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ pub(super) struct Uploads {
 #[derive(Debug, Default)]
 struct Table {
     last_id: u64,
-    /// The oldest first.
+    /// Uploads in progress by id, oldest first.
     running: BTreeMap<u64, Running>,
 }
 
@@ -56,15 +56,17 @@ struct Upload<'a> {
 }
 
 impl Uploads {
+    /// Creates an empty table whose uploads are charged to `account`.
     pub fn new(account: Account) -> Self {
         Self { account, table: Mutex::default() }
     }
 
-    /// Reads a body of one gRPC message to its end. A truncated or oversized message is returned as far as it was read,
-    /// for the decoder to reject.
+    /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read, and the
+    /// decoder rejects it.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED`: there is no room, or the upload was evicted. Otherwise the stream's own error.
+    /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more than one
+    /// message, or the stream's own error.
     pub async fn receive(&self, connection: Tenant, mut body: Body) -> Result<Bytes, Status> {
         let mut upload = self.begin(connection);
         upload.reserve(STREAM_BYTES).map_err(rejected)?;
@@ -110,11 +112,11 @@ impl Upload<'_> {
     fn reserve(&self, bytes: usize) -> Result<(), Exhausted> {
         let account = &self.uploads.account;
         let mut table = self.uploads.table.lock();
-        // If it was evicted, its next read says so.
+        // If this upload was evicted, its next read reports that.
         while let Some(own) = table.running.get_mut(&self.id) {
             let Err(exhausted) = own.charge.try_resize(bytes, Priority::Normal) else { break };
             let tenant = own.charge.tenant();
-            // A connection that holds much already makes room only at its own expense.
+            // A connection that already holds a large share may evict only its own uploads.
             let is_heavy = account.held(tenant).0 > account.capacity() / 8;
             let evicts_any = bytes <= LARGE_BYTES && !is_heavy;
             let victim = table
@@ -145,8 +147,8 @@ impl Upload<'_> {
         }
     }
 
-    /// Reads up to `bytes` without keeping them. Data that arrives for many streams after they were reset counts as an
-    /// attack in HTTP/2, and would end the connection with all its other calls.
+    /// Reads and discards up to `bytes`. The HTTP/2 library treats data for many already reset streams as an attack, and
+    /// would close the connection with all its other calls.
     async fn discard(&mut self, body: &mut Body, mut bytes: usize) {
         while let Ok(Some(data)) = self.next_data(body).await
             && let Some(left) = bytes.checked_sub(data.len())
@@ -185,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unfinished_bodies_stay_within_the_account_and_keep_no_request_out() {
+    async fn unfinished_bodies_stay_within_budget_and_block_no_requests() {
         for declared in [10, 100_000, REQUEST_BYTES_MAX] {
             let account = Budget::new(Plan::of(512 << 20).expect("enough")).uploads.clone();
             let uploads = Uploads::new(account.clone());
@@ -199,9 +201,12 @@ mod tests {
                 assert!(account.used() <= account.capacity());
             }
             let whole = |bytes| uploads.receive(Tenant::of("honest"), Body::new(message(bytes, bytes)));
-            assert_eq!(whole(1_000).await.expect("a small one at once").len(), 1_005);
+            assert_eq!(whole(1_000).await.expect("a small upload is admitted immediately").len(), 1_005);
             tokio::time::advance(STALLED_AFTER).await;
-            assert_eq!(whole(REQUEST_BYTES_MAX).await.expect("a large one soon").len(), REQUEST_BYTES_MAX + 5);
+            assert_eq!(
+                whole(REQUEST_BYTES_MAX).await.expect("stalled uploads are evicted").len(),
+                REQUEST_BYTES_MAX + 5
+            );
             assert_eq!(stalled.remove(0).await.expect_err("evicted").code(), Code::ResourceExhausted);
             drop(stalled);
             assert_eq!(account.used(), 0);
@@ -211,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn bytes_beyond_the_message_are_rejected() {
         let uploads = Uploads::new(Budget::new(Plan::development()).uploads.clone());
-        let refused = uploads.receive(Tenant::NONE, Body::new(message(10, 11))).await.expect_err("too long");
-        assert_eq!(refused.code(), Code::InvalidArgument);
+        let rejected = uploads.receive(Tenant::NONE, Body::new(message(10, 11))).await.expect_err("too long");
+        assert_eq!(rejected.code(), Code::InvalidArgument);
     }
 }

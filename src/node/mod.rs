@@ -5,6 +5,8 @@
 //! gracefully. After [`Ending::Failed`] the process must exit: storage or a background task has failed, and continuing
 //! could violate the node's guarantees.
 
+#[cfg(test)]
+mod admission_tests;
 mod bootstrap;
 pub mod config;
 mod copy_check;

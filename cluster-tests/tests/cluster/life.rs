@@ -29,7 +29,7 @@ async fn tables_json_and_exit_codes() {
 
     refused(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
     refused(&cluster.cli(1, &["drain", "9"]), "no node 9");
-    refused(&cluster.cli(1, &["remove", "n3"]), "let it leave");
+    refused(&cluster.cli(1, &["remove", "n3"]), "is still running");
     refused(&cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]), "no group 99");
 
     let lost = cluster.id_of(3).await;

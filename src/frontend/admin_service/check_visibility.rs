@@ -1,4 +1,4 @@
-//! `CheckVisibility`: whether listings show what there is, as far as the time suffices; and making them so.
+//! `CheckVisibility` verifies or rebuilds the visibility index, for as many slots as fit into one call.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::Admin;
 
-/// How long one call goes on: often enough for a bar that moves.
-const GO_ON: Duration = Duration::from_secs(1);
+/// Working time per call, short enough for the client to update a progress bar.
+const WORK_PER_CALL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn check_visibility(
     admin: &Admin,
     request: CheckVisibilityRequest,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<CheckVisibilityResponse> {
     let CheckVisibilityRequest { namespace, slot, rebuild } = request;
     let first = Slot::try_from(slot).ok().filter(|slot| *slot < SLOTS);
-    let first = first.ok_or_else(|| reply::invalid_argument(format!("there are {SLOTS} slots, from 0 on")))?;
+    let first = first.ok_or_else(|| reply::invalid_argument(format!("the slot must be less than {SLOTS}")))?;
     let namespace_id = if namespace.is_empty() {
         String::new()
     } else {
@@ -29,7 +29,9 @@ pub(crate) async fn check_visibility(
         let known = view.namespace(&namespace);
         known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()
     };
-    let (slots, next) =
-        admin.visibility.audit_visibility(&namespace_id, first, rebuild, by.min(Instant::now() + GO_ON), by).await?;
+    let (slots, next) = admin
+        .visibility
+        .audit_visibility(&namespace_id, first, rebuild, deadline.min(Instant::now() + WORK_PER_CALL), deadline)
+        .await?;
     Ok(CheckVisibilityResponse { slots, next_slot: next.into() })
 }

@@ -1,4 +1,4 @@
-//! `DrainNode`: a node's leaderships go elsewhere, and no new ones come.
+//! `DrainNode` moves all leadership off a node and keeps it from becoming a leader.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{DrainNodeRequest, DrainNodeResponse};
@@ -6,14 +6,18 @@ use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
 use super::super::Result;
-use super::{Admin, LOOK_EVERY, STATUS_TIME};
+use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
 
-pub(crate) async fn drain_node(admin: &Admin, request: DrainNodeRequest, by: Instant) -> Result<DrainNodeResponse> {
+pub(crate) async fn drain_node(
+    admin: &Admin,
+    request: DrainNodeRequest,
+    deadline: Instant,
+) -> Result<DrainNodeResponse> {
     let node_id = request.node_id;
     match admin.member_state(node_id)? {
         State::Active => {
-            admin.require_another(node_id)?;
-            admin.set_state(node_id, State::Draining, by).await?;
+            admin.require_other_active_member(node_id)?;
+            admin.set_state(node_id, State::Draining, deadline).await?;
         }
         State::Draining => {}
         state => {
@@ -24,14 +28,14 @@ pub(crate) async fn drain_node(admin: &Admin, request: DrainNodeRequest, by: Ins
         }
     }
     loop {
-        // A node that does not answer leads nothing for longer than an election takes.
-        let left = match admin.control.status_of(node_id, STATUS_TIME).await {
+        // An unresponsive node loses any leadership after one election.
+        let left = match admin.control.status_of(node_id, STATUS_TIMEOUT).await {
             Some(status) => status.groups.iter().filter(|group| group.leader == node_id).count(),
             None => 0,
         };
-        if left == 0 || Instant::now() + LOOK_EVERY >= by {
+        if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(DrainNodeResponse { leaderships_left: u32::try_from(left).unwrap_or(u32::MAX) });
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

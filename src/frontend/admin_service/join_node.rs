@@ -1,4 +1,4 @@
-//! `JoinNode` on a node that is a member already; `unjoined.rs` has the other case.
+//! `JoinNode` fails, because this node is already a member. `crate::grpc::unjoined` serves nodes that are not.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::JoinNodeResponse;
@@ -10,6 +10,6 @@ pub(crate) fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
     let (node, view) = (admin.control.node().node_id, admin.meta.view());
     let cluster = &view.cluster.cluster_id;
     Err(reply::failed_precondition(format!(
-        "this is node {node} of cluster {cluster} already; only a node with an empty data directory joins"
+        "this is already node {node} of cluster {cluster}; only a node with an empty data directory can join"
     )))
 }

@@ -1,4 +1,4 @@
-//! `LeaveNode`: a live node's replicas go elsewhere, then it is a member no more.
+//! `LeaveNode` moves a live node's replicas to other nodes, then removes it from the cluster.
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
@@ -8,14 +8,18 @@ use tokio::time::Instant;
 
 use super::super::Result;
 use super::quorum::Survey;
-use super::{Admin, LOOK_EVERY, STATUS_TIME};
+use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
 use crate::metadata::META_GROUP;
 
-pub(crate) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Instant) -> Result<LeaveNodeResponse> {
+pub(crate) async fn leave_node(
+    admin: &Admin,
+    request: LeaveNodeRequest,
+    deadline: Instant,
+) -> Result<LeaveNodeResponse> {
     let node_id = request.node_id;
     if admin.member_state(node_id)? != State::Leaving {
-        admin.require_another(node_id)?;
-        admin.set_state(node_id, State::Leaving, by).await?;
+        admin.require_other_active_member(node_id)?;
+        admin.set_state(node_id, State::Leaving, deadline).await?;
     }
     loop {
         let mut left = replicas_on(admin, node_id).await;
@@ -24,33 +28,33 @@ pub(crate) async fn leave_node(admin: &Admin, request: LeaveNodeRequest, by: Ins
             let survey = Survey::take(admin).await;
             left = u32::try_from(survey.groups_needing(node_id).len()).unwrap_or(u32::MAX);
             if left == 0 {
-                match admin.remove(node_id, &survey, by).await {
+                match admin.remove(node_id, &survey, deadline).await {
                     Ok(()) => return Ok(LeaveNodeResponse { replicas_left: 0 }),
-                    // Another node left at the same time: look again.
-                    Err(rejection) if rejection.code == code::ABORTED && Instant::now() + LOOK_EVERY < by => {}
+                    // Another node left concurrently, so the survey is stale. Take a new one.
+                    Err(rejection) if rejection.code == code::ABORTED && Instant::now() + POLL_INTERVAL < deadline => {}
                     Err(rejection) => return Err(rejection),
                 }
             }
         }
-        if left > 0 && Instant::now() + LOOK_EVERY >= by {
+        if left > 0 && Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(LeaveNodeResponse { replicas_left: left });
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Shards that the map places on the node, or of which it still votes or learns. Its replica of the
-/// metadata goes with its membership.
+/// Returns how many groups still depend on the node: shards that the shard map places on it, or groups whose leader
+/// has not confirmed that the node is no longer a voter, whichever count is higher.
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
     let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();
-    // Only leaders know that their groups do without it, that of the metadata among them: it may be silent for a moment
-    // while all depends on what it has, and once it is removed it never comes back.
+    // Only a group's leader knows that the group no longer needs the node. This includes the meta group. The node may be
+    // briefly unresponsive while it holds data that the group depends on, and a removal cannot be undone.
     let members = view.present_members().map(|member| member.node_id);
-    let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIME).await) });
-    let answers = join_all(asked).await;
-    let does_without = |group_id: u64| {
-        answers.iter().any(|(member, status)| {
+    let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIMEOUT).await) });
+    let reports = join_all(asked).await;
+    let is_independent_of_node = |group_id: u64| {
+        reports.iter().any(|(member, status)| {
             status
                 .iter()
                 .flat_map(|status| &status.groups)
@@ -58,6 +62,6 @@ async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
         })
     };
     let groups = view.shards().map(|shard| shard.group_id).chain([META_GROUP]);
-    let held = groups.filter(|group_id| !does_without(*group_id)).count();
+    let held = groups.filter(|group_id| !is_independent_of_node(*group_id)).count();
     u32::try_from(mapped.max(held)).unwrap_or(u32::MAX)
 }

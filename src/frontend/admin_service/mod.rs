@@ -1,14 +1,9 @@
-//! The operator's service: what `bristlecone cluster …` calls, on the API's port of any node.
+//! Handlers for the admin service, which `bristlecone cluster` calls on the API port of any node.
 //!
 //! # Contract
-//! One file per RPC. What takes long (drain, leave) is asked for at once and then waited for until the caller's
-//! deadline; the answer says what is left, and asking again goes on waiting.
-//!
-//! # Depends on
-//! `crate::routing`; the metadata's member states, which every node's keeper acts upon.
-//!
-//! # Used by
-//! `crate::frontend::serve`; `unjoined.rs` by nodes that belong to no cluster yet.
+//! Each RPC has its own file. A slow operation (drain, leave) records the desired member state, which every node's
+//! reconciler acts on, and then waits until the caller's deadline. The response reports the remaining work, and
+//! repeating the call resumes the wait.
 
 mod check_visibility;
 mod cluster_status;
@@ -45,16 +40,16 @@ pub(crate) use transfer_leader::transfer_leader;
 pub(crate) use undelete_namespace::undelete_namespace;
 pub(crate) use undrain_node::undrain_node;
 
-/// How long one node may take to say how it is.
-const STATUS_TIME: Duration = Duration::from_secs(1);
-/// How often a wait looks again.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The part of a call's time that is kept for the removal of a node that is slow to stop.
-const REMOVAL_TIME: Duration = Duration::from_secs(3);
+/// Timeout for one node's status report.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between progress checks while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The part of a call's time that is reserved for removing a node that is slow to stop.
+const REMOVAL_RESERVE: Duration = Duration::from_secs(3);
 /// How long a node that removes itself lets its other calls finish first.
-const OWN_CALLS_TIME: Duration = Duration::from_secs(1);
+const SELF_REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
-/// The service of a node that is a member.
+/// The admin service of a cluster member.
 #[derive(Debug, Clone)]
 pub struct Admin {
     meta: Meta,
@@ -74,11 +69,11 @@ impl Admin {
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
-    /// Removes a member for good, unless a concurrent removal has made the survey obsolete. A running node is stopped
-    /// in order first: once it is removed, the others reject its connections and it can finish nothing.
+    /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down
+    /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its work.
     async fn remove(&self, node_id: u64, survey: &quorum::Survey, deadline: Instant) -> Result<()> {
         if survey.responds(node_id) {
-            let stopped_by = deadline.checked_sub(REMOVAL_TIME).unwrap_or(deadline);
+            let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);
             drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
         }
         let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: survey.others(node_id) };
@@ -87,15 +82,15 @@ impl Admin {
 
     async fn retire(&self, node_id: u64, deadline: Instant) {
         if node_id == self.control.node().node_id {
-            // The stop waits for this very call, so the call cannot wait for the whole stop.
+            // The shutdown waits for this call to finish, so this call can only wait for part of the shutdown.
             self.control.retire_local(StopPhase::Closing).await;
-            sleep(OWN_CALLS_TIME).await;
+            sleep(SELF_REMOVAL_GRACE).await;
         } else {
             self.control.retire_peer(node_id, deadline).await;
         }
     }
 
-    /// The state of a member that is still one.
+    /// Returns the state of a member, or an error if the node is unknown or removed.
     fn member_state(&self, node_id: u64) -> Result<State> {
         let view = self.meta.view();
         let member =
@@ -106,8 +101,8 @@ impl Admin {
         }
     }
 
-    /// Refuses what would leave the cluster without an active member.
-    fn require_another(&self, node_id: u64) -> Result<()> {
+    /// Fails unless the cluster has an active member other than `node_id`.
+    fn require_other_active_member(&self, node_id: u64) -> Result<()> {
         let view = self.meta.view();
         let another = view.members().any(|member| member.node_id != node_id && member.state() == State::Active);
         if another {

@@ -1,4 +1,4 @@
-//! Whether every group keeps a quorum without a node, checked before that node is removed for good.
+//! Checks that every group keeps a quorum without a node, before that node is permanently removed.
 //!
 //! # Contract
 //! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
@@ -14,23 +14,23 @@ use super::Admin;
 use crate::metadata::META_GROUP;
 
 /// How long a node may take to report its groups. A busy node that misses it counts as down.
-const REPORT_TIME: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The replicas that the members report, and where the shard map wants them.
+/// The replicas that the members report, and their placement according to the shard map.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// By the id of each node that responded.
+    /// The groups on each node that responded, by node id.
     reports: BTreeMap<u64, Vec<GroupStatus>>,
-    /// By group id, including the metadata group.
+    /// The nodes that should hold each group, by group id. Includes the meta group.
     placements: BTreeMap<u64, Vec<u64>>,
 }
 
 impl Survey {
-    /// Asks all members.
+    /// Collects the status of all members.
     pub(super) async fn take(admin: &Admin) -> Self {
         let view = admin.meta.view();
         let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
-            admin.control.status_of(node, REPORT_TIME).await.map(|status| (node, status.groups))
+            admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status.groups))
         });
         let reports = join_all(asked).await.into_iter().flatten().collect();
         let shards = view.shards().map(|shard| (shard.group_id, shard.replicas.clone()));
@@ -41,12 +41,12 @@ impl Survey {
         self.reports.contains_key(&node)
     }
 
-    /// The nodes other than `node` that responded: the ones that a verdict on `node` relies on.
+    /// Returns the responding nodes other than `node`. A decision to remove `node` relies on them.
     pub(super) fn others(&self, node: u64) -> Vec<u64> {
         self.reports.keys().copied().filter(|other| *other != node).collect()
     }
 
-    /// Ids of the groups that would have no quorum of responding voters without `node`.
+    /// Returns the ids of the groups that would have no quorum of responding voters without `node`.
     pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
         let needing = self.placements.iter().filter(|(group, placement)| self.needs(**group, placement, node));
         needing.map(|(group, _)| *group).collect()
@@ -60,11 +60,11 @@ impl Survey {
         let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
         let leader = leaders.map(|(_, status)| *status).max_by_key(|status| status.term);
         if leader.is_none() && replicas.values().all(|status| status.voters.is_empty()) {
-            // The shard map runs ahead of the real membership, so it cannot rule the node out.
+            // The shard map runs ahead of the actual membership, so it cannot prove that the node is not a voter.
             return true;
         }
 
-        // The leader's newest membership may be uncommitted, so those of its voters matter too.
+        // The leader's latest membership may be uncommitted, so the memberships that its voters report also count.
         let is_current = |reporter: u64| leader.is_none_or(|leader| leader.voters.contains(&reporter));
         let current = replicas.iter().filter(|(reporter, _)| is_current(**reporter));
         let mut voter_sets: Vec<&[u64]> = current.flat_map(|(_, status)| voter_sets(status)).collect();
@@ -83,7 +83,7 @@ impl Survey {
     }
 }
 
-/// Each set of voters of which a majority is needed: two during a membership change.
+/// Returns each set of voters that needs a majority. There are two during a membership change.
 fn voter_sets(status: &GroupStatus) -> Vec<&[u64]> {
     if status.joint_configs.is_empty() {
         return vec![status.voters.as_slice()];
@@ -99,7 +99,7 @@ mod tests {
 
     const SHARD: u64 = 2;
 
-    /// One shard with these voters, of which those in `up` respond; `leader` is 0 when there is none.
+    /// Builds a survey of one shard. Only the nodes in `up` respond, and `leader` is 0 if there is none.
     fn survey(voters: &[u64], up: &[u64], leader: u64) -> Survey {
         let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
         let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
@@ -120,19 +120,19 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_may_go_only_while_a_majority_of_the_others_responds() {
+    fn voter_is_removable_only_if_a_quorum_of_others_responds() {
         assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 3));
         assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2, 3], 1), 1));
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 0), 3), "an election is no obstacle");
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 0), 3), "an election does not block the removal");
         assert!(is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 2));
         assert!(is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 2));
         assert!(is_needed(&survey(&[1, 2], &[1, 2], 1), 2));
         assert!(is_needed(&survey(&[1], &[1, 2], 1), 1));
-        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 4), "it is no voter");
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 4), "node 4 is not a voter");
     }
 
     #[test]
-    fn a_shard_of_which_no_replica_responds_may_need_any_node() {
+    fn shard_without_responding_replicas_blocks_any_removal() {
         assert!(is_needed(&survey(&[1], &[2], 0), 1));
         assert!(is_needed(&survey(&[1], &[2], 0), 3));
     }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_may_go_when_it_is_down_but_not_when_it_is_about_to_be_needed() {
+    fn learner_is_removable_when_down_but_not_before_promotion() {
         for (up, needed) in [(&[1][..], false), (&[1, 2][..], true)] {
             let growing = Survey { placements: [(SHARD, vec![1, 2])].into(), ..survey(&[1], up, 1) };
             assert_eq!(is_needed(&growing, 2), needed);

@@ -1,4 +1,4 @@
-//! `ReleaseWorkflow`: a workflow that was put out of service, because steps of it failed, goes on.
+//! `ReleaseWorkflow` resumes a workflow that was quarantined because its steps kept failing.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
@@ -12,7 +12,7 @@ use crate::frontend::namespaces::entity_id;
 pub(crate) async fn release_workflow(
     admin: &Admin,
     request: ReleaseWorkflowRequest,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<ReleaseWorkflowResponse> {
     let ReleaseWorkflowRequest { namespace, workflow_id } = request;
     admin.meta.catch_up().await?;
@@ -20,6 +20,6 @@ pub(crate) async fn release_workflow(
     let known = view.namespace(&namespace);
     let known = known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?;
     let entity = entity_id(&known.record, &workflow_id);
-    admin.router.call(&entity, Release {}, by).await?;
+    admin.router.call(&entity, Release {}, deadline).await?;
     Ok(ReleaseWorkflowResponse {})
 }

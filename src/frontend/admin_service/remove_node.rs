@@ -1,4 +1,4 @@
-//! `RemoveNode`: a dead node is a member no more, and its id never comes back.
+//! `RemoveNode` removes a dead node from the cluster. Its id is never reused.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
@@ -9,29 +9,33 @@ use super::Admin;
 use super::quorum::Survey;
 use crate::metadata::META_GROUP;
 
-pub(crate) async fn remove_node(admin: &Admin, request: RemoveNodeRequest, by: Instant) -> Result<RemoveNodeResponse> {
+pub(crate) async fn remove_node(
+    admin: &Admin,
+    request: RemoveNodeRequest,
+    deadline: Instant,
+) -> Result<RemoveNodeResponse> {
     let node_id = request.node_id;
     admin.member_state(node_id)?;
-    admin.require_another(node_id)?;
+    admin.require_other_active_member(node_id)?;
     let survey = Survey::take(admin).await;
     if !request.force && survey.responds(node_id) {
         return Err(reply::failed_precondition(format!(
-            "node {node_id} answers: let it leave, or force its removal if its replicas may go at once"
+            "node {node_id} is still running: use `cluster leave`, or --force to drop its replicas immediately"
         )));
     }
     let needing = survey.groups_needing(node_id);
-    // Without the metadata group the whole cluster is lost, so there is nothing to gain from accepting that.
+    // Losing the meta group loses the whole cluster, so `accept_data_loss` does not apply to it.
     if needing.contains(&META_GROUP) || !(needing.is_empty() || request.accept_data_loss) {
-        return Err(reply::failed_precondition(refusal(node_id, &needing, &survey)));
+        return Err(reply::failed_precondition(rejection(node_id, &needing, &survey)));
     }
-    admin.remove(node_id, &survey, by).await?;
+    admin.remove(node_id, &survey, deadline).await?;
     if !needing.is_empty() {
         tracing::warn!(peer = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
     }
     Ok(RemoveNodeResponse {})
 }
 
-fn refusal(node_id: u64, needing: &[u64], survey: &Survey) -> String {
+fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
     let name = |group: &u64| if *group == META_GROUP { "the metadata group".into() } else { format!("shard {group}") };
     let groups = needing.iter().map(name).collect::<Vec<String>>().join(", ");
     let others = survey.others(node_id);
@@ -40,7 +44,7 @@ fn refusal(node_id: u64, needing: &[u64], survey: &Survey) -> String {
     } else if needing.contains(&META_GROUP) {
         "Start the nodes that are down"
     } else {
-        "Start the nodes that are down. If they are lost for good, --accept-data-loss gives these shards up"
+        "Start the nodes that are down. If they are permanently lost, --accept-data-loss abandons these shards"
     };
     format!(
         "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"

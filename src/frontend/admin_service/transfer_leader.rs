@@ -1,4 +1,5 @@
-//! `TransferLeader`: another replica leads a group, and for a shard the map remembers that it is to.
+//! `TransferLeader` makes another replica the leader of a group. For a shard, it also records that replica as the
+//! preferred leader.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{TransferLeaderRequest, TransferLeaderResponse};
@@ -14,11 +15,11 @@ use crate::metadata::META_GROUP;
 pub(crate) async fn transfer_leader(
     admin: &Admin,
     request: TransferLeaderRequest,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<TransferLeaderResponse> {
     let TransferLeaderRequest { group_id, node_id } = request;
     if admin.member_state(node_id)? != State::Active {
-        return Err(reply::failed_precondition(format!("node {node_id} is not active: it takes no leaderships")));
+        return Err(reply::failed_precondition(format!("node {node_id} is not active, so it cannot become a leader")));
     }
     if group_id != META_GROUP {
         let view = admin.meta.view();
@@ -26,12 +27,12 @@ pub(crate) async fn transfer_leader(
         if !shard.replicas.contains(&node_id) {
             return Err(reply::failed_precondition(format!("node {node_id} has no replica of group {group_id}")));
         }
-        // Otherwise the keeper would give it back to the one that the map prefers.
+        // Otherwise the reconciler would move leadership back to the previously preferred leader.
         if shard.preferred_leader != node_id {
             let preferred = Shard { preferred_leader: node_id, ..(**shard).clone() };
-            admin.meta.call(meta_call::Kind::PutShard(preferred), by).await?;
+            admin.meta.call(meta_call::Kind::PutShard(preferred), deadline).await?;
         }
     }
-    admin.control.transfer_leader(group_id, node_id, by).await?;
+    admin.control.transfer_leader(group_id, node_id, deadline).await?;
     Ok(TransferLeaderResponse {})
 }

@@ -1,4 +1,4 @@
-//! `UndeleteNamespace`: a namespace whose deletion is still delayed comes back.
+//! `UndeleteNamespace` restores a deleted namespace whose deletion delay has not expired.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceResponse};
@@ -11,25 +11,26 @@ use super::Admin;
 pub(crate) async fn undelete_namespace(
     admin: &Admin,
     request: UndeleteNamespaceRequest,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<UndeleteNamespaceResponse> {
     let name = request.namespace;
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    let meant: Vec<_> = view
+    let candidates: Vec<_> = view
         .namespaces()
         .map(|entry| &entry.record)
         .filter(|record| record.deleted.is_some())
         .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
         .collect();
-    let id = match meant.as_slice() {
+    let id = match candidates.as_slice() {
         [] => return Err(reply::not_found(format!("there is no namespace {name} that can be undeleted"))),
         [only] => only.id.clone(),
         several => {
             let names: Vec<&str> = several.iter().map(|record| record.name.as_str()).collect();
-            return Err(reply::invalid_argument(format!("several had that name, say which: {}", names.join(", "))));
+            let message = format!("several deleted namespaces had that name; specify one of: {}", names.join(", "));
+            return Err(reply::invalid_argument(message));
         }
     };
-    let answer = admin.meta.call(meta_call::Kind::UndeleteNamespace(id), by).await?;
-    Ok(UndeleteNamespaceResponse { namespace: answer.namespace.unwrap_or_default().name })
+    let response = admin.meta.call(meta_call::Kind::UndeleteNamespace(id), deadline).await?;
+    Ok(UndeleteNamespaceResponse { namespace: response.namespace.unwrap_or_default().name })
 }

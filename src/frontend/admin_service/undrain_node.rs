@@ -1,4 +1,4 @@
-//! `UndrainNode`: a drained node may lead again. It also calls off a departure that is under way.
+//! `UndrainNode` lets a drained node lead again. Also cancels a `LeaveNode` that is in progress.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{UndrainNodeRequest, UndrainNodeResponse};
@@ -11,11 +11,11 @@ use super::Admin;
 pub(crate) async fn undrain_node(
     admin: &Admin,
     request: UndrainNodeRequest,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<UndrainNodeResponse> {
     let node_id = request.node_id;
     match admin.member_state(node_id)? {
-        State::Draining | State::Leaving => admin.set_state(node_id, State::Active, by).await?,
+        State::Draining | State::Leaving => admin.set_state(node_id, State::Active, deadline).await?,
         State::Active => {}
         state => {
             let state = state.as_str_name();

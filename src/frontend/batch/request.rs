@@ -1,4 +1,4 @@
-//! What a batch job may ask for.
+//! Validates batch requests and derives the filter that selects their executions.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation
 
 use crate::query::{Check, Filter, FilterError, Query, Value};
 
-/// Refuses a request that makes no sense.
+/// Validates the request to start a job.
 ///
 /// # Errors
-/// In the words of the API.
+/// `INVALID_ARGUMENT` or `UNKNOWN`, with Temporal's message, if a field is missing or two fields conflict.
 pub fn check(request: &StartBatchOperationRequest) -> Result<(), Rejection> {
     let no_target = request.visibility_query.is_empty() && request.executions.is_empty();
     let operation = request.operation.as_ref().filter(|operation| operation_type(operation).is_some());
@@ -97,7 +97,7 @@ fn check_activity_options(update: &BatchOperationUpdateActivityOptions) -> Resul
     }
 }
 
-/// The kind of an operation; `None`: one that this server does not have.
+/// Returns the type of an operation, or `None` if this server does not support it.
 pub fn operation_type(operation: &Operation) -> Option<BatchOperationType> {
     use BatchOperationType as T;
     Some(match operation {
@@ -114,7 +114,7 @@ pub fn operation_type(operation: &Operation) -> Option<BatchOperationType> {
     })
 }
 
-/// Who asks for the operation.
+/// Returns the identity of the caller that requested the operation.
 pub fn identity(operation: &Operation) -> &str {
     match operation {
         Operation::TerminationOperation(operation) => &operation.identity,
@@ -130,11 +130,13 @@ pub fn identity(operation: &Operation) -> &str {
     }
 }
 
-/// The filter of a job as it is carried out: only open executions are operated, and only those with paused
-/// activities are unpaused. `None`: the job names its executions. `custom` holds the namespace's search attributes.
+/// Returns the filter that selects a job's executions, or `None` if the job lists them explicitly.
+///
+/// Except for deletes and resets, the filter matches only running executions. For unpausing activities, it also
+/// requires a paused activity. `custom` holds the namespace's search attributes.
 ///
 /// # Errors
-/// The query is invalid, or does not select executions.
+/// The query is invalid, is blank, or has a `GROUP BY` clause.
 pub fn filter(
     request: &StartBatchOperationRequest,
     custom: &BTreeMap<String, i32>,
@@ -143,7 +145,7 @@ pub fn filter(
     if request.visibility_query.is_empty() {
         return Ok(None);
     }
-    // To a listing a blank query means all executions. Here it is far more likely a variable that was not set.
+    // In a list request a blank query matches everything. Here it is far more likely to be an unset variable.
     if Query::parse(&request.visibility_query)? == Query::default() {
         return Err(FilterError::Invalid("the query is blank".into()));
     }
@@ -166,7 +168,7 @@ pub fn filter(
     Ok(Some(filter.and("ExecutionStatus", Check::Equal(Value::Status(WorkflowExecutionStatus::Running)))))
 }
 
-/// Some mistakes have no code of their own.
+/// Returns an `UNKNOWN` rejection, for the validation errors that have no specific code.
 fn unknown(message: &str) -> Rejection {
     const UNKNOWN: i32 = 2;
     plain(UNKNOWN, message)
@@ -196,12 +198,12 @@ mod tests {
     }
 
     fn error(request: &StartBatchOperationRequest) -> (i32, String) {
-        let rejection = check(request).expect_err("it makes no sense");
+        let rejection = check(request).expect_err("the request is invalid");
         (rejection.code, rejection.message)
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn reports_missing_fields() {
         assert_eq!(check(&job(terminate())), Ok(()));
         let required = "must provide required parameters: BatchType/Reason/Namespace/Query/Executions";
         for missing in [
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_narrowed_to_what_the_operation_is_for() {
+    fn narrows_query_by_operation() {
         let of = |query: &str, operation| {
             let request = StartBatchOperationRequest { visibility_query: query.into(), ..job(operation) };
             let filter = filter(&request, &BTreeMap::new()).map_err(|error| error.to_string())?;

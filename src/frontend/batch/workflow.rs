@@ -17,9 +17,9 @@ use prost::{Message, Name};
 use super::progress::{Progress, Stats, json, payloads, read, read_one};
 use super::request::{identity, operation_type};
 
-/// The jobs of a namespace that run.
+/// Visibility query for a namespace's running jobs.
 pub const OPEN_JOBS: &str = "TemporalNamespaceDivision = 'TemporalBatcher' AND ExecutionStatus = 'Running'";
-/// The jobs of a namespace that are known.
+/// Visibility query for all jobs of a namespace.
 pub const ALL_JOBS: &str = "TemporalNamespaceDivision = 'TemporalBatcher'";
 
 const DIVISION: &str = "TemporalBatcher";
@@ -31,7 +31,7 @@ const REASON_MEMO: &str = "batch_operation_reason";
 pub const STATS_MEMO: &str = "batch_operation_stats";
 const USER_ATTRIBUTE: &str = "BatcherUser";
 
-/// The workflow that carries out a job. The request was checked.
+/// Builds the request that starts a job's workflow. `request` must already be validated.
 pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -> StartWorkflowExecutionRequest {
     let operation = request.operation.as_ref();
     let kind = operation.and_then(operation_type).map_or("", name);
@@ -71,13 +71,13 @@ fn encoded(request: &StartBatchOperationRequest) -> Payload {
     Payload { metadata: metadata.into(), data: request.encode_to_vec().into(), ..Payload::default() }
 }
 
-/// What a job was asked to do, from the input of its activity.
-pub fn decoded(input: Option<&Payloads>) -> Option<StartBatchOperationRequest> {
+/// Decodes the original request from the input of a job's activity.
+pub fn decode_request(input: Option<&Payloads>) -> Option<StartBatchOperationRequest> {
     StartBatchOperationRequest::decode(input?.payloads.first()?.data.clone()).ok()
 }
 
-/// What is told of a job, from the description of its workflow.
-pub fn described(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatchOperationResponse {
+/// Converts the description of a job's workflow into the description of the job.
+pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatchOperationResponse {
     let info = workflow.workflow_execution_info.unwrap_or_default();
     let memo = info.memo.unwrap_or_default().fields;
     let attributes = info.search_attributes.unwrap_or_default().indexed_fields;
@@ -90,7 +90,7 @@ pub fn described(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatchOp
         let activity = workflow.pending_activities.first();
         let progress: Progress =
             read(activity.and_then(|activity| activity.heartbeat_details.as_ref())).unwrap_or_default();
-        // Workflows can come to match while the job runs.
+        // More workflows may start matching while the job runs, so the estimate can be too low.
         let total = progress.total_estimate.max(progress.success_count + progress.error_count);
         (total, progress.success_count, progress.error_count)
     };
@@ -109,7 +109,7 @@ pub fn described(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatchOp
     }
 }
 
-/// The state of a job from that of its workflow.
+/// Maps the status of a job's workflow to the state of the job.
 pub fn state(status: i32) -> BatchOperationState {
     match Status::try_from(status) {
         Ok(Status::Running) => BatchOperationState::Running,
@@ -156,12 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn a_description_tells_what_the_job_was_asked_for() {
+    fn description_reflects_request_and_stats() {
         let start = start_request(&request(), "id".into());
         let mut memo = start.memo.clone().expect("a memo");
         let stats = Stats { num_success: 5, num_failure: 2 };
         memo.fields.insert(STATS_MEMO.into(), json(&stats));
-        let told = described(DescribeWorkflowExecutionResponse {
+        let description = describe_job(DescribeWorkflowExecutionResponse {
             workflow_execution_info: Some(WorkflowExecutionInfo {
                 status: Status::Completed.into(),
                 memo: Some(memo),
@@ -170,10 +170,14 @@ mod tests {
             }),
             ..DescribeWorkflowExecutionResponse::default()
         });
-        assert_eq!(told.operation_type(), BatchOperationType::Terminate);
-        assert_eq!((told.identity.as_str(), told.reason.as_str()), ("me", "why not"));
-        let counts = (told.total_operation_count, told.complete_operation_count, told.failure_operation_count);
+        assert_eq!(description.operation_type(), BatchOperationType::Terminate);
+        assert_eq!((description.identity.as_str(), description.reason.as_str()), ("me", "why not"));
+        let counts = (
+            description.total_operation_count,
+            description.complete_operation_count,
+            description.failure_operation_count,
+        );
         assert_eq!(counts, (7, 5, 2));
-        assert_eq!(told.state(), BatchOperationState::Completed);
+        assert_eq!(description.state(), BatchOperationState::Completed);
     }
 }

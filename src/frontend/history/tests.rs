@@ -1,4 +1,4 @@
-//! Readers of a history that grows, ends, or has a workflow task under way.
+//! Tests of reading a history that grows, closes, or has a workflow task in flight.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::frontend::CallMetadata;
 
 const RUN: &str = "32049b68-7872-4094-8e63-d0dd59896a83";
 
-/// One run's history.
+/// An in-memory model of one run's history.
 #[derive(Default)]
 struct Model {
     state: Mutex<State>,
@@ -53,14 +53,20 @@ impl Model {
     }
 }
 
-impl Histories for Model {
-    async fn end(&self, _: &EntityId, head: HistoryHead, wait_after: Option<i64>, by: Instant) -> Result<HistoryEnd> {
+impl HistorySource for Model {
+    async fn end(
+        &self,
+        _: &EntityId,
+        head: HistoryHead,
+        wait_after: Option<i64>,
+        deadline: Instant,
+    ) -> Result<HistoryEnd> {
         self.asked.lock().push(head.clone());
         loop {
             let changed = self.changed.notified();
             let end = self.end_now(head.with_virtual_events);
             let waits = wait_after.is_some_and(|known| end.running && end.next_event_id <= known);
-            if !waits || tokio::time::timeout_at(by, changed).await.is_err() {
+            if !waits || tokio::time::timeout_at(deadline, changed).await.is_err() {
                 return Ok(end);
             }
         }
@@ -106,33 +112,33 @@ fn call(client: &'static str) -> Call {
     Call::new(&CallMetadata { client_name: client, ..CallMetadata::default() }, Instant::now())
 }
 
-fn reading(token: &[u8], page_size: i32) -> Result<Reading> {
+fn reading(token: &[u8], page_size: i32) -> Result<HistoryRead> {
     let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
     let execution = WorkflowExecution { workflow_id: "w".into(), run_id: String::new() };
-    Reading::begin(entity, execution, page_size, token, (&tokens(), &Settings::default()))
+    HistoryRead::begin(entity, execution, page_size, token, (&tokens(), &Settings::default()))
 }
 
-/// Event ids, and the token for the next page.
+/// Returns a response's event ids and next page token.
 fn contents(response: HistoryResponse) -> (Vec<i64>, Bytes) {
     let wire = response.encode_to_vec();
-    let response = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("the API's own message");
-    let events = response.history.expect("always there").events;
+    let response = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("decodes as the API message");
+    let events = response.history.expect("history is always set").events;
     (events.iter().map(|event| event.event_id).collect(), response.next_page_token)
 }
 
 async fn forward(model: &Model, client: &'static str, token: &[u8], page_size: i32, wait: bool) -> (Vec<i64>, Bytes) {
-    let reading = Reading { wait, ..reading(token, page_size).expect("valid") };
-    contents(reading.forward(model, &call(client), &tokens()).await.expect("it can be read"))
+    let reading = HistoryRead { wait, ..reading(token, page_size).expect("valid") };
+    contents(reading.forward(model, &call(client), &tokens()).await.expect("the read succeeds"))
 }
 
 async fn close_event(model: &Model, token: &[u8], wait: bool) -> (Vec<i64>, Bytes) {
     let filter = HistoryEventFilterType::CloseEvent;
-    let reading = Reading { wait, filter, ..reading(token, 0).expect("valid") };
-    contents(reading.forward(model, &call("temporal-go"), &tokens()).await.expect("it can be read"))
+    let reading = HistoryRead { wait, filter, ..reading(token, 0).expect("valid") };
+    contents(reading.forward(model, &call("temporal-go"), &tokens()).await.expect("the read succeeds"))
 }
 
 #[tokio::test]
-async fn pages_hold_whole_batches_and_join_up() {
+async fn pages_hold_whole_consecutive_batches() {
     let model = Model::open(&[&[1, 2], &[3], &[4, 5, 6], &[7]]);
     let (first, token) = forward(&model, "temporal-go", b"", 3, false).await;
     let (second, token) = forward(&model, "temporal-go", &token, 3, false).await;
@@ -142,7 +148,7 @@ async fn pages_hold_whole_batches_and_join_up() {
 }
 
 #[tokio::test]
-async fn a_page_that_was_the_last_one_is_not_when_more_was_written() {
+async fn paging_continues_when_history_grows() {
     let model = Model::open(&[&[1, 2], &[3]]);
     let (first, token) = forward(&model, "temporal-go", b"", 2, false).await;
     model.append(&[4, 5], false);
@@ -152,7 +158,7 @@ async fn a_page_that_was_the_last_one_is_not_when_more_was_written() {
 }
 
 #[tokio::test]
-async fn virtual_events_end_the_history_of_an_open_run_for_sdks_only() {
+async fn only_sdks_get_virtual_events() {
     let model = Model::open(&[&[1, 2, 3]]);
     model.state.lock().virtual_events = vec![4, 5];
     assert_eq!(forward(&model, "temporal-go", b"", 0, false).await, (vec![1, 2, 3, 4, 5], Bytes::new()));
@@ -161,7 +167,7 @@ async fn virtual_events_end_the_history_of_an_open_run_for_sdks_only() {
     }
     let (waiting, token) = forward(&model, "temporal-go", b"", 0, true).await;
     assert_eq!((waiting, token.is_empty()), (vec![1, 2, 3], false));
-    assert!(model.asked.lock().iter().all(|head| head.with_start), "all see what a worker is at");
+    assert!(model.asked.lock().iter().all(|head| head.with_start), "every reader sees the started workflow task");
 }
 
 #[tokio::test]
@@ -178,11 +184,11 @@ async fn a_workers_pages_end_where_its_task_began() {
     };
     model.append(&[4], false);
     assert_eq!(forward(&model, "temporal-go", &tokens().seal(&token), 0, false).await, (vec![3, 4, 5], Bytes::new()));
-    assert!(model.asked.lock().is_empty(), "asking would make the task's start durable");
+    assert!(model.asked.lock().is_empty(), "reading the end would persist the task's start");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_gets_new_events_as_they_come() {
+async fn long_poll_returns_new_events() {
     let model = Model::open(&[&[1, 2]]);
     let (first, token) = forward(&model, "temporal-go", b"", 0, true).await;
     assert_eq!(first, [1, 2]);
@@ -202,7 +208,7 @@ async fn the_close_event_can_be_waited_for() {
     let model = Model::open(&[&[1, 2]]);
     let began = Instant::now();
     assert_eq!(close_event(&model, b"", false).await, (vec![], Bytes::new()));
-    assert_eq!(began.elapsed(), Duration::from_secs(20), "a first reader waits, whether it says so or not");
+    assert_eq!(began.elapsed(), Duration::from_secs(20), "the first request waits even without the wait flag");
     let (nothing, token) = close_event(&model, b"", true).await;
     assert_eq!((nothing, token.is_empty()), (vec![], false));
     let began = Instant::now();
@@ -231,7 +237,7 @@ async fn backwards_is_newest_first() {
 }
 
 #[test]
-fn tokens_are_good_for_their_own_run_only() {
+fn rejects_token_of_another_run() {
     let seal = |namespace_id: &str, run_id: &str| {
         let token = HistoryPageToken {
             run_id: run_id.into(),
@@ -241,24 +247,24 @@ fn tokens_are_good_for_their_own_run_only() {
         };
         tokens().seal(&token)
     };
-    let refused = |token: &[u8], run_id: &str| {
+    let rejected = |token: &[u8], run_id: &str| {
         let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
         let execution = WorkflowExecution { workflow_id: "w".into(), run_id: run_id.into() };
-        Reading::begin(entity, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
+        HistoryRead::begin(entity, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
     };
-    assert_eq!(refused(&seal("n", RUN), RUN), None);
-    assert_eq!(refused(&seal("n", RUN), ""), None);
+    assert_eq!(rejected(&seal("n", RUN), RUN), None);
+    assert_eq!(rejected(&seal("n", RUN), ""), None);
     let other = "00000000-0000-4000-8000-000000000000";
     let mismatch = "RunId in the request does not match the NextPageToken.";
-    assert_eq!(refused(&seal("n", RUN), other), Some(mismatch.into()));
-    assert_eq!(refused(&seal("m", RUN), RUN), Some("Invalid NextPageToken.".into()));
-    assert_eq!(refused(b"garbage", RUN), Some("Invalid NextPageToken.".into()));
+    assert_eq!(rejected(&seal("n", RUN), other), Some(mismatch.into()));
+    assert_eq!(rejected(&seal("m", RUN), RUN), Some("Invalid NextPageToken.".into()));
+    assert_eq!(rejected(b"garbage", RUN), Some("Invalid NextPageToken.".into()));
 }
 
 #[test]
-fn an_empty_history_is_there() {
+fn empty_history_is_present_in_response() {
     let wire = HistoryResponse { raw_history: Vec::new(), history: Some(Bytes::new()), next_page_token: Bytes::new() }
         .encode_to_vec();
-    let decoded = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("the API's own message");
+    let decoded = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("decodes as the API message");
     assert_eq!(decoded.history, Some(History::default()));
 }

@@ -1,4 +1,5 @@
-//! AddSearchAttributes: usable on every live node when this is answered. One that exists is left alone.
+//! `AddSearchAttributes` registers custom search attributes, ignoring those that already exist. They are usable on
+//! every live node when the call returns.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, AddSearchAttributesResponse};
 
 use crate::frontend::call::Call;
-use crate::frontend::search_attributes::{check_name, most_of};
+use crate::frontend::search_attributes::{check_name, max_of_type};
 use crate::frontend::{Frontend, Result, errors};
 use crate::query;
 
@@ -17,7 +18,7 @@ pub async fn handle(
     call: Call,
     request: AddSearchAttributesRequest,
 ) -> Result<AddSearchAttributesResponse> {
-    let namespace = frontend.named_namespace(&request.namespace)?;
+    let namespace = frontend.optional_namespace(&request.namespace)?;
     check(&request.search_attributes)?;
     let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
     if add(&mut namespace.search_attributes, request.search_attributes)? {
@@ -42,7 +43,7 @@ fn check(new: &BTreeMap<String, i32>) -> Result<()> {
     Ok(())
 }
 
-/// Whether anything was added.
+/// Adds the attributes that do not exist yet, and returns whether there were any.
 fn add(existing: &mut BTreeMap<String, i32>, new: BTreeMap<String, i32>) -> Result<bool> {
     let before = existing.len();
     for (name, number) in new {
@@ -50,7 +51,7 @@ fn add(existing: &mut BTreeMap<String, i32>, new: BTreeMap<String, i32>) -> Resu
             continue;
         }
         let kind = Kind::try_from(number).unwrap_or_default();
-        let (used, limit) = (existing.values().filter(|kind| **kind == number).count(), most_of(kind));
+        let (used, limit) = (existing.values().filter(|kind| **kind == number).count(), max_of_type(kind));
         if used >= limit {
             return Err(reply::invalid_argument(format!(
                 "Unable to create search attributes: cannot have more than {limit} search attribute of type {kind:?}."
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_ones_are_refused() {
+    fn rejects_invalid_attributes() {
         let mut existing = named(&["A", "B", "C"], Kind::Bool);
         let mut error = |new| check(&new).and_then(|()| add(&mut existing, new)).map_err(|r| r.message);
         assert_eq!(error(BTreeMap::new()), Err("SearchAttributes are not set on request.".into()));

@@ -1,4 +1,5 @@
-//! CreateNexusEndpoint: a name for a task queue or a URL, known on every live node when this is answered.
+//! `CreateNexusEndpoint` gives a task queue or URL an endpoint name. Every live node knows about the endpoint when the
+//! call returns.
 
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::node::meta_call;
@@ -24,7 +25,7 @@ pub async fn handle(
     Ok(CreateNexusEndpointResponse { endpoint: reply.endpoint })
 }
 
-/// All that is wrong with a spec is told at once. Whether its namespace exists is decided with the change.
+/// Validates a spec and reports all its problems in one error. The meta group checks that the namespace exists.
 pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
     let limits = &settings.frontend;
     let mut issues = name_issues(&spec.name, limits.endpoint_name_bytes_max);
@@ -42,9 +43,9 @@ pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
         }
         Some(Variant::External(external)) => issues.extend(url_issue(&external.url, limits.endpoint_url_bytes_max)),
     }
-    let most = limits.endpoint_description_bytes_max;
-    if spec.description.as_ref().map_or(0, Message::encoded_len) > most {
-        issues.push(format!("description size exceeds limit of {most}"));
+    let max = limits.endpoint_description_bytes_max;
+    if spec.description.as_ref().map_or(0, Message::encoded_len) > max {
+        issues.push(format!("description size exceeds limit of {max}"));
     }
     if issues.is_empty() { Ok(()) } else { Err(reply::invalid_argument(issues.join(", "))) }
 }
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn all_issues_are_told_at_once() {
+    fn reports_all_issues_together() {
         let expected = format!("{REGEX}, empty target URL, description size exceeds limit of 20000");
         assert_eq!(issues("-", external(""), 20_000), expected);
         assert_eq!(issues("pay", external("http://a"), 19_990), "");

@@ -1,5 +1,5 @@
-//! DeleteNamespace: it is marked as deleted and renamed, so that its name is free at once. Until its delay is over it
-//! can be undeleted; deleting it again with another delay changes when that is.
+//! `DeleteNamespace` marks a namespace as deleted and renames it, which frees its name immediately. It can be undeleted
+//! until its delay expires. Deleting it again with a different delay reschedules the removal.
 
 use bristlecone_machine::context::{duration, duration_nanos, timestamp};
 use bristlecone_machine::reply;
@@ -62,7 +62,7 @@ pub async fn handle(
     Ok(DeleteNamespaceResponse { deleted_namespace: new_name })
 }
 
-/// The name with a part of the id that makes it unique; a name that has one already stays.
+/// Returns the name with a suffix from the id that makes it unique. A name that already has the suffix is unchanged.
 fn deleted_name(namespace: &record::Namespace, is_taken: impl Fn(&str) -> bool) -> Result<String> {
     const SHORTEST: usize = 5;
     for length in SHORTEST..=namespace.id.len() {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deleted_namespace_gets_a_name_of_its_own() {
+    fn deleted_namespace_gets_a_unique_name() {
         let id = "32049b68-7872-4094-8e63-d0dd59896a83".to_owned();
         let mut namespace = record::Namespace { id, name: "shop".into(), ..record::Namespace::default() };
         let free = deleted_name(&namespace, |_| false).expect("a name");

@@ -1,4 +1,5 @@
-//! DeleteNexusEndpoint: whatever its version, which is asked for all the same.
+//! `DeleteNexusEndpoint` deletes an endpoint. The request must carry a version, but it is not compared with the
+//! endpoint's.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::meta_call;

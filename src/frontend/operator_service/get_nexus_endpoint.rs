@@ -1,4 +1,4 @@
-//! GetNexusEndpoint: an endpoint by its id.
+//! `GetNexusEndpoint` looks up an endpoint by id.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{GetNexusEndpointRequest, GetNexusEndpointResponse};
@@ -14,21 +14,20 @@ pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointReques
         return Err(reply::invalid_argument(issue));
     }
     let meta = frontend.meta();
-    let endpoint = meta
-        .endpoints()
-        .get(id)
-        .ok_or_else(|| frontend.unknown(reply::not_found(format!("Nexus endpoint with ID `{id}` not found"))))?;
+    let endpoint = meta.endpoints().get(id).ok_or_else(|| {
+        frontend.unless_catching_up(reply::not_found(format!("Nexus endpoint with ID `{id}` not found")))
+    })?;
     Ok(GetNexusEndpointResponse { endpoint: Some(endpoints::shown(&meta, endpoint)) })
 }
 
-/// What is wrong with the id of an endpoint.
+/// Returns the validation error for an endpoint id, if there is one.
 pub(super) fn id_issue(id: &str) -> Option<String> {
     if id.is_empty() {
         return Some("endpoint ID not set".to_owned());
     }
     let reason = match id.len() {
         _ if Uuid::try_parse(id).is_ok() => return None,
-        // Plain, with hyphens, in braces, as a URN.
+        // The lengths of a UUID that is plain, hyphenated, in braces, or a URN.
         32 | 36 | 38 | 45 => "invalid UUID format".to_owned(),
         length => format!("invalid UUID length: {length}"),
     };

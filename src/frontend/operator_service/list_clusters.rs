@@ -1,4 +1,4 @@
-//! ListClusters: this one.
+//! `ListClusters` returns this cluster, which is the only one.
 
 use bristlecone_proto::temporal::api::operatorservice::v1::{
     ClusterMetadata, ListClustersRequest, ListClustersResponse,

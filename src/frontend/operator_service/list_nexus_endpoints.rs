@@ -1,4 +1,4 @@
-//! ListNexusEndpoints, in the order of their ids; or the one of a name.
+//! `ListNexusEndpoints` lists endpoints in id order, or looks one up by name.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -31,11 +31,11 @@ pub async fn handle(
 }
 
 fn page_size(asked: i32, settings: &FrontendSettings) -> Result<usize> {
-    let most = settings.endpoint_page_max;
+    let max = settings.endpoint_page_max;
     match usize::try_from(asked) {
         Err(_) => Err(reply::invalid_argument("page_size is negative")),
         Ok(0) => Ok(settings.endpoint_page_default),
-        Ok(size) if size > most => Err(reply::invalid_argument(format!("page_size exceeds limit of {most}"))),
+        Ok(size) if size > max => Err(reply::invalid_argument(format!("page_size exceeds limit of {max}"))),
         Ok(size) => Ok(size),
     }
 }

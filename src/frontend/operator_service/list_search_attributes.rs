@@ -1,4 +1,4 @@
-//! ListSearchAttributes: the namespace's own, and the server's.
+//! `ListSearchAttributes` returns a namespace's custom search attributes and the built-in ones.
 
 use bristlecone_proto::temporal::api::operatorservice::v1::{
     ListSearchAttributesRequest, ListSearchAttributesResponse,
@@ -13,7 +13,7 @@ pub async fn handle(
     _: Call,
     request: ListSearchAttributesRequest,
 ) -> Result<ListSearchAttributesResponse> {
-    let namespace = frontend.named_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
+    let namespace = frontend.optional_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
     Ok(ListSearchAttributesResponse {
         custom_attributes: namespace.record.search_attributes.clone(),

@@ -1,4 +1,4 @@
-//! temporal.api.operatorservice.v1.OperatorService: one file per RPC.
+//! Handlers for `temporal.api.operatorservice.v1.OperatorService`, one file per RPC.
 
 pub mod add_search_attributes;
 pub mod create_nexus_endpoint;

@@ -1,4 +1,5 @@
-//! RemoveSearchAttributes: stored values stay, and nothing finds them any more. Unknown names are ignored.
+//! `RemoveSearchAttributes` unregisters custom search attributes, ignoring unknown names. Stored values remain, but can
+//! no longer be queried.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::meta_call;
@@ -15,7 +16,7 @@ pub async fn handle(
     call: Call,
     request: RemoveSearchAttributesRequest,
 ) -> Result<RemoveSearchAttributesResponse> {
-    let namespace = frontend.named_namespace(&request.namespace)?;
+    let namespace = frontend.optional_namespace(&request.namespace)?;
     if request.search_attributes.is_empty() {
         return Err(reply::invalid_argument("SearchAttributes are not set on request."));
     }

@@ -1,4 +1,4 @@
-//! UpdateNexusEndpoint: another spec for an endpoint, if nobody has changed it meanwhile.
+//! `UpdateNexusEndpoint` replaces an endpoint's spec, provided that its version has not changed.
 
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;

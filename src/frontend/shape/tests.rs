@@ -1,4 +1,4 @@
-//! Requests that are cheap on the wire and expensive or impossible to decode.
+//! Tests with requests that are small on the wire but expensive or impossible to decode.
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::command::v1::Command;
@@ -32,7 +32,7 @@ fn messages(failure: &Failure) -> Vec<String> {
     chain.map(|failure| failure.message.clone()).collect()
 }
 
-fn cut_chain() -> Vec<String> {
+fn truncated_messages() -> Vec<String> {
     (0..CAUSES_MAX).map(|number| number.to_string()).chain([CAUSES_DROPPED.to_owned()]).collect()
 }
 
@@ -45,7 +45,7 @@ fn an_ordinary_request_is_not_copied() {
 }
 
 #[test]
-fn long_cause_chains_are_cut_and_the_rest_is_kept() {
+fn truncates_long_cause_chains_and_keeps_other_fields() {
     for causes in [CAUSES_MAX, 98, 100, 150, 400] {
         let request = RespondActivityTaskFailedRequest {
             task_token: "token".into(),
@@ -56,7 +56,7 @@ fn long_cause_chains_are_cut_and_the_rest_is_kept() {
         let cut = checked(&request).expect("it is accepted");
         assert_eq!((&cut.task_token, &cut.identity), (&request.task_token, &request.identity));
         let failure = cut.failure.clone().expect("it is kept");
-        assert_eq!(messages(&failure), cut_chain());
+        assert_eq!(messages(&failure), truncated_messages());
         assert!(failure.encoded_attributes.is_some());
         assert_eq!(checked(&cut).as_ref(), Ok(&cut), "cutting is idempotent");
     }
@@ -75,7 +75,7 @@ fn packed_messages_are_checked_too() {
     let body = cut.messages.first().and_then(|message| message.body.as_ref()).expect("it is kept");
     let value = body.to_msg::<Response>().expect("it decodes").outcome.and_then(|outcome| outcome.value);
     let Some(outcome::Value::Failure(failure)) = value else { panic!("{value:?}") };
-    assert_eq!(messages(&failure), cut_chain());
+    assert_eq!(messages(&failure), truncated_messages());
 
     let payloads = Payloads { payloads: vec![Payload::default(); 1_000_000] };
     let wide = Any::from_msg(&response(outcome::Value::Success(payloads))).expect("it encodes");

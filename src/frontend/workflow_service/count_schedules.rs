@@ -1,4 +1,4 @@
-//! CountSchedules.
+//! `CountSchedules` counts the schedules that match a query.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountSchedulesRequest, CountSchedulesResponse};
 

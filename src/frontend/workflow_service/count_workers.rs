@@ -1,4 +1,4 @@
-//! CountWorkers: how many workers that sent a heartbeat lately a query finds. None of them is the server's own.
+//! `CountWorkers` counts the recently seen workers that match a query. The server's internal workers are not included.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountWorkersRequest, CountWorkersResponse};
 

@@ -1,4 +1,4 @@
-//! CountWorkflowExecutions, in all or by status.
+//! `CountWorkflowExecutions` counts the executions that match a query, optionally grouped by status.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, CountWorkflowExecutionsResponse,

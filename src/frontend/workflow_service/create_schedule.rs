@@ -1,4 +1,4 @@
-//! CreateSchedule.
+//! `CreateSchedule` creates a schedule.
 
 use bristlecone_machine::reply as rejections;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleRequest, CreateScheduleResponse};
@@ -16,7 +16,7 @@ pub async fn handle(
         return Err(rejections::invalid_argument("RequestId is not set on request."));
     }
     frontend.check_request_id(&request.request_id)?;
-    check::note_types(request.search_attributes.as_mut(), &namespace);
-    schedules::note_types(request.schedule.as_mut(), &namespace);
+    check::annotate_types(request.search_attributes.as_mut(), &namespace);
+    schedules::annotate_types(request.schedule.as_mut(), &namespace);
     frontend.router().call(&entity, request, call.answer_by()).await
 }

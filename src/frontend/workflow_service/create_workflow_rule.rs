@@ -1,4 +1,4 @@
-//! CreateWorkflowRule: a rule by which activities of the namespace are paused before they begin.
+//! `CreateWorkflowRule` adds a rule that pauses matching activities of the namespace before they start.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{CreateRule, meta_call};

@@ -1,4 +1,4 @@
-//! DeleteActivityExecution: nothing of a standalone activity stays.
+//! `DeleteActivityExecution` deletes a standalone activity and all of its data.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, DeleteActivityExecutionResponse,

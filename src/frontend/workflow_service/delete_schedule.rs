@@ -1,4 +1,4 @@
-//! DeleteSchedule: what the schedule has started goes on.
+//! `DeleteSchedule` deletes a schedule. Workflows that it started keep running.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteScheduleRequest, DeleteScheduleResponse};
 

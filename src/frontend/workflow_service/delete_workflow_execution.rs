@@ -1,4 +1,4 @@
-//! DeleteWorkflowExecution: an open run is terminated first.
+//! `DeleteWorkflowExecution` deletes a run, terminating it first if it is open.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, DeleteWorkflowExecutionResponse,

@@ -1,4 +1,4 @@
-//! DeleteWorkflowRule: what the rule has paused stays paused.
+//! `DeleteWorkflowRule` deletes a rule. Activities that it paused stay paused.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{DeleteRule, meta_call};

@@ -1,4 +1,4 @@
-//! DeprecateNamespace (deprecated): no new workflows start, those that exist go on.
+//! `DeprecateNamespace` (deprecated) rejects new workflows in a namespace. Existing workflows keep running.
 
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;

@@ -1,4 +1,4 @@
-//! DescribeActivityExecution: a standalone activity as it is, or as soon as it has changed.
+//! `DescribeActivityExecution` describes a standalone activity, immediately or after its next change.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -14,7 +14,7 @@ pub async fn handle(
     request: DescribeActivityExecutionRequest,
 ) -> Result<DescribeActivityExecutionResponse> {
     frontend.check_standalone_activities(&request.namespace)?;
-    let frontend = if request.long_poll_token.is_empty() { frontend } else { frontend.of_reader() };
+    let frontend = if request.long_poll_token.is_empty() { frontend } else { frontend.into_long_poll() };
     let namespace = frontend.namespace(&request.namespace)?;
     let entity = activities::entity(&namespace.record, &request.activity_id);
     if request.long_poll_token.is_empty() {
@@ -23,7 +23,7 @@ pub async fn handle(
     if request.run_id.is_empty() {
         return Err(reply::invalid_argument("run id is required when long poll token is provided"));
     }
-    let known = match frontend.open_change(&entity, &request.run_id, &request.long_poll_token) {
+    let known = match frontend.open_change_token(&entity, &request.run_id, &request.long_poll_token) {
         Ok(known) => known,
         Err(bad_token) => {
             // NOT_FOUND for the activity takes precedence, as in Temporal 1.31.
@@ -31,13 +31,13 @@ pub async fn handle(
             return Err(bad_token);
         }
     };
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let end = frontend.await_change(&entity, &request.run_id, known, &call).await?;
     if end.next_event_id > known {
         return frontend.describe_standalone(&entity, request, call.answer_by()).await;
     }
     if !end.running {
-        frontend.await_nothing(&entity, &call).await;
+        frontend.await_expiry(&entity, &call).await;
     }
     Ok(DescribeActivityExecutionResponse::default())
 }

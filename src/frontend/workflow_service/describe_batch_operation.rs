@@ -1,4 +1,4 @@
-//! DescribeBatchOperation: what a job was asked for, and how far it is.
+//! `DescribeBatchOperation` returns the parameters and progress of a batch job.
 
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -20,5 +20,5 @@ pub async fn handle(
         namespace: request.namespace,
         execution: Some(WorkflowExecution { workflow_id: request.job_id, run_id: String::new() }),
     };
-    describe_workflow_execution::handle(frontend, call, describe).await.map(batch::workflow::described)
+    describe_workflow_execution::handle(frontend, call, describe).await.map(batch::workflow::describe_job)
 }

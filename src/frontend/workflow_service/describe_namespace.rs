@@ -1,4 +1,4 @@
-//! DescribeNamespace, by name or by id. Workers choose features by the answer.
+//! `DescribeNamespace` looks up a namespace by name or id. Workers enable features based on the response.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, DescribeNamespaceResponse};
@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceReq
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors};
 
-/// Its two spaces are the API's.
+/// The double space matches Temporal's message.
 const BOTH_SET: &str = "GetNamespace operation failed.  Both ID and Name specified in request.";
 
 pub async fn handle(

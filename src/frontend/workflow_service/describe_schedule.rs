@@ -1,4 +1,4 @@
-//! DescribeSchedule: what the schedule is and has done, and which of its workflows are open now.
+//! `DescribeSchedule` returns a schedule's definition, its recent actions and its open workflows.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, schedules};
 
-/// How long a description waits for actions to have an outcome: whoever triggered one wants to see it.
-const SETTLES_WITHIN: Duration = Duration::from_secs(2);
+/// How long to wait for pending actions to finish, so that a caller sees the action that it just triggered.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub async fn handle(
@@ -24,7 +24,7 @@ pub async fn handle(
     request: DescribeScheduleRequest,
 ) -> Result<DescribeScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
-    let give_up = call.answer_by().min(Instant::now() + SETTLES_WITHIN);
+    let give_up = call.answer_by().min(Instant::now() + SETTLE_TIMEOUT);
     let mut response = loop {
         let ScheduleDescription { response, unsettled } = describe(&frontend, &call, &entity, &request).await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
@@ -32,7 +32,7 @@ pub async fn handle(
         }
         tokio::time::sleep(PAUSE).await;
     };
-    schedules::note_types(response.schedule.as_mut(), &namespace);
+    schedules::annotate_types(response.schedule.as_mut(), &namespace);
     if let Some(info) = &mut response.info {
         let mut open = Vec::with_capacity(info.running_workflows.len());
         for execution in std::mem::take(&mut info.running_workflows) {
@@ -55,7 +55,7 @@ async fn describe(
     Ok(*description)
 }
 
-/// Whether the chain of runs that began with this run is open. One whose state is unknown is taken to be.
+/// Returns whether the chain of runs that starts with `first` is open. Assumes so if the state cannot be read.
 async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &WorkflowExecution) -> bool {
     let entity = EntityId { workflow_id: first.workflow_id.clone(), ..schedule.clone() };
     let request = DescribeWorkflowExecutionRequest {

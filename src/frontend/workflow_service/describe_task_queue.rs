@@ -1,4 +1,4 @@
-//! DescribeTaskQueue: who polls it, and how much waits in it.
+//! `DescribeTaskQueue` returns a queue's pollers and backlog statistics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use prost_types::{Duration, Timestamp};
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, check};
 
-/// Builds of which one request may ask whether they are in use.
+/// Maximum number of build ids in a request for task reachability.
 const BUILDS_MAX: usize = 5;
 
 pub async fn handle(
@@ -30,10 +30,10 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let is_enhanced = request.api_mode() == DescribeTaskQueueMode::Enhanced;
     let settings = frontend.settings();
-    let (queue, is_part) = if is_enhanced {
+    let (queue, is_partition) = if is_enhanced {
         (check::task_queue(request.task_queue.as_ref(), &settings.core)?, false)
     } else {
-        queue_or_part(request.task_queue.clone(), &settings.core)?
+        queue_or_partition(request.task_queue.clone(), &settings.core)?
     };
     check_builds(&request)?;
     let is_sticky = queue.kind() == TaskQueueKind::Sticky;
@@ -45,13 +45,13 @@ pub async fn handle(
         }
         return by_version(&frontend, &call, &namespace.record, &queue.name, &request).await;
     }
-    if request.report_stats && (is_sticky || is_part) {
+    if request.report_stats && (is_sticky || is_partition) {
         let text = "DescribeTaskQueue stats are only supported for the root partition";
         return Err(reply::invalid_argument(text));
     }
     let mut described = describe(&frontend, &call, &namespace.record, &queue.name, request.task_queue_type()).await?;
-    if is_part {
-        // A queue is one piece here: nobody is at the others.
+    if is_partition {
+        // Queues are not partitioned here, so a non-root partition has no pollers and no backlog.
         described = QueueDescription { pollers: Vec::new(), stats: None, ..described };
     }
     let kind = kind_of(request.task_queue_type());
@@ -79,20 +79,20 @@ pub async fn handle(
     })
 }
 
-/// The queue that is asked for, and whether by the name of one of the parts into which other servers divide it.
-fn queue_or_part(mut asked: Option<TaskQueue>, limits: &Limits) -> Result<(TaskQueue, bool)> {
-    let mut is_part = false;
+/// Returns the requested queue, and whether the request named one of its non-root partitions.
+fn queue_or_partition(mut asked: Option<TaskQueue>, limits: &Limits) -> Result<(TaskQueue, bool)> {
+    let mut is_partition = false;
     if let Some(queue) = &mut asked
-        && let Some(whole) = whole_of(&queue.name)?
+        && let Some(whole) = parent_queue(&queue.name)?
     {
         queue.name = whole;
-        is_part = true;
+        is_partition = true;
     }
-    Ok((check::task_queue(asked.as_ref(), limits)?, is_part))
+    Ok((check::task_queue(asked.as_ref(), limits)?, is_partition))
 }
 
-/// The queue of which `/_sys/QUEUE/NUMBER` is a part; `None`: the name is not of this form.
-fn whole_of(name: &str) -> Result<Option<String>> {
+/// Returns `QUEUE` for a partition name `/_sys/QUEUE/NUMBER`, or `None` for an ordinary queue name.
+fn parent_queue(name: &str) -> Result<Option<String>> {
     let Some(part) = name.strip_prefix("/_sys/") else { return Ok(None) };
     let is_number = |number: &str| number.parse::<u32>().is_ok_and(|number| number > 0);
     match part.rsplit_once('/') {
@@ -111,7 +111,7 @@ fn check_builds(request: &DescribeTaskQueueRequest) -> Result<()> {
     )))
 }
 
-/// What is told of a queue without versions: so it has been since the first day of the first year.
+/// Returns the versioning info of an unversioned queue. Its update time is Go's zero time.
 fn unversioned() -> TaskQueueVersioningInfo {
     const FIRST_DAY: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
     TaskQueueVersioningInfo {
@@ -121,7 +121,7 @@ fn unversioned() -> TaskQueueVersioningInfo {
     }
 }
 
-/// Every task counts as unversioned; a worker belongs to the build that it says.
+/// Describes a queue by build id. All tasks count as unversioned, and each poller belongs to the build that it reports.
 async fn by_version(
     frontend: &Frontend,
     call: &Call,
@@ -136,7 +136,7 @@ async fn by_version(
     for queue_type in types {
         let described = describe(frontend, call, namespace, queue, queue_type).await?;
         for (build, info) in &mut infos {
-            let stats = if build.is_empty() { described.stats } else { Some(nothing()) };
+            let stats = if build.is_empty() { described.stats } else { Some(empty_stats()) };
             let of_build = described.pollers.iter().filter(|poller| build_of(poller) == build);
             let of_type = TaskQueueTypeInfo {
                 pollers: if request.report_pollers { of_build.cloned().collect() } else { Vec::new() },
@@ -157,7 +157,7 @@ async fn by_version(
     Ok(DescribeTaskQueueResponse { versions_info: infos.into_iter().collect(), ..DescribeTaskQueueResponse::default() })
 }
 
-/// The builds that are asked for; the empty one stands for no version.
+/// Returns the requested build ids. The empty string means unversioned.
 fn builds(request: &DescribeTaskQueueRequest) -> BTreeSet<String> {
     let Some(versions) = &request.versions else { return [String::new()].into() };
     versions.build_ids.iter().cloned().chain(versions.unversioned.then(String::new)).collect()
@@ -168,7 +168,7 @@ fn build_of(poller: &PollerInfo) -> &str {
     version.map_or("", |version| &version.build_id)
 }
 
-fn nothing() -> TaskQueueStats {
+fn empty_stats() -> TaskQueueStats {
     TaskQueueStats { approximate_backlog_age: Some(Duration::default()), ..TaskQueueStats::default() }
 }
 
@@ -196,11 +196,11 @@ mod tests {
     use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueVersionSelection;
 
     #[test]
-    fn parts_are_known_by_their_names() {
+    fn parses_partition_names() {
         let of = |name: &str| {
             let queue = TaskQueue { name: name.into(), ..TaskQueue::default() };
-            let found = queue_or_part(Some(queue), &Limits::default());
-            found.map(|(queue, is_part)| (queue.name, is_part)).map_err(|error| error.message)
+            let found = queue_or_partition(Some(queue), &Limits::default());
+            found.map(|(queue, is_partition)| (queue.name, is_partition)).map_err(|error| error.message)
         };
         assert_eq!(of("a/b"), Ok(("a/b".into(), false)));
         assert_eq!(of("/_sys/a/b/3"), Ok(("a/b".into(), true)));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn builds_are_those_that_are_named() {
+    fn selects_requested_builds() {
         let asked = |build_ids: &[&str], unversioned| {
             let build_ids = build_ids.iter().map(|&build| build.to_owned()).collect();
             let versions = TaskQueueVersionSelection { build_ids, unversioned, ..TaskQueueVersionSelection::default() };

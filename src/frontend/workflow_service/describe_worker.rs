@@ -1,4 +1,4 @@
-//! DescribeWorker: the last heartbeat of one worker.
+//! `DescribeWorker` returns a worker's latest heartbeat.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;

@@ -1,4 +1,4 @@
-//! DescribeWorkflowExecution.
+//! `DescribeWorkflowExecution` returns the current state of a run.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,

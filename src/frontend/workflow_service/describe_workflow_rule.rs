@@ -1,4 +1,4 @@
-//! DescribeWorkflowRule.
+//! `DescribeWorkflowRule` returns one workflow rule.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

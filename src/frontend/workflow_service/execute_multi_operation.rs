@@ -1,7 +1,7 @@
-//! ExecuteMultiOperation: update-with-start, the one combination that there is.
+//! `ExecuteMultiOperation` runs update-with-start, the only supported combination of operations.
 //!
 //! # Contract
-//! The refusal of either operation is a failure of both, with a status for each.
+//! If either operation is rejected, both fail, and the error carries a status for each.
 
 use bristlecone_machine::context::duration_nanos;
 use bristlecone_machine::reply;
@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::updates::{no_wait, prepared};
+use crate::frontend::updates::{no_wait, prepare_update};
 use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
@@ -40,10 +40,10 @@ pub async fn handle(
     if start.request_id.is_empty() {
         start.request_id = frontend.new_id();
     }
-    check::note_types(start.search_attributes.as_mut(), &namespace.record);
+    check::annotate_types(start.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let execute = |both| frontend.workflows().update_with_start(&entity, both, call.answer_by());
     frontend.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
@@ -62,8 +62,8 @@ fn start_and_update(
 fn check_start(frontend: &Frontend, start: &StartWorkflowExecutionRequest, namespace: &str) -> Result<()> {
     check_namespace(&start.namespace, namespace)?;
     check::workflow_id(&start.workflow_id, &frontend.settings().core)?;
-    check::start_queue(start.task_queue.as_ref())?;
-    let refused = if !start.cron_schedule.is_empty() {
+    check::start_task_queue(start.task_queue.as_ref())?;
+    let rejected = if !start.cron_schedule.is_empty() {
         "CronSchedule is not allowed."
     } else if start.request_eager_execution {
         "RequestEagerExecution is not supported."
@@ -72,7 +72,7 @@ fn check_start(frontend: &Frontend, start: &StartWorkflowExecutionRequest, names
     } else {
         return Ok(());
     };
-    Err(reply::invalid_argument(refused))
+    Err(reply::invalid_argument(rejected))
 }
 
 fn check_update(
@@ -81,7 +81,7 @@ fn check_update(
     namespace: &str,
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
     check_namespace(&update.namespace, namespace)?;
-    let (update, workflow_id) = prepared(frontend, update)?;
+    let (update, workflow_id) = prepare_update(frontend, update)?;
     if !update.first_execution_run_id.is_empty() {
         return Err(reply::invalid_argument("FirstExecutionRunId is not allowed."));
     }
@@ -98,7 +98,7 @@ fn check_namespace(own: &str, namespace: &str) -> Result<()> {
     Err(reply::invalid_argument("Operation namespace did not match request's namespace."))
 }
 
-/// The operation that nothing is wrong with was not carried out all the same.
+/// Combines the errors of both operations. An operation without an error is reported as aborted.
 fn failed(start: Option<Rejection>, update: Option<Rejection>) -> Rejection {
     reply::multi_operation([start, update].map(|rejection| rejection.or_else(|| Some(reply::operation_aborted()))))
 }

@@ -1,4 +1,4 @@
-//! GetClusterInfo: which server this is.
+//! `GetClusterInfo` returns the cluster's identity, its version and the supported clients.
 
 use bristlecone_proto::temporal::api::version::v1::{ReleaseInfo, VersionInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetClusterInfoRequest, GetClusterInfoResponse};

@@ -1,5 +1,5 @@
-//! GetSearchAttributes (deprecated): the server's own attributes, and the fields to which namespaces give names. These
-//! names are listed by the operator's service.
+//! `GetSearchAttributes` (deprecated) returns the built-in search attributes and the field names available for custom
+//! ones. The operator service lists the custom attributes themselves.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSearchAttributesRequest, GetSearchAttributesResponse};
 

@@ -1,4 +1,4 @@
-//! GetSystemInfo: the first call of every client, which chooses features by the answer.
+//! `GetSystemInfo` returns the server's capabilities. Every client calls it first and enables features accordingly.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::get_system_info_response::Capabilities;
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSystemInfoRequest, GetSystemInfoResponse};
@@ -18,7 +18,7 @@ pub async fn handle(_: Frontend, _: Call, _: GetSystemInfoRequest) -> Result<Get
             eager_workflow_start: true,
             sdk_metadata: true,
             count_group_by_execution_status: true,
-            // Workers tell their builds: histories and polls name them.
+            // Makes workers report their build ids, which then appear in histories and poller lists.
             build_id_based_versioning: true,
             supports_schedules: true,
             nexus: false,

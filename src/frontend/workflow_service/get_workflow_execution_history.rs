@@ -1,9 +1,9 @@
-//! GetWorkflowExecutionHistory; how it is read stands in `grpc/history.rs`.
+//! `GetWorkflowExecutionHistory` returns a page of a run's history. `history.rs` implements paging and long polls.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 
 use crate::frontend::call::Call;
-use crate::frontend::history::{HistoryResponse, Reading};
+use crate::frontend::history::{HistoryRead, HistoryResponse};
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check};
 
@@ -12,15 +12,16 @@ pub async fn handle(
     call: Call,
     request: GetWorkflowExecutionHistoryRequest,
 ) -> Result<HistoryResponse> {
-    let frontend = if request.wait_new_event { frontend.of_reader() } else { frontend };
+    let frontend = if request.wait_new_event { frontend.into_long_poll() } else { frontend };
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = request.history_event_filter_type();
     let settings = frontend.settings_of(&request.namespace);
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
-    let _place = request.wait_new_event.then(|| frontend.wait_in(&request.namespace)).transpose()?;
-    let mut reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    let _permit = request.wait_new_event.then(|| frontend.acquire_wait_permit(&request.namespace)).transpose()?;
+    let mut reading =
+        HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
     reading.forward(&frontend, &call, frontend.tokens()).await

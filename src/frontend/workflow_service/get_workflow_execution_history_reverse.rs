@@ -1,9 +1,9 @@
-//! GetWorkflowExecutionHistoryReverse: newest first.
+//! `GetWorkflowExecutionHistoryReverse` returns a page of a run's history, newest event first.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryReverseRequest;
 
 use crate::frontend::call::Call;
-use crate::frontend::history::{HistoryResponse, Reading};
+use crate::frontend::history::{HistoryRead, HistoryResponse};
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check};
 
@@ -17,6 +17,6 @@ pub async fn handle(
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
-    let reading = Reading::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
+    let reading = HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.backward(&frontend, &call, frontend.tokens()).await
 }

@@ -1,4 +1,4 @@
-//! ListActivityExecutions: standalone activities, newest first.
+//! `ListActivityExecutions` lists the standalone activities that match a query, newest first.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -21,6 +21,6 @@ pub async fn handle(
     }
     let (size, token) = (request.page_size, &request.next_page_token);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
-    let executions = page.executions.into_iter().map(activities::listed).collect();
+    let executions = page.executions.into_iter().map(activities::list_entry).collect();
     Ok(ListActivityExecutionsResponse { executions, next_page_token: page.next_page_token })
 }

@@ -1,4 +1,4 @@
-//! ListArchivedWorkflowExecutions: there are no archives, which is said of a request that makes sense.
+//! `ListArchivedWorkflowExecutions` validates the request, then reports that archival is not configured.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-/// Rows of one page.
+/// Maximum page size.
 const PAGE_ROWS_MAX: i32 = 10_000;
 
 pub async fn handle(

@@ -1,4 +1,4 @@
-//! ListBatchOperations: the jobs of a namespace.
+//! `ListBatchOperations` lists the batch jobs of a namespace.
 
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListBatchOperationsRequest, ListBatchOperationsResponse};
@@ -22,12 +22,12 @@ pub async fn handle(
             &request.next_page_token,
         )
         .await?;
-    let told = page.executions.into_iter().map(|job| BatchOperationInfo {
+    let jobs = page.executions.into_iter().map(|job| BatchOperationInfo {
         job_id: job.execution.unwrap_or_default().workflow_id,
         state: batch::workflow::state(job.status).into(),
         start_time: job.start_time,
         close_time: job.close_time,
         ..BatchOperationInfo::default()
     });
-    Ok(ListBatchOperationsResponse { operation_info: told.collect(), next_page_token: page.next_page_token })
+    Ok(ListBatchOperationsResponse { operation_info: jobs.collect(), next_page_token: page.next_page_token })
 }

@@ -1,4 +1,5 @@
-//! ListClosedWorkflowExecutions (deprecated): by close time, and by workflow id, type or status.
+//! `ListClosedWorkflowExecutions` (deprecated) lists closed executions by close time, and by workflow id, type or
+//! status.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
@@ -8,7 +9,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, listing};
+use crate::frontend::{Frontend, Result, visibility};
 use crate::query::{Check, Condition, Filter, Value};
 
 pub async fn handle(
@@ -20,16 +21,16 @@ pub async fn handle(
     if request.filters.is_some() {
         frontend.check_filtered_lists(&request.namespace)?;
     }
-    let status = |status: Status| listing::test("ExecutionStatus", Check::Equal(Value::Status(status)));
+    let status = |status: Status| visibility::condition("ExecutionStatus", Check::Equal(Value::Status(status)));
     let mut conditions = vec![Condition::Not(Box::new(status(Status::Running)))];
-    conditions.extend(listing::in_range("CloseTime", request.start_time_filter.as_ref())?);
+    conditions.extend(visibility::in_range("CloseTime", request.start_time_filter.as_ref())?);
     match request.filters {
         None => {}
         Some(Filters::ExecutionFilter(execution)) => {
-            conditions.push(listing::equals("WorkflowId", &execution.workflow_id));
+            conditions.push(visibility::equals("WorkflowId", &execution.workflow_id));
         }
         Some(Filters::TypeFilter(workflow_type)) => {
-            conditions.push(listing::equals("WorkflowType", &workflow_type.name));
+            conditions.push(visibility::equals("WorkflowType", &workflow_type.name));
         }
         Some(Filters::StatusFilter(filter)) => match filter.status() {
             Status::Unspecified | Status::Running => {

@@ -1,4 +1,4 @@
-//! ListNamespaces, in the order of their names.
+//! `ListNamespaces` lists namespaces in name order.
 
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListNamespacesRequest, ListNamespacesResponse};

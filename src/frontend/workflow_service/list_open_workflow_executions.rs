@@ -1,4 +1,4 @@
-//! ListOpenWorkflowExecutions (deprecated): by start time, and by workflow id or type.
+//! `ListOpenWorkflowExecutions` (deprecated) lists open executions by start time, and by workflow id or type.
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::workflowservice::v1::list_open_workflow_executions_request::Filters;
@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, listing};
+use crate::frontend::{Frontend, Result, visibility};
 use crate::query::{Check, Filter, Value};
 
 pub async fn handle(
@@ -20,11 +20,11 @@ pub async fn handle(
         frontend.check_filtered_lists(&request.namespace)?;
     }
     let running = Check::Equal(Value::Status(WorkflowExecutionStatus::Running));
-    let mut conditions = vec![listing::test("ExecutionStatus", running)];
-    conditions.extend(listing::in_range("StartTime", request.start_time_filter.as_ref())?);
+    let mut conditions = vec![visibility::condition("ExecutionStatus", running)];
+    conditions.extend(visibility::in_range("StartTime", request.start_time_filter.as_ref())?);
     conditions.extend(request.filters.map(|filter| match filter {
-        Filters::ExecutionFilter(execution) => listing::equals("WorkflowId", &execution.workflow_id),
-        Filters::TypeFilter(workflow_type) => listing::equals("WorkflowType", &workflow_type.name),
+        Filters::ExecutionFilter(execution) => visibility::equals("WorkflowId", &execution.workflow_id),
+        Filters::TypeFilter(workflow_type) => visibility::equals("WorkflowType", &workflow_type.name),
     }));
     let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;

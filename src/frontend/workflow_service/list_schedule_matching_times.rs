@@ -1,4 +1,4 @@
-//! ListScheduleMatchingTimes: the times that a schedule's spec names, paused or not.
+//! `ListScheduleMatchingTimes` returns the times that match a schedule's spec, even if the schedule is paused.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,

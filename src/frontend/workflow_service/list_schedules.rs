@@ -1,4 +1,4 @@
-//! ListSchedules.
+//! `ListSchedules` lists the schedules that match a query.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListSchedulesRequest, ListSchedulesResponse};
 

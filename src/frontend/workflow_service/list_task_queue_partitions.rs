@@ -1,4 +1,4 @@
-//! ListTaskQueuePartitions: a queue is one piece here.
+//! `ListTaskQueuePartitions` reports a single partition, because task queues are not partitioned here.
 
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueuePartitionMetadata;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

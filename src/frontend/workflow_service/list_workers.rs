@@ -1,4 +1,4 @@
-//! ListWorkers: those that sent a heartbeat lately, by instance key.
+//! `ListWorkers` lists the workers that sent a heartbeat recently, ordered by instance key.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
@@ -26,9 +26,9 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
     if let Some(after) = after {
         matching.retain(|worker| worker.worker_instance_key > after);
     }
-    // 0 asks for all of them.
+    // A page size of 0 means no limit.
     let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(usize::MAX);
-    // The summaries repeat most of a heartbeat.
+    // Each worker counts twice, because its summary repeats most of its heartbeat.
     let size = size.min(rows_in_page(&matching, |worker| 2 * worker.encoded_len()));
     let has_more = matching.len() > size;
     matching.truncate(size);

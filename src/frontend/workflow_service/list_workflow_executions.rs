@@ -1,4 +1,4 @@
-//! ListWorkflowExecutions: newest first, in the language of `filter`.
+//! `ListWorkflowExecutions` lists the executions that match a visibility query, newest first by default.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,

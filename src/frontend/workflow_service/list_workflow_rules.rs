@@ -1,4 +1,4 @@
-//! ListWorkflowRules: all of a namespace, by their ids; there are few.
+//! `ListWorkflowRules` returns all rules of a namespace, ordered by id. There are few, so the list is not paginated.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkflowRulesRequest, ListWorkflowRulesResponse};
 

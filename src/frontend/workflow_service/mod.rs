@@ -1,6 +1,6 @@
-//! temporal.api.workflowservice.v1.WorkflowService: one file per RPC.
+//! Handlers for `temporal.api.workflowservice.v1.WorkflowService`, one file per RPC.
 
-#![expect(deprecated, reason = "older SDKs use what the API has deprecated since")]
+#![expect(deprecated, reason = "older SDKs still use deprecated fields")]
 
 pub mod count_activity_executions;
 pub mod count_schedules;

@@ -1,4 +1,4 @@
-//! PatchSchedule: trigger, backfill, pause, unpause.
+//! `PatchSchedule` triggers, backfills, pauses or unpauses a schedule.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{PatchScheduleRequest, PatchScheduleResponse};
 

@@ -1,4 +1,4 @@
-//! PauseActivity: a pending activity waits until an operator lets it go on.
+//! `PauseActivity` pauses a pending activity until it is unpaused.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{PauseActivityRequest, PauseActivityResponse};
 
@@ -12,7 +12,7 @@ pub async fn handle(
     mut request: PauseActivityRequest,
 ) -> Result<PauseActivityResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &frontend.settings().core)?;
+    let execution = check::activity_execution(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(PauseActivityResponse {})

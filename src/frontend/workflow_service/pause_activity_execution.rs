@@ -1,4 +1,4 @@
-//! PauseActivityExecution: an activity, of a workflow or standalone, waits until an operator lets it go on.
+//! `PauseActivityExecution` pauses a workflow's activity or a standalone activity until it is unpaused.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseActivityExecutionRequest, PauseActivityExecutionResponse, PauseActivityRequest, pause_activity_request,
@@ -12,15 +12,15 @@ pub async fn handle(
     call: Call,
     request: PauseActivityExecutionRequest,
 ) -> Result<PauseActivityExecutionResponse> {
-    let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
-    let wanted = PauseActivityRequest {
+    let ids = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
+    let (entity, execution) = frontend.resolve_activity(ids.0, ids.1, ids.2, ids.3)?;
+    let translated = PauseActivityRequest {
         execution: Some(execution),
         activity: Some(pause_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         reason: request.reason,
         ..PauseActivityRequest::default()
     };
-    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    frontend.router().call(&entity, translated, call.answer_by()).await?;
     Ok(PauseActivityExecutionResponse {})
 }

@@ -1,4 +1,4 @@
-//! PauseWorkflowExecution: no task of the workflow is handed out until it goes on.
+//! `PauseWorkflowExecution` stops dispatching a workflow's tasks until it is unpaused.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, PauseWorkflowExecutionResponse,
@@ -15,7 +15,7 @@ pub async fn handle(
 ) -> Result<PauseWorkflowExecutionResponse> {
     frontend.check_pauses(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
-    check::changed_run(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
+    check::run_to_change(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(PauseWorkflowExecutionResponse {})

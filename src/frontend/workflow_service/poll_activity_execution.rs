@@ -1,4 +1,4 @@
-//! PollActivityExecution: waits for what a standalone activity comes to.
+//! `PollActivityExecution` waits for the outcome of a standalone activity.
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::{ActivityExecutionOutcome, activity_execution_outcome::Value};
@@ -25,12 +25,12 @@ pub async fn handle(
         include_outcome: true,
         ..DescribeActivityExecutionRequest::default()
     };
-    // Says what is wrong with the request, and which run is meant from now on.
+    // This validates the request and resolves an empty run id to the current run.
     let now = frontend.describe_standalone(&entity, describe.clone(), call.answer_by()).await?;
     if now.outcome.is_some() {
         return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome });
     }
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let end = match frontend.await_change(&entity, &now.run_id, i64::MAX, &call).await {
         Err(gone) if gone.code == code::NOT_FOUND => return Ok(deleted(now.run_id)),
         end => end?,
@@ -43,7 +43,7 @@ pub async fn handle(
     Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome })
 }
 
-/// A running activity that is deleted ends with that, for whoever waits for it already.
+/// Returns the response for a caller whose activity was deleted while it waited.
 fn deleted(run_id: String) -> PollActivityExecutionResponse {
     let failure = Failure {
         message: "Delete activity execution".to_owned(),

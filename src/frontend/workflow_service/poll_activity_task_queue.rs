@@ -1,4 +1,4 @@
-//! PollActivityTaskQueue: waits for a task; an empty answer says that there was none.
+//! `PollActivityTaskQueue` waits for an activity task. The response is empty if none arrives in time.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse,
@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::config::TaskType;
 use crate::frontend::call::Call;
-use crate::frontend::poll::Polled;
+use crate::frontend::poll::PollFields;
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
@@ -16,7 +16,7 @@ pub async fn handle(
 ) -> Result<PollActivityTaskQueueResponse> {
     let waiting = frontend.accept_poll(
         &call,
-        Polled {
+        PollFields {
             task_type: TaskType::Activity,
             namespace: request.namespace,
             queue: request.task_queue,

@@ -1,11 +1,11 @@
-//! PollNexusTaskQueue: waits and answers empty, because there are no Nexus tasks. Workers poll it all the
-//! same, and send their heartbeats with it.
+//! `PollNexusTaskQueue` waits and returns an empty response, because this server has no Nexus tasks. Workers still poll
+//! it, and send their heartbeats with the poll.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, PollNexusTaskQueueResponse};
 
 use crate::config::TaskType;
 use crate::frontend::call::Call;
-use crate::frontend::poll::Polled;
+use crate::frontend::poll::PollFields;
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
@@ -15,7 +15,7 @@ pub async fn handle(
 ) -> Result<PollNexusTaskQueueResponse> {
     let waiting = frontend.accept_poll(
         &call,
-        Polled {
+        PollFields {
             task_type: TaskType::Nexus,
             namespace: request.namespace,
             queue: request.task_queue,
@@ -27,8 +27,8 @@ pub async fn handle(
         },
     )?;
     let namespace = &waiting.namespace.record;
-    // The poll does not depend on it.
-    drop(frontend.note_workers(namespace, request.worker_heartbeat));
+    // A failure to record the heartbeats must not fail the poll.
+    drop(frontend.record_workers(namespace, request.worker_heartbeat));
     frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
     Ok(PollNexusTaskQueueResponse::default())
 }

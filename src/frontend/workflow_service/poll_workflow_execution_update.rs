@@ -1,4 +1,4 @@
-//! PollWorkflowExecutionUpdate: how far an update has come, at once or when it comes further.
+//! `PollWorkflowExecutionUpdate` returns the stage of an update, optionally waiting for a later stage.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -22,7 +22,7 @@ pub async fn handle(
     };
     let execution = check::execution(reference.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let poll = |request| frontend.workflows().poll_update(&entity, request, call.answer_by());
     frontend.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

@@ -1,4 +1,4 @@
-//! PollWorkflowTaskQueue: waits for a task; an empty answer says that there was none.
+//! `PollWorkflowTaskQueue` waits for a workflow task. The response is empty if none arrives in time.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::config::TaskType;
 use crate::frontend::call::Call;
-use crate::frontend::poll::Polled;
+use crate::frontend::poll::PollFields;
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
@@ -17,7 +17,7 @@ pub async fn handle(
 ) -> Result<PollWorkflowTaskQueueResponse> {
     let waiting = frontend.accept_poll(
         &call,
-        Polled {
+        PollFields {
             task_type: TaskType::Workflow,
             namespace: request.namespace,
             queue: request.task_queue,

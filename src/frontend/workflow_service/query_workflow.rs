@@ -1,4 +1,4 @@
-//! QueryWorkflow: a worker answers.
+//! `QueryWorkflow` sends a query to a worker and waits for the result.
 
 use bristlecone_machine::reply::{code, invalid_argument, plain};
 use bristlecone_machine::validate;
@@ -22,10 +22,10 @@ pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowReques
         return Err(invalid_argument(validate::BLOB_TOO_LARGE));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let query = frontend.router().call(&entity, request, call.answer_by());
-    let answer = frontend.unless_draining_late(query).await.unwrap_or_else(|| Err(errors::stopping()));
-    answer.map_err(|rejection| match rejection.code {
+    let response = frontend.unless_draining_with_grace(query).await.unwrap_or_else(|| Err(errors::stopping()));
+    response.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),
         _ => rejection,
     })

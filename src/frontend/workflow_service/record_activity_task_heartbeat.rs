@@ -1,4 +1,4 @@
-//! RecordActivityTaskHeartbeat: an activity tells that it is alive, and learns whether to stop.
+//! `RecordActivityTaskHeartbeat` records an activity's heartbeat and reports whether the activity should stop.
 
 use bristlecone_proto::entity::HeartbeatActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -1,4 +1,4 @@
-//! RecordActivityTaskHeartbeatById.
+//! `RecordActivityTaskHeartbeatById` records the heartbeat of an activity identified by its ids.
 
 use bristlecone_proto::entity::HeartbeatActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

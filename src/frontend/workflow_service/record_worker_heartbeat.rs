@@ -1,4 +1,4 @@
-//! RecordWorkerHeartbeat: what workers tell of themselves, for people to look at.
+//! `RecordWorkerHeartbeat` records the status that workers report, for display to operators.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RecordWorkerHeartbeatRequest, RecordWorkerHeartbeatResponse,
@@ -13,6 +13,6 @@ pub async fn handle(
     request: RecordWorkerHeartbeatRequest,
 ) -> Result<RecordWorkerHeartbeatResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    frontend.note_workers(&namespace.record, request.worker_heartbeat)?;
+    frontend.record_workers(&namespace.record, request.worker_heartbeat)?;
     Ok(RecordWorkerHeartbeatResponse {})
 }

@@ -1,4 +1,4 @@
-//! RegisterNamespace: known on every live node when this is answered.
+//! `RegisterNamespace` creates a namespace. Every live node knows about it when the call returns.
 
 use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;

@@ -1,4 +1,4 @@
-//! RequestCancelActivityExecution: a standalone activity is asked to end.
+//! `RequestCancelActivityExecution` requests cancellation of a standalone activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelActivityExecutionRequest, RequestCancelActivityExecutionResponse,

@@ -1,4 +1,4 @@
-//! RequestCancelWorkflowExecution.
+//! `RequestCancelWorkflowExecution` requests cancellation of a workflow.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, RequestCancelWorkflowExecutionResponse,

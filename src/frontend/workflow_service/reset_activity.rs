@@ -1,4 +1,4 @@
-//! ResetActivity: the attempts of a pending activity are counted from 1 again.
+//! `ResetActivity` restarts a pending activity's attempt count at 1.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{ResetActivityRequest, ResetActivityResponse};
 
@@ -12,7 +12,7 @@ pub async fn handle(
     mut request: ResetActivityRequest,
 ) -> Result<ResetActivityResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &frontend.settings().core)?;
+    let execution = check::activity_execution(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(ResetActivityResponse {})

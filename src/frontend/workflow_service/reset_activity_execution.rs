@@ -1,4 +1,4 @@
-//! ResetActivityExecution: the attempts of an activity, of a workflow or standalone, are counted anew.
+//! `ResetActivityExecution` restarts the attempt count of a workflow's activity or a standalone activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetActivityExecutionRequest, ResetActivityExecutionResponse, ResetActivityRequest, reset_activity_request,
@@ -12,9 +12,9 @@ pub async fn handle(
     call: Call,
     request: ResetActivityExecutionRequest,
 ) -> Result<ResetActivityExecutionResponse> {
-    let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
-    let wanted = ResetActivityRequest {
+    let ids = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
+    let (entity, execution) = frontend.resolve_activity(ids.0, ids.1, ids.2, ids.3)?;
+    let translated = ResetActivityRequest {
         execution: Some(execution),
         activity: Some(reset_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
@@ -24,6 +24,6 @@ pub async fn handle(
         reset_heartbeat: request.reset_heartbeat,
         ..ResetActivityRequest::default()
     };
-    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    frontend.router().call(&entity, translated, call.answer_by()).await?;
     Ok(ResetActivityExecutionResponse {})
 }

@@ -1,4 +1,4 @@
-//! ResetStickyTaskQueue: the next workflow task goes to the normal queue.
+//! `ResetStickyTaskQueue` sends the workflow's next task to its normal task queue.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetStickyTaskQueueRequest, ResetStickyTaskQueueResponse,

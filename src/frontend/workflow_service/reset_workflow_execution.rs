@@ -1,4 +1,4 @@
-//! ResetWorkflowExecution: a run begins anew from a point of another's history.
+//! `ResetWorkflowExecution` starts a new run from a point in an existing run's history.
 
 use bristlecone_machine::reply;
 use bristlecone_machine::validate;

@@ -1,4 +1,4 @@
-//! RespondActivityTaskCanceled, of an activity that was asked to cancel.
+//! `RespondActivityTaskCanceled` confirms a requested cancellation of an activity.
 
 use bristlecone_proto::entity::CancelActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

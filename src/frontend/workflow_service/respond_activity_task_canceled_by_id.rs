@@ -1,4 +1,4 @@
-//! RespondActivityTaskCanceledById.
+//! `RespondActivityTaskCanceledById` confirms the cancellation of an activity identified by its ids.
 
 use bristlecone_proto::entity::CancelActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -1,4 +1,4 @@
-//! RespondActivityTaskCompleted.
+//! `RespondActivityTaskCompleted` completes an activity with a result.
 
 use bristlecone_proto::entity::CompleteActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -22,10 +22,10 @@ pub async fn handle(
         identity: request.identity,
         worker_version: request.worker_version,
     };
-    let answer = frontend.router().call(&entity, input, call.answer_by()).await;
-    if planted::has(Bug::DoubleCompletion) && answer.is_err() {
+    let response = frontend.router().call(&entity, input, call.answer_by()).await;
+    if planted::has(Bug::DoubleCompletion) && response.is_err() {
         return Ok(RespondActivityTaskCompletedResponse {});
     }
-    answer?;
+    response?;
     Ok(RespondActivityTaskCompletedResponse {})
 }

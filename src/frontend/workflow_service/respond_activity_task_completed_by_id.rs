@@ -1,4 +1,4 @@
-//! RespondActivityTaskCompletedById, also of an activity that no worker has started.
+//! `RespondActivityTaskCompletedById` completes an activity identified by its ids, even if no worker started it.
 
 use bristlecone_proto::entity::CompleteActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

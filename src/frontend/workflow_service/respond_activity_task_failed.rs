@@ -1,4 +1,4 @@
-//! RespondActivityTaskFailed: the next attempt follows, or the activity closes.
+//! `RespondActivityTaskFailed` fails an attempt. The activity is then retried or closed.
 
 use bristlecone_proto::entity::FailActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -1,4 +1,4 @@
-//! RespondActivityTaskFailedById.
+//! `RespondActivityTaskFailedById` fails an attempt of an activity identified by its ids.
 
 use bristlecone_proto::entity::FailActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

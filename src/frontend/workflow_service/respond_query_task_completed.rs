@@ -1,4 +1,4 @@
-//! RespondQueryTaskCompleted: a worker's answer to a query that was handed to it by itself.
+//! `RespondQueryTaskCompleted` delivers a worker's result for a query that was dispatched as its own task.
 
 use bristlecone_machine::validate;
 use bristlecone_proto::entity::QueryTaskToken;

@@ -1,4 +1,4 @@
-//! RespondWorkflowTaskCompleted: a worker's commands.
+//! `RespondWorkflowTaskCompleted` completes a workflow task and applies the worker's commands.
 
 use bristlecone_machine::context::timestamp;
 use bristlecone_machine::{reply, validate};
@@ -26,20 +26,20 @@ pub async fn handle(
     let build = request.worker_version_stamp.as_ref().map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));
     let sticky = request.sticky_attributes.as_ref().and_then(|sticky| sticky.worker_task_queue.as_ref());
     check::versioning(build, request.deployment_options.as_ref(), sticky, &frontend.settings())?;
-    // The queue's name is part of the keys of its tasks, which the store takes up to a length.
+    // The queue name becomes part of its tasks' storage keys, whose length is limited.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
-    // If a stop takes the shard's quorum, this call may commit although the worker never gets the response.
-    if !call.takes_eager_activities || frontend.dispatcher().is_member_departing() {
+    // If a node's shutdown costs the shard its quorum, this call may commit although the worker never gets the response.
+    if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }
-    check::note_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());
+    check::annotate_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());
     if planted::has(Bug::StartedRewritten)
         && let Some(started) = &mut token.started_event
     {
         started.event_time = Some(timestamp(frontend.wall()));
     }
-    // The opened token travels on in its place.
+    // The decoded token is forwarded instead.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
     frontend.dispatcher().complete_workflow_task(&entity, token, request, call.answer_by()).await

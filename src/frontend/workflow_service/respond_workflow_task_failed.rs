@@ -1,4 +1,4 @@
-//! RespondWorkflowTaskFailed: a worker gives a workflow task up.
+//! `RespondWorkflowTaskFailed` reports that a worker could not process a workflow task.
 
 use bristlecone_proto::entity::{FailWorkflowTask, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -18,7 +18,7 @@ pub async fn handle(
     let token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
-    // The opened token travels on in its place.
+    // The decoded token is forwarded instead.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
     let input = FailWorkflowTask { token: Some(token), request: Some(request.into()) };

@@ -1,4 +1,4 @@
-//! ScanWorkflowExecutions (deprecated): the same as a listing.
+//! `ScanWorkflowExecutions` (deprecated) behaves like `ListWorkflowExecutions`.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ScanWorkflowExecutionsRequest, ScanWorkflowExecutionsResponse,

@@ -1,4 +1,4 @@
-//! SignalWorkflowExecution.
+//! `SignalWorkflowExecution` sends a signal to a workflow.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,
@@ -16,7 +16,7 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let execution = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    // Without one, a signal whose answer was lost could not be sent again.
+    // The request id makes the signal idempotent, so it can be retried after a lost response.
     if request.request_id.is_empty() {
         request.request_id = frontend.new_id();
     }

@@ -1,4 +1,4 @@
-//! StartActivityExecution: an activity without a workflow.
+//! `StartActivityExecution` starts a standalone activity, which belongs to no workflow.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

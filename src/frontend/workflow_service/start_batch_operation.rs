@@ -1,4 +1,4 @@
-//! StartBatchOperation: one operation on many executions begins.
+//! `StartBatchOperation` starts a job that applies one operation to many executions.
 
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
@@ -20,9 +20,9 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_batches(&request.namespace)?;
     batch::request::check(&request)?;
-    let most = settings.frontend.batch_executions_max;
-    if request.executions.len() > most {
-        return Err(invalid_argument(format!("a batch names at most {most} executions: use a query")));
+    let max = settings.frontend.batch_executions_max;
+    if request.executions.len() > max {
+        return Err(invalid_argument(format!("a batch can list at most {max} executions; use a query instead")));
     }
     check_query(&request.visibility_query)?;
     check::workflow_id(&request.job_id, limits)?;
@@ -36,7 +36,7 @@ pub async fn handle(
     Ok(StartBatchOperationResponse {})
 }
 
-/// A query that cannot be read is refused; one that asks for what there is not fails its job.
+/// Rejects a query that does not parse. A query on unknown attributes is accepted here and fails the job later.
 fn check_query(query: &str) -> Result<()> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     let Err(error @ (FilterError::Malformed { .. } | FilterError::TooLarge { .. })) = Query::parse(query) else {
@@ -52,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_is_read_before_its_job_begins() {
+    fn query_is_parsed_before_the_job_starts() {
         assert_eq!(check_query(""), Ok(()));
         assert_eq!(check_query("WorkflowType = 'T' AND NoSuchAttribute = 1"), Ok(()));
-        let error = check_query("()").expect_err("it cannot be read").message;
+        let error = check_query("()").expect_err("the query is malformed").message;
         assert!(error.starts_with("invalid visibility query: syntax error at position"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! StartWorkflowExecution.
+//! `StartWorkflowExecution` starts a workflow.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
@@ -14,17 +14,17 @@ pub async fn handle(
     call: Call,
     mut request: StartWorkflowExecutionRequest,
 ) -> Result<StartWorkflowExecutionResponse> {
-    let namespace = frontend.open_namespace(&request.namespace)?;
+    let namespace = frontend.namespace_for_start(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
     check::workflow_id(&request.workflow_id, &frontend.settings().core)?;
-    check::start_queue(request.task_queue.as_ref())?;
+    check::start_task_queue(request.task_queue.as_ref())?;
     if !frontend.settings_of(&request.namespace).frontend.eager_start {
         request.request_eager_execution = false;
     }
     if request.request_id.is_empty() {
         request.request_id = frontend.new_id();
     }
-    check::note_types(request.search_attributes.as_mut(), &namespace.record);
+    check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
     Start::finish(start, frontend.dispatcher().start_workflow(&entity, request, call.answer_by()).await)
 }

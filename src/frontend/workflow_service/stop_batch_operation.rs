@@ -1,4 +1,4 @@
-//! StopBatchOperation: what a job has not operated yet, it leaves as it is.
+//! `StopBatchOperation` terminates a batch job. Executions that it has not reached are left unchanged.
 
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;

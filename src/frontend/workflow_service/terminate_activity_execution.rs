@@ -1,4 +1,4 @@
-//! TerminateActivityExecution: a standalone activity ends now.
+//! `TerminateActivityExecution` ends a standalone activity immediately.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateActivityExecutionRequest, TerminateActivityExecutionResponse,

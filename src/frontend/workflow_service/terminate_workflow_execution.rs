@@ -1,4 +1,4 @@
-//! TerminateWorkflowExecution.
+//! `TerminateWorkflowExecution` ends a workflow immediately.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateWorkflowExecutionRequest, TerminateWorkflowExecutionResponse,

@@ -1,4 +1,4 @@
-//! UnpauseActivity: a paused activity goes on.
+//! `UnpauseActivity` resumes a paused activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{UnpauseActivityRequest, UnpauseActivityResponse};
 
@@ -12,7 +12,7 @@ pub async fn handle(
     mut request: UnpauseActivityRequest,
 ) -> Result<UnpauseActivityResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &frontend.settings().core)?;
+    let execution = check::activity_execution(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(UnpauseActivityResponse {})

@@ -1,4 +1,4 @@
-//! UnpauseActivityExecution: a paused activity, of a workflow or standalone, goes on.
+//! `UnpauseActivityExecution` resumes a workflow's paused activity or a paused standalone activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseActivityExecutionRequest, UnpauseActivityExecutionResponse, UnpauseActivityRequest, unpause_activity_request,
@@ -12,15 +12,15 @@ pub async fn handle(
     call: Call,
     request: UnpauseActivityExecutionRequest,
 ) -> Result<UnpauseActivityExecutionResponse> {
-    let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
-    let wanted = UnpauseActivityRequest {
+    let ids = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
+    let (entity, execution) = frontend.resolve_activity(ids.0, ids.1, ids.2, ids.3)?;
+    let translated = UnpauseActivityRequest {
         execution: Some(execution),
         activity: Some(unpause_activity_request::Activity::Id(request.activity_id)),
         identity: request.identity,
         jitter: request.jitter,
         ..UnpauseActivityRequest::default()
     };
-    frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    frontend.router().call(&entity, translated, call.answer_by()).await?;
     Ok(UnpauseActivityExecutionResponse {})
 }

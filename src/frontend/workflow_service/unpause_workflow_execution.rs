@@ -1,4 +1,4 @@
-//! UnpauseWorkflowExecution: a paused workflow goes on.
+//! `UnpauseWorkflowExecution` resumes a paused workflow.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseWorkflowExecutionRequest, UnpauseWorkflowExecutionResponse,
@@ -14,7 +14,7 @@ pub async fn handle(
     request: UnpauseWorkflowExecutionRequest,
 ) -> Result<UnpauseWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    check::changed_run(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
+    check::run_to_change(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(UnpauseWorkflowExecutionResponse {})

@@ -1,4 +1,4 @@
-//! UpdateActivityExecutionOptions: what was asked for of an activity, of a workflow or standalone, changes.
+//! `UpdateActivityExecutionOptions` changes the options of a workflow's activity or a standalone activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityExecutionOptionsRequest, UpdateActivityExecutionOptionsResponse, UpdateActivityOptionsRequest,
@@ -13,9 +13,9 @@ pub async fn handle(
     call: Call,
     request: UpdateActivityExecutionOptionsRequest,
 ) -> Result<UpdateActivityExecutionOptionsResponse> {
-    let named = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = frontend.operated(named.0, named.1, named.2, named.3)?;
-    let wanted = UpdateActivityOptionsRequest {
+    let ids = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
+    let (entity, execution) = frontend.resolve_activity(ids.0, ids.1, ids.2, ids.3)?;
+    let translated = UpdateActivityOptionsRequest {
         execution: Some(execution),
         activity: Some(update_activity_options_request::Activity::Id(request.activity_id)),
         identity: request.identity,
@@ -24,6 +24,6 @@ pub async fn handle(
         restore_original: request.restore_original,
         ..UpdateActivityOptionsRequest::default()
     };
-    let response = frontend.router().call(&entity, wanted, call.answer_by()).await?;
+    let response = frontend.router().call(&entity, translated, call.answer_by()).await?;
     Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
 }

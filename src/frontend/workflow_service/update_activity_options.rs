@@ -1,4 +1,4 @@
-//! UpdateActivityOptions: timeouts, queue, priority and retries of a pending activity change.
+//! `UpdateActivityOptions` changes the timeouts, task queue, priority or retry policy of a pending activity.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityOptionsRequest, UpdateActivityOptionsResponse,
@@ -14,7 +14,7 @@ pub async fn handle(
     mut request: UpdateActivityOptionsRequest,
 ) -> Result<UpdateActivityOptionsResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::operated(&mut request.execution, &frontend.settings().core)?;
+    let execution = check::activity_execution(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await
 }

@@ -1,4 +1,4 @@
-//! UpdateNamespace: what the request names is changed, the rest stays.
+//! `UpdateNamespace` changes the fields that the request sets and keeps the others.
 
 use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
@@ -94,9 +94,9 @@ fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, fro
         namespace.bad_binaries.extend(bad.binaries.into_iter().map(|(checksum, binary)| {
             (checksum, record::BadBinary { reason: binary.reason, operator: binary.operator, created })
         }));
-        let most = settings.frontend.bad_binaries_max;
-        if namespace.bad_binaries.len() > most {
-            let message = format!("Total resetBinaries cannot exceed the max limit: {most}");
+        let max = settings.frontend.bad_binaries_max;
+        if namespace.bad_binaries.len() > max {
+            let message = format!("Total resetBinaries cannot exceed the max limit: {max}");
             return Err(reply::invalid_argument(message));
         }
     }

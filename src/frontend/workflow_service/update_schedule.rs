@@ -1,4 +1,4 @@
-//! UpdateSchedule: the schedule is replaced as a whole, save what it has done.
+//! `UpdateSchedule` replaces a schedule's definition and keeps its record of past actions.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
@@ -12,8 +12,8 @@ pub async fn handle(
 ) -> Result<UpdateScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     frontend.check_request_id(&request.request_id)?;
-    check::note_types(request.search_attributes.as_mut(), &namespace);
-    schedules::note_types(request.schedule.as_mut(), &namespace);
+    check::annotate_types(request.search_attributes.as_mut(), &namespace);
+    schedules::annotate_types(request.schedule.as_mut(), &namespace);
     frontend.router().call(&entity, request, call.answer_by()).await?;
     Ok(UpdateScheduleResponse {})
 }

@@ -1,4 +1,4 @@
-//! UpdateTaskQueueConfig: rate limits and fairness weights of a queue, for the whole cluster.
+//! `UpdateTaskQueueConfig` sets a task queue's cluster-wide rate limits and fairness weights.
 
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{QueueKey, UpdateQueueConfig, meta_call};
@@ -14,9 +14,9 @@ use crate::config::TaskType;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, check};
 
-/// Bytes of the reason for a limit.
+/// Maximum length of the reason for a rate limit, in bytes.
 const REASON_MAX: usize = 1_000;
-/// Bytes of a fairness key.
+/// Maximum length of a fairness key, in bytes.
 const KEY_MAX: usize = 64;
 
 pub async fn handle(
@@ -33,7 +33,7 @@ pub async fn handle(
     let settings = frontend.dynamic().for_task_queue(&request.namespace, &request.task_queue, task_type);
     let limits = &settings.core;
     let overrides_max = settings.frontend.weight_overrides_max;
-    checked(&request, limits.id_bytes_max, overrides_max)?;
+    check_request(&request, limits.id_bytes_max, overrides_max)?;
     let name = TaskQueue { name: request.task_queue.clone(), ..TaskQueue::default() };
     let queue = QueueKey {
         namespace_id: namespace.record.id.clone(),
@@ -46,9 +46,9 @@ pub async fn handle(
     Ok(UpdateTaskQueueConfigResponse { config: reply.queue_config })
 }
 
-fn checked(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize, overrides_max: usize) -> Result<()> {
+fn check_request(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize, overrides_max: usize) -> Result<()> {
     let invalid = |text: String| Err(reply::invalid_argument(text));
-    // When no type is named, the workflow queue is meant.
+    // An unspecified type means the workflow queue.
     let of_workflows = matches!(request.task_queue_type(), TaskQueueType::Workflow | TaskQueueType::Unspecified);
     let queue = request.update_queue_rate_limit.as_ref();
     let fairness = request.update_fairness_key_rate_limit_default.as_ref();
@@ -116,13 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn reports_invalid_fields() {
         let activity = || UpdateTaskQueueConfigRequest {
             task_queue_type: TaskQueueType::Activity.into(),
             ..UpdateTaskQueueConfigRequest::default()
         };
-        let text =
-            |request: UpdateTaskQueueConfigRequest| checked(&request, 1_000, 1_000).map_err(|error| error.message);
+        let text = |request: UpdateTaskQueueConfigRequest| {
+            check_request(&request, 1_000, 1_000).map_err(|error| error.message)
+        };
         let set = |key: &str, weight| [(key.to_owned(), weight)].into();
         assert_eq!(text(UpdateTaskQueueConfigRequest { update_queue_rate_limit: limit(0.0), ..activity() }), Ok(()));
         assert_eq!(

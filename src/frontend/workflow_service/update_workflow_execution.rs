@@ -1,4 +1,4 @@
-//! UpdateWorkflowExecution: answered when the update has come as far as its caller wants, or after a while.
+//! `UpdateWorkflowExecution` sends an update, and returns when it reaches the requested stage or the long poll expires.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionRequest, UpdateWorkflowExecutionResponse,
@@ -6,7 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::updates::{no_wait, prepared};
+use crate::frontend::updates::{no_wait, prepare_update};
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
@@ -15,9 +15,9 @@ pub async fn handle(
     request: UpdateWorkflowExecutionRequest,
 ) -> Result<UpdateWorkflowExecutionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let (request, workflow_id) = prepared(&frontend, request)?;
+    let (request, workflow_id) = prepare_update(&frontend, request)?;
     let entity = entity_id(&namespace.record, &workflow_id);
-    let _place = frontend.wait_in(&request.namespace)?;
+    let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let update = |request| frontend.workflows().update_workflow(&entity, request, call.answer_by());
     frontend.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

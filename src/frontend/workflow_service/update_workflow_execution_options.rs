@@ -1,4 +1,4 @@
-//! UpdateWorkflowExecutionOptions: priority and versioning override of an open workflow change.
+//! `UpdateWorkflowExecutionOptions` changes the priority or versioning override of an open workflow.
 
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -19,7 +19,7 @@ pub async fn handle(
     if execution.workflow_id.is_empty() {
         return Err(invalid_argument("WorkflowId is not set on request."));
     }
-    check::changed_run(&execution.workflow_id, &execution.run_id, &frontend.settings().core)?;
+    check::run_to_change(&execution.workflow_id, &execution.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     frontend.router().call(&entity, request, call.answer_by()).await
 }

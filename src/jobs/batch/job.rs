@@ -106,7 +106,7 @@ fn command(kind: CommandType, attributes: C) -> Command {
 mod tests {
     use super::*;
     use crate::frontend::batch::progress::payloads;
-    use crate::frontend::batch::workflow::{decoded, start_request};
+    use crate::frontend::batch::workflow::{decode_request, start_request};
     use bristlecone_proto::temporal::api::batch::v1::BatchOperationTermination;
     use bristlecone_proto::temporal::api::history::v1::{
         ActivityTaskCompletedEventAttributes, ActivityTaskScheduledEventAttributes,
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn a_job_schedules_its_activity_once_and_ends_with_it() {
         let start = start_request(&request(), "id".into());
-        assert_eq!(decoded(start.input.as_ref()), Some(request()));
+        assert_eq!(decode_request(start.input.as_ref()), Some(request()));
         let mut history =
             vec![event(E::WorkflowExecutionStartedEventAttributes(WorkflowExecutionStartedEventAttributes {
                 workflow_type: start.workflow_type.clone(),

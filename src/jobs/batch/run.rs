@@ -43,7 +43,7 @@ pub enum End {
 
 /// Carries a job out, from where its last heartbeat says that it is.
 pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> End {
-    let Some(request) = workflow::decoded(task.input.as_ref()) else {
+    let Some(request) = workflow::decode_request(task.input.as_ref()) else {
         return End::Refused("the job has no input".into());
     };
     let settings = frontend.settings_of(namespace);

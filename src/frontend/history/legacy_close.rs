@@ -1,5 +1,4 @@
-//! The end of a run that goes on in another one, as it is told to clients that do not know of such ends: they follow a
-//! run that is continued as new, and nothing else.
+//! Close events for older clients, which follow a run to its successor only after a continue-as-new event.
 
 use bristlecone_proto::temporal::api::enums::v1::{EventType, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -9,8 +8,9 @@ use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, WorkflowExecutionContinuedAsNewEventAttributes as Continued,
 };
 
-#[expect(deprecated, reason = "clients that do not follow other ends read the failure there")]
-pub(super) fn retold(event: HistoryEvent) -> HistoryEvent {
+/// Rewrites a close event that names a successor run (a retry or cron run) as a continue-as-new event.
+#[expect(deprecated, reason = "older clients read the failure from this field")]
+pub(super) fn as_continue_as_new(event: HistoryEvent) -> HistoryEvent {
     let continued = match &event.attributes {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(end)) => Continued {
             new_execution_run_id: end.new_execution_run_id.clone(),
@@ -69,13 +69,13 @@ mod tests {
     }
 
     #[test]
-    #[expect(deprecated, reason = "clients that do not follow other ends read the failure there")]
-    fn only_a_run_that_goes_on_is_continued() {
-        assert_eq!(retold(timed_out("")), timed_out(""));
-        let told = retold(timed_out("next"));
-        assert_eq!((told.event_id, told.event_type()), (5, EventType::WorkflowExecutionContinuedAsNew));
-        let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) = told.attributes else {
-            panic!("not {:?}", told.attributes)
+    #[expect(deprecated, reason = "older clients read the failure from this field")]
+    fn rewrites_only_runs_with_a_successor() {
+        assert_eq!(as_continue_as_new(timed_out("")), timed_out(""));
+        let rewritten = as_continue_as_new(timed_out("next"));
+        assert_eq!((rewritten.event_id, rewritten.event_type()), (5, EventType::WorkflowExecutionContinuedAsNew));
+        let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) = rewritten.attributes else {
+            panic!("not {:?}", rewritten.attributes)
         };
         assert_eq!(continued.new_execution_run_id, "next");
         assert_eq!(continued.failure.map(|failure| failure.message).as_deref(), Some("workflow timeout"));

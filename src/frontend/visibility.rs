@@ -1,8 +1,8 @@
-//! Listing and counting executions.
+//! Lists and counts executions through the visibility index.
 //!
 //! # Contract
-//! A page token is the sort key of the last row that was shown, the namespace, and a hash of the query: it
-//! is good for that query only. There is a token exactly when there are more rows.
+//! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
+//! only for that query. Every full page has a token, so the last page may be empty.
 
 use bristlecone_machine::context;
 use bristlecone_machine::reply;
@@ -22,16 +22,17 @@ use crate::memory;
 use crate::query::{self, Attribute, Check, Condition, Filter, Order, Value};
 use crate::token::{BadToken, ListPageToken};
 
-/// Rows of one page.
+/// Maximum number of rows per page.
 const PAGE_ROWS_MAX: u32 = 1000;
 
+/// One page of a list response.
 pub(super) struct Page {
     pub executions: Vec<WorkflowExecutionInfo>,
     pub next_page_token: Bytes,
 }
 
 impl Frontend {
-    /// The executions that match a user's query.
+    /// Returns a page of the executions that match a visibility query.
     pub(super) async fn list_by_query(
         &self,
         call: &Call,
@@ -48,6 +49,7 @@ impl Frontend {
         self.list_by_filter(call, &namespace.record, &filter, page_size, token).await
     }
 
+    /// Returns a page of the executions that match a parsed filter.
     pub(super) async fn list_by_filter(
         &self,
         call: &Call,
@@ -57,11 +59,11 @@ impl Frontend {
         token: &[u8],
     ) -> Result<Page> {
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
-        let after = if token.is_empty() { Bytes::new() } else { self.open_place(namespace, query_hash, token)? };
-        let most = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
-        let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=most).contains(size)).unwrap_or(most);
+        let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
+        let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
+        let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
         let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
-        // As the API has it, a full page has a next one, which may be empty.
+        // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_cut || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
         let next_page_token = match rows.last() {
@@ -76,6 +78,7 @@ impl Frontend {
         Ok(Page { executions, next_page_token })
     }
 
+    /// Counts the executions that match a visibility query.
     pub(super) async fn count_by_query(
         &self,
         call: &Call,
@@ -87,6 +90,7 @@ impl Frontend {
         self.count_by_filter(call, &namespace.record, &filter).await
     }
 
+    /// Counts the executions that match a parsed filter.
     pub(super) async fn count_by_filter(
         &self,
         call: &Call,
@@ -97,14 +101,14 @@ impl Frontend {
         if !filter.group_by_status {
             return Ok(CountWorkflowExecutionsResponse { count: counted.count, groups: Vec::new() });
         }
-        // In the order of the status numbers, as Temporal returns them; shards report them by name.
+        // Shards report the groups by name. Temporal orders them by status number.
         let names = (0..).map_while(|number: i32| Status::try_from(number).ok()).map(query::status_name);
         let groups: Vec<AggregationGroup> =
             names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect();
         Ok(CountWorkflowExecutionsResponse { count: groups.iter().map(|group| group.count).sum(), groups })
     }
 
-    fn open_place(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
+    fn open_page_token(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
         let opened = self.tokens().open(token).map_err(|BadToken| errors::bad_list_token());
         let token: ListPageToken = opened?;
         if token.namespace_id != namespace.id || token.query_hash != query_hash {
@@ -114,17 +118,18 @@ impl Frontend {
     }
 }
 
-/// A test of one of the server's own attributes.
-pub(super) fn test(name: &str, check: Check) -> Condition {
-    let kind = query::type_of(name).expect("only called with the server's own attributes");
+/// Builds a condition on a built-in search attribute.
+pub(super) fn condition(name: &str, check: Check) -> Condition {
+    let kind = query::type_of(name).expect("only called with built-in attributes");
     Condition::Test(Attribute { name: name.to_owned(), kind }, check)
 }
 
+/// Builds the condition that a built-in search attribute equals `text`.
 pub(super) fn equals(name: &str, text: &str) -> Condition {
-    test(name, Check::Equal(Value::Text(text.to_owned())))
+    condition(name, Check::Equal(Value::Text(text.to_owned())))
 }
 
-/// The time range of the old list calls, on the start or close time.
+/// Converts the time range of the deprecated list RPCs into a condition on the attribute `name`.
 pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Option<Condition>> {
     let Some(range) = range else { return Ok(None) };
     let nanos =
@@ -140,10 +145,10 @@ pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Op
         (Some(earliest), None) => Check::Order(Order::GreaterEqual, Value::Time(earliest)),
         (None, Some(latest)) => Check::Order(Order::LessEqual, Value::Time(latest)),
     };
-    Ok(Some(test(name, check)))
+    Ok(Some(condition(name, check)))
 }
 
-/// Some SDKs send the year 1 when they have no time.
+/// Returns whether a time is set. Some SDKs send year 1 for an unset time.
 fn is_set(time: &Timestamp) -> bool {
     const YEAR_ONE_SECONDS: i64 = -62_135_596_800;
     time.seconds > YEAR_ONE_SECONDS || (time.seconds == YEAR_ONE_SECONDS && time.nanos > 0)
@@ -191,7 +196,7 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
         parent_execution: has_parent.then(|| run(row.parent_workflow_id, row.parent_run_id)),
         execution_time,
         memo: Some(row.memo.unwrap_or_default()),
-        search_attributes: Some(known(row.search_attributes.unwrap_or_default(), namespace)),
+        search_attributes: Some(registered_attributes(row.search_attributes.unwrap_or_default(), namespace)),
         task_queue: row.task_queue,
         state_transition_count: at_close(row.transitions),
         history_size_bytes: at_close(row.history_size),
@@ -201,23 +206,23 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
     }
 }
 
-/// Without the attributes that were removed from the namespace since. Some SDKs send every value as a list: only a list
-/// of keywords is shown as one.
-fn known(mut attributes: SearchAttributes, namespace: &record::Namespace) -> SearchAttributes {
+/// Drops attributes that have been removed from the namespace, and unwraps single-element lists of any type other than
+/// `KeywordList`. Some SDKs send every value as a list.
+fn registered_attributes(mut attributes: SearchAttributes, namespace: &record::Namespace) -> SearchAttributes {
     attributes.indexed_fields.retain(|name, payload| {
         let kind = search_attributes::type_of(name, namespace);
         if kind != Some(Kind::KeywordList)
-            && let Some(single) = single(&payload.data)
+            && let Some(value) = single_element(&payload.data)
         {
-            payload.data = single;
+            payload.data = value;
         }
         kind.is_some()
     });
     attributes
 }
 
-/// The value of a list that has one.
-fn single(data: &[u8]) -> Option<Bytes> {
+/// Returns the element of a JSON list that has exactly one.
+fn single_element(data: &[u8]) -> Option<Bytes> {
     if !data.starts_with(b"[") {
         return None;
     }
@@ -250,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_execution_shows_what_is_known_of_it() {
+    fn open_execution_omits_close_time_fields() {
         let namespace = record::Namespace { search_attributes: [("Mine".into(), 2)].into(), ..Default::default() };
         let fields = ["Mine", "Removed", "BuildIds"].map(|name| (name.to_owned(), Payload::default()));
         let row = Visibility {
@@ -272,14 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_one_value_is_shown_as_the_value() {
+    fn unwraps_single_element_lists() {
         let kinds = [("Word", Kind::Keyword), ("Words", Kind::KeywordList)];
         let search_attributes = kinds.map(|(name, kind)| (name.to_owned(), kind.into())).into();
         let namespace = record::Namespace { search_attributes, ..Default::default() };
         let shown = |name: &str, data: &'static str| {
             let payload = Payload { data: data.into(), ..Payload::default() };
             let attributes = SearchAttributes { indexed_fields: [(name.to_owned(), payload)].into() };
-            known(attributes, &namespace).indexed_fields.remove(name).expect("it is known").data
+            registered_attributes(attributes, &namespace).indexed_fields.remove(name).expect("it is known").data
         };
         assert_eq!(shown("Word", "[\"a\"]"), "\"a\"");
         assert_eq!(shown("Word", "[\"a\",\"b\"]"), "[\"a\",\"b\"]");

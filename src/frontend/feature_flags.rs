@@ -1,0 +1,65 @@
+//! Checks for features that operators can disable per namespace. The rejections match Temporal's.
+
+use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plain};
+use bristlecone_proto::entity::Rejection;
+
+use super::{Frontend, Result};
+use crate::config::Settings;
+
+impl Frontend {
+    pub(super) fn check_batches(&self, namespace: &str) -> Result<()> {
+        let rejection = "Batch operation feature are disabled on this namespace.";
+        self.check_enabled(namespace, |settings| settings.core.batch_enabled, || permission_denied(rejection))
+    }
+
+    pub(super) fn check_schedules(&self, namespace: &str) -> Result<()> {
+        let rejection = "Schedules are disabled on this namespace.";
+        self.check_enabled(namespace, |settings| settings.frontend.schedules, || permission_denied(rejection))
+    }
+
+    pub(super) fn check_filtered_lists(&self, namespace: &str) -> Result<()> {
+        let rejection = "List is disabled on this namespace.";
+        self.check_enabled(namespace, |settings| settings.frontend.filtered_lists, || permission_denied(rejection))
+    }
+
+    pub(super) fn check_async_updates(&self, namespace: &str) -> Result<()> {
+        let rejection = "UpdateWorkflowExecution issued asynchronously and waiting on update accepted is disabled on this \
+                       namespace.";
+        self.check_enabled(namespace, |settings| settings.frontend.async_updates, || permission_denied(rejection))
+    }
+
+    pub(super) fn check_updates(&self, namespace: &str) -> Result<()> {
+        let rejection = "UpdateWorkflowExecution operation is disabled on this namespace.";
+        self.check_enabled(namespace, |settings| settings.frontend.updates, || permission_denied(rejection))
+    }
+
+    pub(super) fn check_standalone_activities(&self, namespace: &str) -> Result<()> {
+        let rejected = || plain(code::UNIMPLEMENTED, "Standalone activity is disabled");
+        self.check_enabled(namespace, |settings| settings.frontend.standalone_activities, rejected)
+    }
+
+    pub(super) fn check_pauses(&self, namespace: &str) -> Result<()> {
+        let rejected =
+            || plain(code::UNIMPLEMENTED, format!("workflow pause is not enabled for namespace: {namespace}"));
+        self.check_enabled(namespace, |settings| settings.core.pause_enabled, rejected)
+    }
+
+    pub(super) fn check_workflow_rules(&self, namespace: &str, rpc: &str) -> Result<()> {
+        let rejected = || plain(code::UNIMPLEMENTED, format!("method {rpc} not supported"));
+        self.check_enabled(namespace, |settings| settings.frontend.workflow_rules, rejected)
+    }
+
+    pub(super) fn check_queries(&self, namespace: &str) -> Result<()> {
+        let rejection = "Namespace is not allowed to query, please contact temporal team to re-enable queries.";
+        self.check_enabled(namespace, |settings| settings.frontend.queries, || invalid_argument(rejection))
+    }
+
+    fn check_enabled(
+        &self,
+        namespace: &str,
+        is_enabled: fn(&Settings) -> bool,
+        rejection: impl FnOnce() -> Rejection,
+    ) -> Result<()> {
+        if is_enabled(&self.settings_of(namespace)) { Ok(()) } else { Err(rejection()) }
+    }
+}
