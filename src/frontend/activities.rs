@@ -42,7 +42,8 @@ pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> W
 }
 
 impl Frontend {
-    /// Validates the ids in a request to pause, unpause, reset or update an activity, and returns its entity and execution.
+    /// Validates the ids in a request to pause, unpause, reset or update an activity, and returns its entity and
+    /// execution.
     pub(super) fn resolve_activity(
         &self,
         namespace: &str,

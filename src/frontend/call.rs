@@ -70,12 +70,12 @@ impl Call {
     }
 
     /// Creates the context for a call that the server makes itself, with the default timeout.
-    pub fn own() -> Self {
-        Self::own_within(TIMEOUT_DEFAULT)
+    pub fn internal() -> Self {
+        Self::internal_with_timeout(TIMEOUT_DEFAULT)
     }
 
     /// Creates the context for a call that the server makes itself, with the given timeout.
-    pub fn own_within(time: Duration) -> Self {
+    pub fn internal_with_timeout(time: Duration) -> Self {
         let started = Instant::now();
         Self {
             started,
@@ -88,7 +88,7 @@ impl Call {
     }
 
     /// Returns the deadline for the handler's work: the caller's deadline, capped at 120 s, or 30 s if there is none.
-    pub fn answer_by(&self) -> Instant {
+    pub fn work_deadline(&self) -> Instant {
         match self.deadline {
             Some(deadline) => deadline.min(self.started + TIMEOUT_MAX),
             None => self.started + TIMEOUT_DEFAULT,
@@ -163,7 +163,7 @@ mod tests {
     fn work_deadline_has_default_and_cap() {
         for (timeout_ms, seconds) in [(None, 30), (Some(5_000), 5), (Some(3_600_000), 120)] {
             let call = call(timeout_ms);
-            assert_eq!(left(&call, call.answer_by()), Duration::from_secs(seconds), "{timeout_ms:?}");
+            assert_eq!(left(&call, call.work_deadline()), Duration::from_secs(seconds), "{timeout_ms:?}");
         }
     }
 

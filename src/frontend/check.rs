@@ -144,8 +144,8 @@ pub fn annotate_types(attributes: Option<&mut SearchAttributes>, namespace: &rec
     }
 }
 
-/// Applies [`annotate_types`] to the search attributes in a worker's commands. A child workflow's attributes use the types
-/// of the child's namespace.
+/// Applies [`annotate_types`] to the search attributes in a worker's commands. A child workflow's attributes use the
+/// types of the child's namespace.
 pub fn annotate_types_in_commands(commands: &mut [Command], namespace: &record::Namespace, meta: &MetaView) {
     for command in commands {
         let attributes = match &mut command.attributes {

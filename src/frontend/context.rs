@@ -119,8 +119,8 @@ impl Frontend {
     /// the runtime and not in a mailbox, so it has to be shed here.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the namespace has many starts in flight, and either the runtime is saturated or this start
-    /// would spend more than half of its time waiting.
+    /// `RESOURCE_EXHAUSTED` if the namespace has many starts in flight, and either the runtime is saturated or this
+    /// start would spend more than half of its time waiting.
     pub(super) async fn admit_start(&self, namespace: &str, call: &Call) -> Result<Option<Start>> {
         if self.call.is_none() {
             return Ok(None);
@@ -133,7 +133,7 @@ impl Frontend {
         let yielded = Instant::now();
         tokio::task::yield_now().await;
         let is_saturated = yielded.elapsed() > SCHEDULING_DELAY_MAX;
-        let wait_max = (!is_saturated).then(|| call.answer_by().saturating_duration_since(yielded) / 2);
+        let wait_max = (!is_saturated).then(|| call.work_deadline().saturating_duration_since(yielded) / 2);
         let Some(start) = self.inner.starts.begin(namespace, wait_max) else {
             metrics::counter!("service_starts_shed").increment(1);
             let reason = if is_saturated { "the node's CPU is saturated" } else { "too many starts are waiting" };
@@ -175,7 +175,8 @@ impl Frontend {
         }
     }
 
-    /// Like [`Frontend::unless_draining`], but allows a few more seconds, for calls that a worker usually completes soon.
+    /// Like [`Frontend::unless_draining`], but allows a few more seconds, for calls that a worker usually completes
+    /// soon.
     pub(super) async fn unless_draining_with_grace<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         let too_late = async {
             self.drained().await;

@@ -23,8 +23,8 @@ impl Frontend {
     }
 
     pub(super) fn check_async_updates(&self, namespace: &str) -> Result<()> {
-        let rejection = "UpdateWorkflowExecution issued asynchronously and waiting on update accepted is disabled on this \
-                       namespace.";
+        let rejection = "UpdateWorkflowExecution issued asynchronously and waiting on update accepted is disabled on \
+                         this namespace.";
         self.check_enabled(namespace, |settings| settings.frontend.async_updates, || permission_denied(rejection))
     }
 

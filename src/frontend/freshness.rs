@@ -49,7 +49,8 @@ impl Freshness {
     /// Passes the read barrier if the RPC needs it up front. `namespace` is `None` for an RPC that has none.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the barrier fails and the RPC changes metadata. `RESOURCE_EXHAUSTED` if the call is not admitted.
+    /// `UNAVAILABLE` if the barrier fails and the RPC changes metadata. `RESOURCE_EXHAUSTED` if the call is not
+    /// admitted.
     pub async fn before(access: MetadataAccess, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
         if planted::has(Bug::StaleMetadataFinal) {
             return Ok(Self::Current);

@@ -49,7 +49,8 @@ pub struct HistoryResponse {
     /// An encoded `temporal.api.history.v1.History`. Always set, even if it is empty.
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub history: Option<Bytes>,
-    /// Holds the batches instead of `history` if `frontend.sendRawWorkflowHistory` is set. Unused when reading backward.
+    /// Holds the batches instead of `history` if `frontend.sendRawWorkflowHistory` is set. Unused when reading
+    /// backward.
     #[prost(message, repeated, tag = "2")]
     pub raw_history: Vec<DataBlob>,
     /// The token for the next page. Empty after the last page.
@@ -59,8 +60,8 @@ pub struct HistoryResponse {
 
 /// A source of history events.
 pub(super) trait HistorySource: Sync {
-    /// Returns the end of a run's history. With `wait_after`, first waits until the history grows past that event id, the
-    /// run closes, or the deadline `deadline` passes.
+    /// Returns the end of a run's history. With `wait_after`, first waits until the history grows past that event id,
+    /// the run closes, or the deadline `deadline` passes.
     fn end(
         &self,
         entity: &EntityId,
@@ -142,11 +143,11 @@ impl HistoryRead {
             Some(token) => token,
             None => {
                 let head = HistoryHead { with_start: true, ..head(&self.execution) };
-                let end = source.end(&self.entity, head, None, call.answer_by()).await?;
+                let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 token_at(&self.entity, &end, 1)
             }
         };
-        let page = source.events(&self.entity, &token, self.page_events, true, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, self.page_events, true, call.work_deadline()).await?;
         let mut events = Vec::new();
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|_| corrupt_history())?;
@@ -164,7 +165,7 @@ impl HistoryRead {
             Some(token) => token,
             None => {
                 let head = HistoryHead { with_start: true, with_virtual_events: with_virtual, ..head(&self.execution) };
-                let end = source.end(&self.entity, head, None, call.answer_by()).await?;
+                let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 let token = token_at(&self.entity, &end, 1);
                 virtual_events = Some(end.virtual_events);
                 token
@@ -180,7 +181,7 @@ impl HistoryRead {
             let next = token.running.then_some(token);
             return Ok(Page { batches: Vec::new(), next });
         }
-        let page = source.events(&self.entity, &token, self.page_events, false, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, self.page_events, false, call.work_deadline()).await?;
         let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
@@ -193,7 +194,7 @@ impl HistoryRead {
                 Some(events) => events,
                 None => {
                     let head = HistoryHead { with_start: true, with_virtual_events: true, ..head_of(&token) };
-                    let end = source.end(&self.entity, head, None, call.answer_by()).await?;
+                    let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                     if end.next_event_id > token.end_event_id {
                         // More events were written while the client was paging, so this is not the last page after all.
                         token.end_event_id = end.next_event_id;
@@ -214,18 +215,18 @@ impl HistoryRead {
         if let Some(execution) = head.execution.as_mut().filter(|execution| execution.run_id.is_empty()) {
             // Pin the current run, in case another run replaces it during the wait.
             let current = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-            execution.run_id = source.end(&self.entity, current, None, call.answer_by()).await?.run_id;
+            execution.run_id = source.end(&self.entity, current, None, call.work_deadline()).await?.run_id;
         }
         let end = if self.wait || self.token.is_none() {
             source.end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max)).await?
         } else {
-            source.end(&self.entity, head, None, call.answer_by()).await?
+            source.end(&self.entity, head, None, call.work_deadline()).await?
         };
         let token = token_at(&self.entity, &end, end.last_batch_id);
         if end.running {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
-        let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.answer_by()).await?;
+        let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.work_deadline()).await?;
         let last = page.batches.into_iter().next_back().ok_or_else(corrupt_history)?;
         if self.raw {
             // Like Temporal 1.31, return the whole batch. Clients use its last event.

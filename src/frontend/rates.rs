@@ -96,7 +96,8 @@ impl Rates {
     /// Counts a call against the limit of its namespace, if it has one, and against the node's.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if either limit is reached, in which case nothing is counted. The namespace is checked first.
+    /// `RESOURCE_EXHAUSTED` if either limit is reached, in which case nothing is counted. The namespace is checked
+    /// first.
     pub fn admit(
         &self,
         namespace: Option<&str>,

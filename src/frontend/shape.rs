@@ -144,8 +144,8 @@ impl Scan {
         Ok(rewritten)
     }
 
-    /// Checks the value of an `Any`. A malformed value passes, so that the state machine can fail the workflow task with
-    /// the proper cause.
+    /// Checks the value of an `Any`. A malformed value passes, so that the state machine can fail the workflow task
+    /// with the proper cause.
     fn packed(&mut self, shape: &Shape, bytes: &[u8], nesting: Nesting) -> Outcome {
         self.decoded_bytes += bytes.len();
         match self.message(shape, bytes, nesting) {

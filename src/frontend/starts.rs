@@ -42,7 +42,8 @@ pub(super) struct Start {
 #[derive(Debug, Default)]
 struct Load {
     in_flight: u32,
-    /// Set when more than [`STARTS_GUARANTEED`] starts are requested, and cleared when fewer than half as many are in flight.
+    /// Set when more than [`STARTS_GUARANTEED`] starts are requested, and cleared when fewer than half as many are in
+    /// flight.
     measurement: Option<Measurement>,
 }
 
@@ -53,8 +54,8 @@ struct Measurement {
 }
 
 impl Starts {
-    /// Admits and counts a start. Above [`STARTS_GUARANTEED`], a start is admitted only if `wait_max` is set and the predicted
-    /// wait is within it.
+    /// Admits and counts a start. Above [`STARTS_GUARANTEED`], a start is admitted only if `wait_max` is set and the
+    /// predicted wait is within it.
     pub fn begin(&self, namespace: &str, wait_max: Option<Duration>) -> Option<Start> {
         let mut namespaces = self.namespaces.lock();
         let load = match namespaces.get_mut(namespace) {

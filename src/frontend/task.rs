@@ -23,8 +23,8 @@ impl Frontend {
         self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
     }
 
-    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`, as
-    /// in Temporal, because the Go SDK reports a failed query replay through `RespondWorkflowTaskFailed`.
+    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
+    /// as in Temporal, because the Go SDK reports a failed query replay through `RespondWorkflowTaskFailed`.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
         let tokens = self.tokens();
         let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()
@@ -57,8 +57,8 @@ impl Frontend {
         Ok((entity, activity))
     }
 
-    /// Resolves an activity by id. An empty workflow id means a standalone activity, and an empty run id means the current
-    /// run.
+    /// Resolves an activity by id. An empty workflow id means a standalone activity, and an empty run id means the
+    /// current run.
     pub(super) fn activity_by_id(
         &self,
         namespace: &str,

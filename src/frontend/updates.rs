@@ -38,8 +38,9 @@ pub fn prepare_update(
 }
 
 impl Frontend {
-    /// Waits for an update by calling `send`. If the node drains, the wait ends like an expired long poll: the request is
-    /// idempotent, so it is sent again after `stop_waiting` and returns the stage reached so far. SDKs then call again.
+    /// Waits for an update by calling `send`. If the node drains, the wait ends like an expired long poll: the request
+    /// is idempotent, so it is sent again after `stop_waiting` and returns the stage reached so far. SDKs then call
+    /// again.
     pub(super) async fn wait_for_update<Q: Clone, A, F: Future<Output = Result<A>>>(
         &self,
         mut request: Q,

@@ -62,7 +62,7 @@ impl Frontend {
         let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
         let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
-        let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.answer_by()).await?;
+        let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_cut || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
@@ -97,7 +97,7 @@ impl Frontend {
         namespace: &record::Namespace,
         filter: &Filter,
     ) -> Result<CountWorkflowExecutionsResponse> {
-        let counted = self.visibility().count(&namespace.id, filter, call.answer_by()).await?;
+        let counted = self.visibility().count(&namespace.id, filter, call.work_deadline()).await?;
         if !filter.group_by_status {
             return Ok(CountWorkflowExecutionsResponse { count: counted.count, groups: Vec::new() });
         }

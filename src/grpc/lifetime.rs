@@ -88,8 +88,8 @@ impl Lifetime {
         Step::ServeUntil(next)
     }
 
-    /// Returns when long polls on this connection must return. If the end of the grace period cut one off, the task that it
-    /// was about to deliver would be lost.
+    /// Returns when long polls on this connection must return. If the end of the grace period cut one off, the task
+    /// that it was about to deliver would be lost.
     pub fn polls_end(&self, settings: &ConnectionSettings) -> Instant {
         let grace = limit(settings.grace_ms);
         self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2))

@@ -131,8 +131,8 @@ impl ApiService {
         response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
     }
 
-    /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory priority.
-    /// Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
+    /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory
+    /// priority. Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
     async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
         let budget = self.frontend.memory();
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);

@@ -61,12 +61,12 @@ impl Uploads {
         Self { account, table: Mutex::default() }
     }
 
-    /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read, and the
-    /// decoder rejects it.
+    /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
+    /// and the decoder rejects it.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more than one
-    /// message, or the stream's own error.
+    /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more
+    /// than one message, or the stream's own error.
     pub async fn receive(&self, connection: Tenant, mut body: Body) -> Result<Bytes, Status> {
         let mut upload = self.begin(connection);
         upload.reserve(STREAM_BYTES).map_err(rejected)?;
@@ -147,8 +147,8 @@ impl Upload<'_> {
         }
     }
 
-    /// Reads and discards up to `bytes`. The HTTP/2 library treats data for many already reset streams as an attack, and
-    /// would close the connection with all its other calls.
+    /// Reads and discards up to `bytes`. The HTTP/2 library treats data for many already reset streams as an attack,
+    /// and would close the connection with all its other calls.
     async fn discard(&mut self, body: &mut Body, mut bytes: usize) {
         while let Ok(Some(data)) = self.next_data(body).await
             && let Some(left) = bytes.checked_sub(data.len())

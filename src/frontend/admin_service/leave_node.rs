@@ -48,8 +48,8 @@ pub(crate) async fn leave_node(
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
     let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();
-    // Only a group's leader knows that the group no longer needs the node. This includes the meta group. The node may be
-    // briefly unresponsive while it holds data that the group depends on, and a removal cannot be undone.
+    // Only a group's leader knows that the group no longer needs the node. This includes the meta group. The node may
+    // be briefly unresponsive while it holds data that the group depends on, and a removal cannot be undone.
     let members = view.present_members().map(|member| member.node_id);
     let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIMEOUT).await) });
     let reports = join_all(asked).await;

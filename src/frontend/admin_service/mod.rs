@@ -70,7 +70,8 @@ impl Admin {
     }
 
     /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down
-    /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its work.
+    /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
+    /// work.
     async fn remove(&self, node_id: u64, survey: &quorum::Survey, deadline: Instant) -> Result<()> {
         if survey.responds(node_id) {
             let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);

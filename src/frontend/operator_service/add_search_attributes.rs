@@ -22,7 +22,7 @@ pub async fn handle(
     check(&request.search_attributes)?;
     let mut namespace = namespace.ok_or_else(errors::namespace_missing)?.record.clone();
     if add(&mut namespace.search_attributes, request.search_attributes)? {
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     }
     Ok(AddSearchAttributesResponse {})
 }

@@ -21,7 +21,7 @@ pub async fn handle(
     let spec = request.spec.unwrap_or_default();
     check(&spec, &frontend.settings())?;
     let endpoint = Endpoint { id: frontend.new_id(), spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.metadata().call(meta_call::Kind::CreateEndpoint(endpoint), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::CreateEndpoint(endpoint), call.work_deadline()).await?;
     Ok(CreateNexusEndpointResponse { endpoint: reply.endpoint })
 }
 

@@ -43,17 +43,17 @@ pub async fn handle(
         namespace.delete_delay = Some(delay);
         let allow_targets = settings.frontend.delete_endpoint_targets;
         let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets };
-        frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline()).await?;
     }
     let meta = frontend.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
         // Otherwise a stale leader could acknowledge writes that are meant for the name's next owner.
         if !planted::has(Bug::NameFreedEarly) {
-            frontend.namespace_data().fence_shards(&namespace.id, call.answer_by()).await?;
+            frontend.namespace_data().fence_shards(&namespace.id, call.work_deadline()).await?;
         }
         let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
-        match frontend.metadata().call(meta_call::Kind::RenameNamespace(rename), call.answer_by()).await {
+        match frontend.metadata().call(meta_call::Kind::RenameNamespace(rename), call.work_deadline()).await {
             // An empty namespace can be removed completely before it is renamed.
             Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
             Ok(_) | Err(_) => {}

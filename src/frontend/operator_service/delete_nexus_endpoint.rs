@@ -15,7 +15,7 @@ pub async fn handle(
     request: DeleteNexusEndpointRequest,
 ) -> Result<DeleteNexusEndpointResponse> {
     check(&request)?;
-    frontend.metadata().call(meta_call::Kind::DeleteEndpoint(request.id), call.answer_by()).await?;
+    frontend.metadata().call(meta_call::Kind::DeleteEndpoint(request.id), call.work_deadline()).await?;
     Ok(DeleteNexusEndpointResponse {})
 }
 

@@ -29,7 +29,7 @@ pub async fn handle(
         }
     }
     if namespace.search_attributes.len() < before {
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     }
     Ok(RemoveSearchAttributesResponse {})
 }

@@ -16,6 +16,6 @@ pub async fn handle(
     let spec = request.spec.unwrap_or_default();
     check(&spec, &frontend.settings())?;
     let endpoint = Endpoint { id: request.id, version: request.version, spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.metadata().call(meta_call::Kind::UpdateEndpoint(endpoint), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::UpdateEndpoint(endpoint), call.work_deadline()).await?;
     Ok(UpdateNexusEndpointResponse { endpoint: reply.endpoint })
 }

@@ -384,7 +384,7 @@ rpcs! {
         }
         PollNexusTaskQueue {
             types: PollNexusTaskQueueRequest => PollNexusTaskQueueResponse,
-            handler: poll_nexus_task_queue, status: Partly("waits and returns an empty response: there are no Nexus tasks"),
+            handler: poll_nexus_task_queue, status: Partly("always empty: there are no Nexus tasks"),
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
         }
         ShutdownWorker {

@@ -36,7 +36,7 @@ pub async fn handle(
         rule: Some(record::WorkflowRule { rule: Some(rule), request_id: request.request_id }),
         rules_max: settings.frontend.workflow_rules_max,
     };
-    let reply = frontend.metadata().call(meta_call::Kind::CreateRule(create), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::CreateRule(create), call.work_deadline()).await?;
     let created = reply.namespace.and_then(|mut namespace| namespace.workflow_rules.remove(&id)?.rule);
     let rule = Some(created.ok_or_else(errors::incomplete_metadata_reply)?);
     Ok(CreateWorkflowRuleResponse { rule, job_id: String::new() })

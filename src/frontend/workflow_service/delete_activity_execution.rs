@@ -15,6 +15,6 @@ pub async fn handle(
     frontend.check_standalone_activities(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(DeleteActivityExecutionResponse {})
 }

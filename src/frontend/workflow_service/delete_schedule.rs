@@ -7,6 +7,6 @@ use crate::frontend::{Frontend, Result};
 
 pub async fn handle(frontend: Frontend, call: Call, request: DeleteScheduleRequest) -> Result<DeleteScheduleResponse> {
     let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(DeleteScheduleResponse {})
 }

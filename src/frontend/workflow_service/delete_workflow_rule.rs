@@ -18,6 +18,6 @@ pub async fn handle(
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }
     let delete = DeleteRule { namespace_id: namespace.record.id.clone(), rule_id: request.rule_id };
-    frontend.metadata().call(meta_call::Kind::DeleteRule(delete), call.answer_by()).await?;
+    frontend.metadata().call(meta_call::Kind::DeleteRule(delete), call.work_deadline()).await?;
     Ok(DeleteWorkflowRuleResponse {})
 }

@@ -15,7 +15,7 @@ pub async fn handle(
     let mut namespace = frontend.namespace(&request.namespace)?.record.clone();
     if namespace.state() != NamespaceState::Deprecated {
         namespace.set_state(NamespaceState::Deprecated);
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     }
     Ok(DeprecateNamespaceResponse {})
 }

@@ -18,7 +18,7 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let entity = activities::entity(&namespace.record, &request.activity_id);
     if request.long_poll_token.is_empty() {
-        return frontend.describe_standalone(&entity, request, call.answer_by()).await;
+        return frontend.describe_standalone(&entity, request, call.work_deadline()).await;
     }
     if request.run_id.is_empty() {
         return Err(reply::invalid_argument("run id is required when long poll token is provided"));
@@ -27,14 +27,14 @@ pub async fn handle(
         Ok(known) => known,
         Err(bad_token) => {
             // NOT_FOUND for the activity takes precedence, as in Temporal 1.31.
-            frontend.describe_standalone(&entity, request, call.answer_by()).await?;
+            frontend.describe_standalone(&entity, request, call.work_deadline()).await?;
             return Err(bad_token);
         }
     };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let end = frontend.await_change(&entity, &request.run_id, known, &call).await?;
     if end.next_event_id > known {
-        return frontend.describe_standalone(&entity, request, call.answer_by()).await;
+        return frontend.describe_standalone(&entity, request, call.work_deadline()).await;
     }
     if !end.running {
         frontend.await_expiry(&entity, &call).await;

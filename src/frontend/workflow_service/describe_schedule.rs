@@ -24,7 +24,7 @@ pub async fn handle(
     request: DescribeScheduleRequest,
 ) -> Result<DescribeScheduleResponse> {
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
-    let give_up = call.answer_by().min(Instant::now() + SETTLE_TIMEOUT);
+    let give_up = call.work_deadline().min(Instant::now() + SETTLE_TIMEOUT);
     let mut response = loop {
         let ScheduleDescription { response, unsettled } = describe(&frontend, &call, &entity, &request).await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
@@ -51,7 +51,7 @@ async fn describe(
     entity: &EntityId,
     request: &DescribeScheduleRequest,
 ) -> Result<ScheduleDescription> {
-    let description = frontend.router().call(entity, request.clone(), call.answer_by()).await?;
+    let description = frontend.router().call(entity, request.clone(), call.work_deadline()).await?;
     Ok(*description)
 }
 
@@ -62,7 +62,7 @@ async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &
         namespace: entity.namespace.clone(),
         execution: Some(WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() }),
     };
-    match frontend.router().call(&entity, request, call.answer_by()).await {
+    match frontend.router().call(&entity, request, call.work_deadline()).await {
         Ok(described) => described.workflow_execution_info.is_none_or(|info| {
             matches!(info.status(), Status::Running | Status::Paused) && info.first_run_id == first.run_id
         }),

@@ -179,7 +179,7 @@ async fn describe(
     queue: &str,
     queue_type: TaskQueueType,
 ) -> Result<QueueDescription> {
-    frontend.dispatcher().describe_queue(&namespace.id, queue, kind_of(queue_type), call.answer_by()).await
+    frontend.dispatcher().describe_queue(&namespace.id, queue, kind_of(queue_type), call.work_deadline()).await
 }
 
 pub(super) fn kind_of(queue_type: TaskQueueType) -> TaskKind {

@@ -44,7 +44,7 @@ pub async fn handle(
     let entity = entity_id(&namespace.record, &start.workflow_id);
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let execute = |both| frontend.workflows().update_with_start(&entity, both, call.answer_by());
+    let execute = |both| frontend.workflows().update_with_start(&entity, both, call.work_deadline());
     frontend.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
 }
 

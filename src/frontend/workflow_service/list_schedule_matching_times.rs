@@ -13,5 +13,5 @@ pub async fn handle(
     request: ListScheduleMatchingTimesRequest,
 ) -> Result<ListScheduleMatchingTimesResponse> {
     let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
-    frontend.router().call(&entity, request, call.answer_by()).await
+    frontend.router().call(&entity, request, call.work_deadline()).await
 }

@@ -8,6 +8,6 @@ use crate::frontend::{Frontend, Result};
 pub async fn handle(frontend: Frontend, call: Call, request: PatchScheduleRequest) -> Result<PatchScheduleResponse> {
     let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     frontend.check_request_id(&request.request_id)?;
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(PatchScheduleResponse {})
 }

@@ -14,6 +14,6 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let execution = check::activity_execution(&mut request.execution, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(PauseActivityResponse {})
 }

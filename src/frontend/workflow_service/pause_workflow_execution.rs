@@ -17,6 +17,6 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     check::run_to_change(&request.workflow_id, &request.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(PauseWorkflowExecutionResponse {})
 }

@@ -26,7 +26,7 @@ pub async fn handle(
         ..DescribeActivityExecutionRequest::default()
     };
     // This validates the request and resolves an empty run id to the current run.
-    let now = frontend.describe_standalone(&entity, describe.clone(), call.answer_by()).await?;
+    let now = frontend.describe_standalone(&entity, describe.clone(), call.work_deadline()).await?;
     if now.outcome.is_some() {
         return Ok(PollActivityExecutionResponse { run_id: now.run_id, outcome: now.outcome });
     }
@@ -39,7 +39,7 @@ pub async fn handle(
         return Ok(PollActivityExecutionResponse::default());
     }
     describe.run_id = now.run_id;
-    let closed = frontend.describe_standalone(&entity, describe, call.answer_by()).await?;
+    let closed = frontend.describe_standalone(&entity, describe, call.work_deadline()).await?;
     Ok(PollActivityExecutionResponse { run_id: closed.run_id, outcome: closed.outcome })
 }
 

@@ -23,6 +23,6 @@ pub async fn handle(
     let execution = check::execution(reference.workflow_execution.as_ref(), &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let poll = |request| frontend.workflows().poll_update(&entity, request, call.answer_by());
+    let poll = |request| frontend.workflows().poll_update(&entity, request, call.work_deadline());
     frontend.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
 }

@@ -23,7 +23,7 @@ pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowReques
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let query = frontend.router().call(&entity, request, call.answer_by());
+    let query = frontend.router().call(&entity, request, call.work_deadline());
     let response = frontend.unless_draining_with_grace(query).await.unwrap_or_else(|| Err(errors::stopping()));
     response.map_err(|rejection| match rejection.code {
         code::DEADLINE_EXCEEDED => plain(code::DEADLINE_EXCEEDED, "query timed out before a worker could process it"),

@@ -15,5 +15,5 @@ pub async fn handle(
 ) -> Result<RecordActivityTaskHeartbeatResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
     let input = HeartbeatActivity { activity: Some(activity), details: request.details, identity: request.identity };
-    frontend.router().call(&entity, input, call.answer_by()).await
+    frontend.router().call(&entity, input, call.work_deadline()).await
 }

@@ -16,7 +16,7 @@ pub async fn handle(
     let (entity, activity) =
         frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     let input = HeartbeatActivity { activity: Some(activity), details: request.details, identity: request.identity };
-    let response = frontend.router().call(&entity, input, call.answer_by()).await?;
+    let response = frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RecordActivityTaskHeartbeatByIdResponse {
         cancel_requested: response.cancel_requested,
         activity_paused: response.activity_paused,

@@ -37,6 +37,6 @@ pub async fn handle(
         visibility_archival_state: ArchivalState::Disabled.into(),
         ..record::Namespace::default()
     };
-    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by()).await?;
+    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     Ok(RegisterNamespaceResponse {})
 }

@@ -19,6 +19,6 @@ pub async fn handle(
     if request.request_id.is_empty() {
         request.request_id = frontend.new_id();
     }
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(RequestCancelWorkflowExecutionResponse {})
 }

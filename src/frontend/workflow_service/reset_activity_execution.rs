@@ -24,6 +24,6 @@ pub async fn handle(
         reset_heartbeat: request.reset_heartbeat,
         ..ResetActivityRequest::default()
     };
-    frontend.router().call(&entity, translated, call.answer_by()).await?;
+    frontend.router().call(&entity, translated, call.work_deadline()).await?;
     Ok(ResetActivityExecutionResponse {})
 }

@@ -30,5 +30,5 @@ pub async fn handle(
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    frontend.workflows().reset_workflow(&entity, request, call.answer_by()).await
+    frontend.workflows().reset_workflow(&entity, request, call.work_deadline()).await
 }

@@ -16,6 +16,6 @@ pub async fn handle(
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
     let input = CancelActivity { activity: Some(activity), details: request.details, identity: request.identity };
-    frontend.router().call(&entity, input, call.answer_by()).await?;
+    frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskCanceledResponse {})
 }

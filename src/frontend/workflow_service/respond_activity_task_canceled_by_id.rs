@@ -17,6 +17,6 @@ pub async fn handle(
         frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
     check::identity(&request.identity, &frontend.settings().core)?;
     let input = CancelActivity { activity: Some(activity), details: request.details, identity: request.identity };
-    frontend.router().call(&entity, input, call.answer_by()).await?;
+    frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskCanceledByIdResponse {})
 }

@@ -22,7 +22,7 @@ pub async fn handle(
         identity: request.identity,
         worker_version: request.worker_version,
     };
-    let response = frontend.router().call(&entity, input, call.answer_by()).await;
+    let response = frontend.router().call(&entity, input, call.work_deadline()).await;
     if planted::has(Bug::DoubleCompletion) && response.is_err() {
         return Ok(RespondActivityTaskCompletedResponse {});
     }

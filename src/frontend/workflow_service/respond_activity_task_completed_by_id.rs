@@ -22,6 +22,6 @@ pub async fn handle(
         identity: request.identity,
         worker_version: None,
     };
-    frontend.router().call(&entity, input, call.answer_by()).await?;
+    frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskCompletedByIdResponse {})
 }

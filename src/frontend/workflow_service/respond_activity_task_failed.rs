@@ -22,5 +22,5 @@ pub async fn handle(
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: request.worker_version,
     };
-    frontend.router().call(&entity, input, call.answer_by()).await
+    frontend.router().call(&entity, input, call.work_deadline()).await
 }

@@ -23,6 +23,6 @@ pub async fn handle(
         last_heartbeat_details: request.last_heartbeat_details,
         worker_version: None,
     };
-    let response = frontend.router().call(&entity, input, call.answer_by()).await?;
+    let response = frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
 }

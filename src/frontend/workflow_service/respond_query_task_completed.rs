@@ -25,6 +25,6 @@ pub async fn handle(
             ..RespondQueryTaskCompletedRequest::default()
         };
     }
-    frontend.dispatcher().respond_query(token, request, call.answer_by()).await?;
+    frontend.dispatcher().respond_query(token, request, call.work_deadline()).await?;
     Ok(RespondQueryTaskCompletedResponse {})
 }

@@ -29,7 +29,8 @@ pub async fn handle(
     // The queue name becomes part of its tasks' storage keys, whose length is limited.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
-    // If a node's shutdown costs the shard its quorum, this call may commit although the worker never gets the response.
+    // If a node's shutdown costs the shard its quorum, this call may commit although the worker never gets the
+    // response.
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }
@@ -42,7 +43,7 @@ pub async fn handle(
     // The decoded token is forwarded instead.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
-    frontend.dispatcher().complete_workflow_task(&entity, token, request, call.answer_by()).await
+    frontend.dispatcher().complete_workflow_task(&entity, token, request, call.work_deadline()).await
 }
 
 fn without_eager_start(command: &mut Command) {

@@ -22,6 +22,6 @@ pub async fn handle(
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
     let input = FailWorkflowTask { token: Some(token), request: Some(request.into()) };
-    frontend.router().call(&entity, input, call.answer_by()).await?;
+    frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondWorkflowTaskFailedResponse {})
 }

@@ -23,5 +23,5 @@ pub async fn handle(
     }
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
-    Start::finish(start, frontend.router().call(&entity, request, call.answer_by()).await)
+    Start::finish(start, frontend.router().call(&entity, request, call.work_deadline()).await)
 }

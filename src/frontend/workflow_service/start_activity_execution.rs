@@ -25,5 +25,5 @@ pub async fn handle(
         request.request_id = frontend.new_id();
     }
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    Start::finish(start, frontend.router().call(&entity, request, call.answer_by()).await)
+    Start::finish(start, frontend.router().call(&entity, request, call.work_deadline()).await)
 }

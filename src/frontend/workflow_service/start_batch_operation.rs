@@ -32,7 +32,7 @@ pub async fn handle(
     }
     let entity = entity_id(&namespace.record, &request.job_id);
     let start = batch::workflow::start_request(&request, frontend.new_id());
-    frontend.dispatcher().start_workflow(&entity, start, call.answer_by()).await?;
+    frontend.dispatcher().start_workflow(&entity, start, call.work_deadline()).await?;
     Ok(StartBatchOperationResponse {})
 }
 

@@ -18,6 +18,6 @@ pub async fn handle(
         request.request_id = frontend.new_id();
     }
     let entity = activities::entity(&namespace.record, &request.activity_id);
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(TerminateActivityExecutionResponse {})
 }

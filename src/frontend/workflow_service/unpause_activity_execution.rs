@@ -21,6 +21,6 @@ pub async fn handle(
         jitter: request.jitter,
         ..UnpauseActivityRequest::default()
     };
-    frontend.router().call(&entity, translated, call.answer_by()).await?;
+    frontend.router().call(&entity, translated, call.work_deadline()).await?;
     Ok(UnpauseActivityExecutionResponse {})
 }

@@ -24,6 +24,6 @@ pub async fn handle(
         restore_original: request.restore_original,
         ..UpdateActivityOptionsRequest::default()
     };
-    let response = frontend.router().call(&entity, translated, call.answer_by()).await?;
+    let response = frontend.router().call(&entity, translated, call.work_deadline()).await?;
     Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
 }

@@ -30,7 +30,7 @@ pub async fn handle(
     }
     check_replication(before, &request)?;
     if namespace != *before {
-        let call = frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.answer_by());
+        let call = frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline());
         namespace = call.await?.namespace.ok_or_else(errors::incomplete_metadata_reply)?;
     }
     let described = frontend.describe_namespace(&namespace);

@@ -14,6 +14,6 @@ pub async fn handle(
     frontend.check_request_id(&request.request_id)?;
     check::annotate_types(request.search_attributes.as_mut(), &namespace);
     schedules::annotate_types(request.schedule.as_mut(), &namespace);
-    frontend.router().call(&entity, request, call.answer_by()).await?;
+    frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UpdateScheduleResponse {})
 }

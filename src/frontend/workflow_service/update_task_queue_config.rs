@@ -42,7 +42,7 @@ pub async fn handle(
     };
     let update =
         UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: Some(overrides_max as u64) };
-    let reply = frontend.metadata().call(meta_call::Kind::UpdateQueueConfig(update), call.answer_by()).await?;
+    let reply = frontend.metadata().call(meta_call::Kind::UpdateQueueConfig(update), call.work_deadline()).await?;
     Ok(UpdateTaskQueueConfigResponse { config: reply.queue_config })
 }
 

@@ -18,6 +18,6 @@ pub async fn handle(
     let (request, workflow_id) = prepare_update(&frontend, request)?;
     let entity = entity_id(&namespace.record, &workflow_id);
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let update = |request| frontend.workflows().update_workflow(&entity, request, call.answer_by());
+    let update = |request| frontend.workflows().update_workflow(&entity, request, call.work_deadline());
     frontend.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await
 }

@@ -21,5 +21,5 @@ pub async fn handle(
     }
     check::run_to_change(&execution.workflow_id, &execution.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    frontend.router().call(&entity, request, call.answer_by()).await
+    frontend.router().call(&entity, request, call.work_deadline()).await
 }

@@ -96,7 +96,7 @@ impl Operator<'_> {
         let Some(operation) = &self.request.operation else {
             return Err(Failed::Finally("the job has no operation".into()));
         };
-        let (frontend, call, namespace) = (self.frontend.clone(), Call::own(), self.namespace.to_owned());
+        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
         let workflow_execution = Some(execution.clone());
         match operation {
             Operation::TerminationOperation(operation) => {
@@ -183,7 +183,7 @@ impl Operator<'_> {
             post_reset_operations: operation.post_reset_operations.clone(),
             identity: operation.identity.clone(),
         };
-        api::reset_workflow_execution::handle(self.frontend.clone(), Call::own(), reset).await?;
+        api::reset_workflow_execution::handle(self.frontend.clone(), Call::internal(), reset).await?;
         Ok(())
     }
 

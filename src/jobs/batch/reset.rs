@@ -41,7 +41,8 @@ pub async fn point(
     if execution.run_id.is_empty() {
         let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
         let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-        execution.run_id = frontend.history().history_end(&entity, head, None, Call::own().answer_by()).await?.run_id;
+        execution.run_id =
+            frontend.history().history_end(&entity, head, None, Call::internal().work_deadline()).await?.run_id;
     }
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
@@ -71,7 +72,7 @@ async fn task(
     which: Which,
 ) -> Result<i64, Failed> {
     const PAGE_EVENTS: u32 = 1_000;
-    let deadline = Call::own().answer_by();
+    let deadline = Call::internal().work_deadline();
     let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
     let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
     let history = frontend.history().history_end(&entity, head, None, deadline).await?;
@@ -118,7 +119,7 @@ async fn build(
 ) -> Result<Point, Failed> {
     let describe =
         DescribeWorkflowExecutionRequest { namespace: namespace.to_owned(), execution: Some(execution.clone()) };
-    let described = api::describe_workflow_execution::handle(frontend.clone(), Call::own(), describe).await?;
+    let described = api::describe_workflow_execution::handle(frontend.clone(), Call::internal(), describe).await?;
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;

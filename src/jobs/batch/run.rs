@@ -203,7 +203,8 @@ impl Run<'_> {
                 identity: super::worker::IDENTITY.into(),
                 ..RecordActivityTaskHeartbeatRequest::default()
             };
-            match api::record_activity_task_heartbeat::handle(self.frontend.clone(), Call::own(), heartbeat).await {
+            match api::record_activity_task_heartbeat::handle(self.frontend.clone(), Call::internal(), heartbeat).await
+            {
                 Ok(answer) if answer.cancel_requested => return Err(End::Canceled),
                 Ok(_) => return Ok(()),
                 Err(rejection) if !is_transient(&rejection) || begun.elapsed() > PATIENCE => {

@@ -39,12 +39,15 @@ impl Targets<'_> {
             let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
             return Ok(Progress { total_estimate, ..Progress::default() });
         };
-        let total_estimate = self.visibility.count(self.namespace_id, filter, Call::own().answer_by()).await?.count;
+        let total_estimate =
+            self.visibility.count(self.namespace_id, filter, Call::internal().work_deadline()).await?.count;
         // The limit is taken from the newest match and not from a clock, so clock skew cannot exclude a match.
         let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
         let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
-        let page =
-            self.visibility.list(self.namespace_id, &newest_first, 1, Bytes::new(), Call::own().answer_by()).await?;
+        let page = self
+            .visibility
+            .list(self.namespace_id, &newest_first, 1, Bytes::new(), Call::internal().work_deadline())
+            .await?;
         let started_until = runs(page).next().as_ref().map(start_time);
         let cursor = Cursor { started_until: started_until.unwrap_or(0), ..Cursor::default() };
         Ok(Progress { total_estimate, is_last: started_until.is_none(), cursor: Some(cursor), ..Progress::default() })
@@ -106,7 +109,7 @@ impl Targets<'_> {
         started_until: i64,
     ) -> Result<ListPage, Rejection> {
         let scan = Scan { from: Some(from), end_slot, every_run: self.deletes(), started_until };
-        self.visibility.scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::own().answer_by()).await
+        self.visibility.scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::internal().work_deadline()).await
     }
 
     /// The executions that the request names, without duplicates. A workflow is reset once, whichever runs are named.

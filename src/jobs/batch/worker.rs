@@ -113,7 +113,8 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollWorkflowTaskQueueRequest::default()
         };
-        let task = api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::own_within(POLL), poll).await;
+        let task =
+            api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
@@ -133,7 +134,9 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
-        api::respond_workflow_task_completed::handle(self.frontend.clone(), Call::own(), complete).await.map(|_| ())
+        api::respond_workflow_task_completed::handle(self.frontend.clone(), Call::internal(), complete)
+            .await
+            .map(|_| ())
     }
 
     /// The whole history up to the task.
@@ -149,7 +152,7 @@ impl Worker<'_> {
         let end = task.started_event_id;
         let mut next = events.last().map_or(1, |event| event.event_id + 1);
         while next != 0 && next < end {
-            let by = Call::own().answer_by();
+            let by = Call::internal().work_deadline();
             let page = self
                 .frontend
                 .history()
@@ -172,7 +175,8 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollActivityTaskQueueRequest::default()
         };
-        let task = api::poll_activity_task_queue::handle(self.frontend.clone(), Call::own_within(POLL), poll).await;
+        let task =
+            api::poll_activity_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
@@ -195,12 +199,12 @@ impl Worker<'_> {
                     identity,
                     ..Default::default()
                 };
-                api::respond_activity_task_completed::handle(frontend, Call::own(), request).await.map(|_| ())
+                api::respond_activity_task_completed::handle(frontend, Call::internal(), request).await.map(|_| ())
             }
             End::Canceled => {
                 let request =
                     RespondActivityTaskCanceledRequest { namespace, task_token, identity, ..Default::default() };
-                api::respond_activity_task_canceled::handle(frontend, Call::own(), request).await.map(|_| ())
+                api::respond_activity_task_canceled::handle(frontend, Call::internal(), request).await.map(|_| ())
             }
             End::Refused(message) => self.fail(failure(message, true), task_token).await,
             End::Failed(rejection) => self.fail(failure(rejection.message, false), task_token).await,
@@ -219,7 +223,7 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..RespondActivityTaskFailedRequest::default()
         };
-        api::respond_activity_task_failed::handle(self.frontend.clone(), Call::own(), request).await.map(|_| ())
+        api::respond_activity_task_failed::handle(self.frontend.clone(), Call::internal(), request).await.map(|_| ())
     }
 }
 
