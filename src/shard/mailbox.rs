@@ -469,7 +469,8 @@ fn lane_of(body: &Body) -> Lane {
     }
 }
 
-/// Returns whether the message is a wake or an outbox reply. No caller retries those, so they are exempt from the limit.
+/// Returns whether the message is a wake or an outbox reply. No caller retries those, so they are never shed while
+/// their entity is blocked.
 pub fn has_no_retry(body: &Body) -> bool {
     use input::Kind::{Answer, Wake};
     matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | Answer(_))))

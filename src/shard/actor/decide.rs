@@ -197,7 +197,7 @@ impl Actor {
         }
     }
 
-    /// Rejects a message with a transient error. Wakes and outbox replies have no caller, so schedules their retry.
+    /// Rejects a message with a transient error. Schedules a retry for wakes and outbox replies, which have no caller.
     pub(super) fn retry_later(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
         if let Body::Input { input, .. } = &message.body {
             match &input.kind {

@@ -33,6 +33,7 @@ const TASK_BYTES: usize = 160;
 /// A fairness key. `None` is the overflow flow, shared by all keys beyond [`FLOWS_MAX`].
 pub(super) type FlowId = Option<Arc<str>>;
 
+/// The tasks of one queue at one priority.
 #[derive(Debug, Default)]
 pub(super) struct Level {
     held: HashMap<TaskPosition, Held>,

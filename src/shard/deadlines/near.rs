@@ -16,6 +16,7 @@ const ROW_BYTES: usize = 128;
 /// A due time and its entity. Rows sort in the same order as their keys.
 pub(super) type Row = (UnixNanos, EntityKey);
 
+/// A size-limited set of deadline rows that remembers where it evicted.
 #[derive(Debug)]
 pub(super) struct Near {
     rows: BTreeSet<Row>,
@@ -30,14 +31,17 @@ pub(super) struct Near {
 }
 
 impl Near {
+    /// Creates an empty set that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self { rows: BTreeSet::new(), bytes: 0, bytes_max, evicted: BTreeMap::new(), evicted_due: None, evictions: 0 }
     }
 
+    /// Returns the rows in memory, earliest first.
     pub fn rows(&self) -> &BTreeSet<Row> {
         &self.rows
     }
 
+    /// Adds a row, and evicts the latest rows if the set is now too large.
     pub fn insert(&mut self, row: Row) {
         let bytes = row_bytes(&row);
         if self.rows.insert(row) {
@@ -46,6 +50,7 @@ impl Near {
         }
     }
 
+    /// Removes a row if it is in memory.
     pub fn remove(&mut self, row: &Row) {
         if self.rows.remove(row) {
             self.bytes -= row_bytes(row);
@@ -66,6 +71,7 @@ impl Near {
         }
     }
 
+    /// Adds the rows and eviction positions of `other`.
     pub fn merge(&mut self, other: Self) {
         for row in other.rows {
             self.insert(row);
@@ -75,6 +81,7 @@ impl Near {
         }
     }
 
+    /// Returns whether any row of the slot has been evicted.
     pub fn has_evicted_in(&self, slot: Slot) -> bool {
         self.evicted.contains_key(&slot)
     }
@@ -85,6 +92,7 @@ impl Near {
         self.evicted_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
     }
 
+    /// Takes the first evicted row of each slot. The caller must reload from there.
     pub fn take_evicted(&mut self) -> BTreeMap<Slot, Row> {
         self.evicted_due = None;
         std::mem::take(&mut self.evicted)

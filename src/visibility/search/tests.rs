@@ -263,7 +263,8 @@ proptest! {
             let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
             while from.slot < SLOTS.end.into() {
                 let scan = Some(Scan { from: Some(from), end_slot: keys::SLOTS.into(), every_run, started_until: 15 });
-                let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) });
+                let request = ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) };
+                let page = run_search(&store, &filter, &request);
                 prop_assert!(page.rows.len() < 2 * page_size as usize);
                 from = page.next.expect("the shard owns the slot");
                 found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
