@@ -185,8 +185,8 @@ impl Actor {
         }
     }
 
-    /// Returns whether a step is certain to take at most a few milliseconds. Its cost follows from the sizes of its input
-    /// and its entity, except for a schedule, where a small spec can need a long search.
+    /// Returns whether a step is certain to take at most a few milliseconds. Its cost follows from the sizes of its
+    /// input and its entity, except for a schedule, where a small spec can need a long search.
     fn is_short(&mut self, message: &ShardMessage) -> bool {
         let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
         let is_small_input = match &message.body {

@@ -16,7 +16,8 @@ impl ShardTime {
         Self { now: last, read_at: Instant::now() }
     }
 
-    /// Advances the clock to `wall` and returns it. While the clock is ahead of `wall`, it advances at the monotonic rate.
+    /// Advances the clock to `wall` and returns it. While the clock is ahead of `wall`, it advances at the monotonic
+    /// rate.
     pub fn read(&mut self, wall: UnixNanos) -> UnixNanos {
         let passed = UnixNanos::try_from(self.read_at.elapsed().as_nanos()).unwrap_or(0);
         self.read_at = Instant::now();

@@ -239,7 +239,8 @@ fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> u
     rows.iter().map(|(_, row)| ROW_BYTES + weigh(row)).sum()
 }
 
-/// Cheaply weighs rows without payloads, which can number tens of thousands. Their ids count twice, as they are indexed.
+/// Cheaply weighs rows without payloads, which can number tens of thousands. Their ids count twice, as they are
+/// indexed.
 fn weigh_flat_rows<K: Ord + Clone, V: Message + Clone>(rows: &Rows<K, V>) -> usize {
     rows.iter().map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len()).sum()
 }

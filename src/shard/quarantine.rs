@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The reason is stored in the entity record and in an index that operators can list. A quarantined entity accepts only
-//! a release or a deletion. It puts no load on the shard: it is not woken and its task rows are deleted, until a release
-//! restores both. Its other rows are kept. Messages from other entities stay in their senders' outboxes.
+//! a release or a deletion. It puts no load on the shard: it is not woken and its task rows are deleted, until a
+//! release restores both. Its other rows are kept. Messages from other entities stay in their senders' outboxes.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};

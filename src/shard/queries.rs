@@ -135,7 +135,8 @@ impl Queries {
         id
     }
 
-    /// Marks a query as taken and builds its task. Returns `None` if it is gone or already taken. `me` is this node's id.
+    /// Marks a query as taken and builds its task. Returns `None` if it is gone or already taken. `me` is this node's
+    /// id.
     pub fn claim(&mut self, id: u64, me: u64) -> Option<QueryDelivery> {
         let query = self.direct.get_mut(&id).filter(|query| !query.taken)?;
         query.taken = true;

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A sweep reads each namespace's visibility index backwards, earliest close time first, and stops at the first run
-//! that must be kept. It uses the namespace's current retention, not the one in effect when the run closed. A sweep that
-//! reaches its limit continues after the last run it found, so runs that cannot be purged do not block the others.
+//! that must be kept. It uses the namespace's current retention, not the one in effect when the run closed. A sweep
+//! that reaches its limit continues after the last run it found, so runs that cannot be purged do not block the others.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The limit holds for the whole cluster without any coordination. Time is divided into *ticks*, one per allowed start,
-//! and each tick belongs to one hash slot. A shard sends a start only on an unused tick of its own slots that is at most
-//! a second old. Delayed starts are outbox rows, so they survive a failover. They are sent in order of arrival.
+//! and each tick belongs to one hash slot. A shard sends a start only on an unused tick of its own slots that is at
+//! most a second old. Delayed starts are outbox rows, so they survive a failover. They are sent in order of arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

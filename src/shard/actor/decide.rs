@@ -232,7 +232,7 @@ impl Actor {
         let lookup = Lookup::new(&meta);
         let settings = self.ctx.dynamic.for_namespace(&namespace.record.name);
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
-        let stamp = StepContext {
+        let context = StepContext {
             now,
             seed: self.ctx.entropy.next(),
             limits: &settings.core,
@@ -251,7 +251,7 @@ impl Actor {
             }
             reason => reason.is_some(),
         };
-        let step = self.guarded_step(key, input, &stamp)?;
+        let step = self.guarded_step(key, input, &context)?;
         self.ready.charge(step.work);
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);

@@ -5,9 +5,10 @@
 //! queues. Both apply to the namespace that uses the most memory. Eviction happens only after offering, so a new task
 //! always reaches a waiting poll.
 //!
-//! An evicted queue leaves two bits in a Bloom filter. It is reloaded when one of its tasks is claimed, or when a broker
-//! subscribes to it. Each round of offers announces the namespaces with evicted queues ([`Backlog::take_announcement`]),
-//! and brokers then subscribe to their polled queues. A lost request therefore delays a queue by at most one round.
+//! An evicted queue leaves two bits in a Bloom filter. It is reloaded when one of its tasks is claimed, or when a
+//! broker subscribes to it. Each round of offers announces the namespaces with evicted queues
+//! ([`Backlog::take_announcement`]), and brokers then subscribe to their polled queues. A lost request therefore delays
+//! a queue by at most one round.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -20,8 +20,8 @@ use prost::Message;
 use super::{Lookup, Search, SearchError, choose};
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 
-/// Scans from the requested position until a page is full, the shard or the scan ends, or time is up. A position outside
-/// the shard's `slots` gets a page without `next`.
+/// Scans from the requested position until a page is full, the shard or the scan ends, or time is up. A position
+/// outside the shard's `slots` gets a page without `next`.
 pub(super) fn scan(
     store: &dyn StateStore,
     slots: Range<Slot>,

@@ -31,14 +31,14 @@ impl Actor {
         &mut self,
         key: &EntityKey,
         input: &Input,
-        stamp: &StepContext<'_>,
+        context: &StepContext<'_>,
     ) -> Result<Step, CallError> {
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = input.kind.as_ref().is_some_and(machine::ends_quarantine);
-        let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, stamp.seed));
+        let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, context.seed));
         let attempt = || {
-            let step = machine::step(&cached.entity, input, stamp);
+            let step = machine::step(&cached.entity, input, context);
             match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
                 Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
                 Some(Ok(())) | None => Ok(step),
