@@ -147,8 +147,8 @@ impl Network {
         self.blackhole_outbound(node, "del");
     }
 
-    /// Drops packets between nodes with probability `drop_rate`, duplicates them with probability `duplicate_rate`, and delays each
-    /// by up to `delay_ms_max`, until the returned guard is dropped.
+    /// Drops packets between nodes with probability `drop_rate`, duplicates them with probability `duplicate_rate`,
+    /// and delays each by up to `delay_ms_max`, until the returned guard is dropped.
     ///
     /// # Errors
     /// Fails if Python or TUN devices are unavailable.
@@ -233,7 +233,7 @@ impl Drop for Network {
     fn drop(&mut self) {
         // Ignore errors: setup may have failed halfway.
         for node in 1..=self.count {
-            // Delete the device explicitly. A namespace is torn down asynchronously, and the next network reuses the name.
+            // Delete the device first: namespace teardown is asynchronous, and the next network reuses the name.
             drop(ip(&["link", "del", &format!("{}v{node}", self.tag)]));
             drop(ip(&["netns", "del", &self.namespace(node)]));
         }

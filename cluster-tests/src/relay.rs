@@ -54,8 +54,8 @@ struct State {
 }
 
 impl Relay {
-    /// Starts a proxy that forwards to the first of `nodes`. If `duplicate` is set, it also sends duplicates of mutating
-    /// requests to the following nodes.
+    /// Starts a proxy that forwards to the first of `nodes`. If `duplicate` is set, it also sends duplicates of
+    /// mutating requests to the following nodes.
     pub async fn start(nodes: &[String], duplicate: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("listener is bound").to_string();

@@ -1,4 +1,4 @@
-// A first workflow of the Go SDK: one activity, a worker and a client, on the cluster at BRISTLECONE_ADDRESS.
+// Smoke test for the Go SDK: runs one workflow with one activity on the cluster at BRISTLECONE_ADDRESS.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""Activities whose behaviour their input decides."""
+"""Test activities whose behaviour is controlled by their input."""
 
 import asyncio
 from datetime import timedelta
@@ -6,10 +6,10 @@ from datetime import timedelta
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 
-# Task tokens of activities that wait to be completed from outside, by activity id.
+# Task tokens of activities that await asynchronous completion, by activity id.
 waiting = {}
-# How an activity ended that was asked to stop.
-stopped = {}
+# The state of each workflow's `hang` activity ("running" or "cancelled"), by workflow id.
+hang_states = {}
 
 
 @activity.defn
@@ -19,20 +19,20 @@ async def greet(name: str) -> str:
 
 @activity.defn
 async def fail_until(attempt: int) -> int:
-    """Fails until its n-th attempt, and says which one it was."""
+    """Fails every attempt before number `attempt`, then returns the attempt number."""
     if activity.info().attempt < attempt:
         raise ApplicationError("not yet", activity.info().attempt)
     return activity.info().attempt
 
 
 @activity.defn
-async def fail_for_good(message: str) -> None:
-    raise ApplicationError(message, 42, type="ForGood", non_retryable=True)
+async def fail_permanently(message: str) -> None:
+    raise ApplicationError(message, 42, type="Permanent", non_retryable=True)
 
 
 @activity.defn
 async def back_off() -> int:
-    """Asks for its own delay before the second attempt."""
+    """Fails once and overrides the delay before the retry."""
     if activity.info().attempt == 1:
         raise ApplicationError("later", next_retry_delay=timedelta(milliseconds=300))
     return activity.info().attempt
@@ -40,7 +40,10 @@ async def back_off() -> int:
 
 @activity.defn
 async def count_with_heartbeats(steps: int) -> list[int]:
-    """Counts, dies once in the middle, and goes on where its heartbeat says: [first step of this attempt, steps]."""
+    """Counts to `steps`, failing halfway on the first attempt and resuming from the heartbeat details.
+
+    Returns [first step of the successful attempt, steps].
+    """
     details = activity.info().heartbeat_details
     first = details[0] if details else 0
     for step in range(first, steps):
@@ -53,19 +56,27 @@ async def count_with_heartbeats(steps: int) -> list[int]:
 
 @activity.defn
 async def hang(heartbeats: bool) -> None:
-    """Never ends by itself."""
+    """Runs until it is cancelled."""
+    hang_states[activity.info().workflow_id] = "running"
     try:
         while True:
             if heartbeats:
                 activity.heartbeat()
             await asyncio.sleep(0.05)
     except asyncio.CancelledError:
-        stopped[activity.info().workflow_id] = "cancelled"
+        hang_states[activity.info().workflow_id] = "cancelled"
         raise
 
 
 @activity.defn
-async def wait_for_outside() -> str:
+async def wait_for_hang() -> None:
+    """Returns once this workflow's `hang` activity has started."""
+    while activity.info().workflow_id not in hang_states:
+        await asyncio.sleep(0.05)
+
+
+@activity.defn
+async def complete_async() -> str:
     info = activity.info()
     waiting[info.activity_id] = info.task_token
     activity.raise_complete_async()
@@ -76,4 +87,4 @@ async def blob(size: int) -> str:
     return "x" * size
 
 
-ALL = [greet, fail_until, fail_for_good, back_off, count_with_heartbeats, hang, wait_for_outside, blob]
+ALL = [greet, fail_until, fail_permanently, back_off, count_with_heartbeats, hang, wait_for_hang, complete_async, blob]

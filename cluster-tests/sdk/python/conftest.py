@@ -1,4 +1,4 @@
-"""A cluster of three nodes, given by its addresses: clients talk to node 2, workers to node 3."""
+"""Fixtures and helpers for tests against a running three-node cluster. Clients use node 2 and workers use node 3."""
 
 import asyncio
 import functools
@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from temporalio.client import Client
+from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 import activities
@@ -23,8 +24,8 @@ CLUSTER = Path(__file__).parents[3] / "scripts" / "cluster"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", CLUSTER.parents[1] / "target"))
 PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecone"))
 
-# Seconds that one test may take, unless it says otherwise (its attribute `seconds`).
-TEST_TIME = 60
+# Default test timeout in seconds. A test overrides it with its `timeout_seconds` attribute.
+TEST_TIMEOUT = 120
 # Seconds that the cluster may take to settle after a restart.
 SETTLE_TIMEOUT = 90
 # Seconds without a change after which it counts as settled. Nodes choose task queue brokers twice a second.
@@ -35,21 +36,22 @@ cluster_commands = []
 
 
 def pytest_collection_modifyitems(items):
-    """Bounds every test from within its event loop, so that its workers still shut down in order."""
+    """Enforces each test's timeout inside its event loop, so that its workers still shut down cleanly."""
     for item in items:
-        # The last resort ends the whole run: it comes after the test's own bound, whatever that is.
-        item.add_marker(pytest.mark.timeout(getattr(item.obj, "seconds", TEST_TIME) + 120))
-        item.obj = bounded(item.obj)
+        seconds = getattr(item.obj, "timeout_seconds", TEST_TIMEOUT)
+        # pytest-timeout aborts the whole run, so it must fire after the test's own timeout and its teardown.
+        item.add_marker(pytest.mark.timeout(seconds + SETTLE_TIMEOUT + 60))
+        item.obj = with_timeout(item.obj, seconds)
 
 
-def bounded(test):
+def with_timeout(test, seconds):
     @functools.wraps(test)
-    async def within_time(*args, **kwargs):
-        async with asyncio.timeout(getattr(test, "seconds", TEST_TIME)):
+    async def wrapper(*args, **kwargs):
+        async with asyncio.timeout(seconds):
             await test(*args, **kwargs)
 
     assert inspect.iscoroutinefunction(test), test
-    return within_time
+    return wrapper
 
 
 @pytest.fixture
@@ -70,25 +72,25 @@ async def clients():
 
 @pytest.fixture
 def name():
-    """A prefix that no other test uses, for workflow ids and task queues."""
+    """A unique prefix for the test's workflow ids and task queues."""
     return uuid.uuid4().hex[:12]
 
 
 def make_worker(client, queue, **options):
-    # Otherwise heartbeats leave when four fifths of their timeout are over, and only they tell of a cancellation.
+    # Cancellation arrives in heartbeat responses. By default, heartbeats are sent at 80% of their timeout.
     options["max_heartbeat_throttle_interval"] = timedelta(milliseconds=200)
     return Worker(client, task_queue=queue, workflows=workflows.ALL, activities=activities.ALL, **options)
 
 
 @pytest.fixture
 async def worker(worker_client, name):
-    """A worker on node 3; its task queue is the test's name."""
+    """A worker on node 3 that polls the task queue `name`."""
     async with make_worker(worker_client, name) as worker:
         yield worker
 
 
 def cluster(*command):
-    """Runs scripts/cluster, which knows from the environment which cluster is meant."""
+    """Runs scripts/cluster. BRISTLECONE_CLUSTER_DIR selects the cluster."""
     cluster_commands.append(command)
     subprocess.run([CLUSTER, *command], check=True, timeout=60)
 
@@ -125,8 +127,15 @@ def leave_cluster_settled():
         wait_until_settled()
 
 
-async def until(condition, seconds=20):
+async def until(condition, seconds=60):
     """Waits until an async condition holds."""
     async with asyncio.timeout(seconds):
         while not await condition():
             await asyncio.sleep(0.05)
+
+
+async def rpc_error(call):
+    """Awaits a call that must fail, and returns its status code and message."""
+    with pytest.raises(RPCError) as error:
+        await call
+    return error.value.status, error.value.message

@@ -1,4 +1,4 @@
-"""A worker for the load of the fault tests: load_worker.py ADDRESS QUEUE. It ends with its standard input."""
+"""Worker for the fault tests' load: load_worker.py ADDRESS QUEUE. Exits when its standard input is closed."""
 
 import asyncio
 import sys
@@ -16,7 +16,7 @@ async def double(number: int) -> int:
 
 @workflow.defn
 class Doubles:
-    """The twin of the Rust workflow of this name."""
+    """Equivalent to the Rust workflow of the same name."""
 
     def __init__(self) -> None:
         self.inbox: list[int] = []
@@ -43,7 +43,7 @@ async def main(address: str, queue: str) -> None:
         workflows=[Doubles],
         activities=[double],
         workflow_runner=UnsandboxedWorkflowRunner(),
-        # A history that does not replay fails the workflow, and with it the test.
+        # A replay mismatch must fail the workflow, and thereby the test.
         workflow_failure_exception_types=[workflow.NondeterminismError],
     ):
         await asyncio.to_thread(sys.stdin.read)

@@ -22,11 +22,11 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 QUEUE = "restarts-python"
-# Each has a connection of its own, so that the balancer has something to spread.
+# Each worker has its own connection, which gives the load balancer several to distribute.
 WORKERS = 3
 STEPS = 3
 # A workflow that takes longer has stalled. A lost task is not retried within this time.
-STALL_TIME = timedelta(minutes=1)
+STALL_TIMEOUT = timedelta(minutes=1)
 
 counts: Counter[str] = Counter()
 
@@ -59,7 +59,7 @@ def count_attempts(metrics: MetricBuffer) -> None:
         if update.metric.name in ("temporal_request", "temporal_long_request"):
             counts["gRPC attempts"] += int(update.value)
         elif update.metric.name in ("temporal_request_failure", "temporal_long_request_failure"):
-            # The metrics do not tell a call that was cut from one that was never sent; run_plain_calls does.
+            # The metrics cannot distinguish an interrupted call from one that was never sent. run_plain_calls can.
             if update.attributes["status_code"] == "TRANSPORT_ERROR":
                 counts["attempts without a response"] += int(update.value)
             else:
@@ -69,9 +69,9 @@ def count_attempts(metrics: MetricBuffer) -> None:
 async def run_workflows(client: Client, name: str, finishing: asyncio.Future[str]) -> None:
     for count in itertools.takewhile(lambda _: not finishing.done(), itertools.count()):
         workflow_id = f"{name}-{count}"
-        execution = client.execute_workflow(Steps.run, id=workflow_id, task_queue=QUEUE, task_timeout=2 * STALL_TIME)
+        execution = client.execute_workflow(Steps.run, id=workflow_id, task_queue=QUEUE, task_timeout=2 * STALL_TIMEOUT)
         try:
-            assert await asyncio.wait_for(execution, STALL_TIME.total_seconds()) == STEPS
+            assert await asyncio.wait_for(execution, STALL_TIMEOUT.total_seconds()) == STEPS
             counts["workflows"] += 1
         except Exception as error:
             fail(f"workflow {workflow_id} failed: {error!r}")
@@ -83,7 +83,7 @@ async def run_plain_calls(client: Client, name: str) -> None:
     async def repeat(rpc: Callable[..., Awaitable[object]], request: object) -> None:
         while True:
             try:
-                await rpc(request, retry=False, timeout=STALL_TIME)
+                await rpc(request, retry=False, timeout=STALL_TIMEOUT)
             except RPCError as error:
                 # The SDK's HTTP/2 client notices a GOAWAY only with its next calls, which it fails without sending.
                 if error.status == RPCStatusCode.CANCELLED and "operation was canceled" in error.message:
@@ -124,7 +124,7 @@ async def main(address: str) -> None:
     if any(worker.done() for worker in workers) or not counts["gRPC attempts"]:
         fail("a worker has ended, or the SDK reports no attempts")
     print("Python:", ", ".join(f"{count} {name}" for name, count in counts.items()), flush=True)
-    # Without shutting the workers down, which would only add calls that are cancelled.
+    # Exit without shutting down the workers, which would only add cancelled calls.
     os._exit(1 if counts["failures"] else 0)
 
 

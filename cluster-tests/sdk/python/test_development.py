@@ -1,4 +1,4 @@
-"""The development server, started as SDKs start theirs."""
+"""The development server, launched through the SDK's test environment."""
 
 import asyncio
 from datetime import timedelta
@@ -15,18 +15,16 @@ from workflows import Account
 
 
 @activity.defn
-async def give_back(text: str) -> str:
+async def echo(text: str) -> str:
     return text
 
 
 @workflow.defn
-class TwoAtOnce:
+class TwoLargePayloads:
     @workflow.run
     async def run(self, length: int) -> int:
         texts = [f"{number}" * length for number in range(2)]
-        calls = (
-            workflow.execute_activity(give_back, text, start_to_close_timeout=timedelta(seconds=20)) for text in texts
-        )
+        calls = (workflow.execute_activity(echo, text, start_to_close_timeout=timedelta(seconds=20)) for text in texts)
         return sum(len(text) for text in await asyncio.gather(*calls))
 
 
@@ -34,25 +32,25 @@ async def start_server():
     return await WorkflowEnvironment.start_local(dev_server_existing_path=PROGRAM)
 
 
-async def test_the_largest_requests_pass(name):
-    # Close to what one blob may have (2 MiB) and what one request may have (4 MiB).
+async def test_accepts_requests_near_the_size_limits(name):
+    # Close to both the blob size limit (2 MiB) and the request size limit (4 MiB).
     length = 1_900_000
     async with await start_server() as env:
-        async with Worker(env.client, task_queue=name, workflows=[TwoAtOnce], activities=[give_back]):
-            total = await env.client.execute_workflow(TwoAtOnce.run, length, id=name, task_queue=name)
+        async with Worker(env.client, task_queue=name, workflows=[TwoLargePayloads], activities=[echo]):
+            total = await env.client.execute_workflow(TwoLargePayloads.run, length, id=name, task_queue=name)
     assert total == 2 * length
 
 
-async def test_a_history_too_large_to_be_copied(name):
+async def test_rejects_reset_of_a_history_too_large_to_copy(name):
     async with await start_server() as env, make_worker(env.client, name):
         handle = await env.client.start_workflow(Account.run, id=name, task_queue=name)
         for _ in range(9):
             await handle.signal(Account.note, "x" * 1_900_000)
-            # Each in a workflow task of its own.
+            # The query makes each signal get its own workflow task.
             assert await handle.query(Account.balance) == 0
-        with pytest.raises(RPCError) as refused:
+        with pytest.raises(RPCError) as error:
             await reset(env.client, handle, (await completed_tasks(handle))[-1])
-        assert refused.value.status == RPCStatusCode.INVALID_ARGUMENT
-        assert "too large" in refused.value.message
-        # It goes on as if nothing had been asked.
+        assert error.value.status == RPCStatusCode.INVALID_ARGUMENT
+        assert "too large" in error.value.message
+        # The rejected reset leaves the workflow unaffected.
         assert await handle.execute_update(Account.deposit, 3) == 3

@@ -56,7 +56,7 @@ async def test_failover_demo_finishes_after_the_workers_node_is_killed():
 
 
 # A task that was handed to the killed node's poll is retried only after its timeout.
-test_failover_demo_finishes_after_the_workers_node_is_killed.seconds = 180
+test_failover_demo_finishes_after_the_workers_node_is_killed.timeout_seconds = 180
 
 
 async def test_workflow_commands():

@@ -1,6 +1,5 @@
-"""Nexus endpoints: operators name task queues and URLs for the whole cluster."""
+"""The cluster-wide registry of Nexus endpoints."""
 
-import pytest
 from google.protobuf.duration_pb2 import Duration
 from temporalio.api.common.v1 import Payload
 from temporalio.api.nexus.v1 import EndpointSpec, EndpointTarget
@@ -13,7 +12,9 @@ from temporalio.api.operatorservice.v1 import (
     UpdateNexusEndpointRequest,
 )
 from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCStatusCode
+
+from conftest import rpc_error
 
 UNKNOWN = "32049b68-7872-4094-8e63-d0dd59896a83"
 
@@ -49,13 +50,7 @@ async def list_endpoints(client, **options):
     return await client.operator_service.list_nexus_endpoints(ListNexusEndpointsRequest(**options))
 
 
-async def refused(call):
-    with pytest.raises(RPCError) as error:
-        await call
-    return error.value.status, error.value.message
-
-
-async def test_an_endpoint_comes_changes_and_goes(clients, name):
+async def test_creates_updates_and_deletes_an_endpoint(clients, name):
     name = f"e-{name}"
     spec = to_queue(name)
     spec.description.CopyFrom(Payload(metadata={"encoding": b"json/plain"}, data=b'"for orders"'))
@@ -71,14 +66,14 @@ async def test_an_endpoint_comes_changes_and_goes(clients, name):
     assert updated.created_time == created.created_time and updated.HasField("last_modified_time")
     for client in clients:
         assert await get(client, created.id) == updated
-    assert await refused(update(clients[2], created, spec)) == (
+    assert await rpc_error(update(clients[2], created, spec)) == (
         RPCStatusCode.FAILED_PRECONDITION,
         "nexus endpoint version mismatch. received: 1 expected 2",
     )
 
     await delete(clients[2], created.id)
     for client in clients:
-        assert await refused(get(client, created.id)) == (
+        assert await rpc_error(get(client, created.id)) == (
             RPCStatusCode.NOT_FOUND,
             f"Nexus endpoint with ID `{created.id}` not found",
         )
@@ -106,12 +101,12 @@ async def test_endpoints_are_listed_in_pages(client, worker_client, name):
         ({"page_size": 1001}, "page_size exceeds limit of 1000"),
         ({"next_page_token": b"garbage"}, "unable to deserialize page token"),
     ]:
-        assert await refused(list_endpoints(client, **options)) == (RPCStatusCode.INVALID_ARGUMENT, message)
+        assert await rpc_error(list_endpoints(client, **options)) == (RPCStatusCode.INVALID_ARGUMENT, message)
     for endpoint in created:
         await delete(client, endpoint.id)
 
 
-async def test_what_makes_no_sense_is_refused(client, name):
+async def test_rejects_invalid_endpoint_requests(client, name):
     first, second = f"e-{name}-1", f"e-{name}-2"
     endpoints = [await create(client, to_url(first)), await create(client, to_url(second))]
     invalid, missing = RPCStatusCode.INVALID_ARGUMENT, RPCStatusCode.NOT_FOUND
@@ -139,12 +134,12 @@ async def test_what_makes_no_sense_is_refused(client, name):
         (delete(client, "", 0), invalid, "endpoint ID not set, endpoint version is non-positive"),
         (delete(client, UNKNOWN), missing, f"error deleting nexus endpoint with ID: {UNKNOWN}"),
     ]:
-        assert await refused(call) == (status, message)
+        assert await rpc_error(call) == (status, message)
     for endpoint in endpoints:
         await delete(client, endpoint.id)
 
 
-async def test_a_namespace_stays_while_an_endpoint_leads_to_it(client, worker_client, name):
+async def test_cannot_delete_a_namespace_that_an_endpoint_targets(client, worker_client, name):
     namespace = f"nexus-{name}"
     register = RegisterNamespaceRequest(
         namespace=namespace, workflow_execution_retention_period=Duration(seconds=24 * 3600)
@@ -152,7 +147,7 @@ async def test_a_namespace_stays_while_an_endpoint_leads_to_it(client, worker_cl
     await client.workflow_service.register_namespace(register)
     endpoint = await create(worker_client, to_queue(f"e-{name}", namespace=namespace))
     request = DeleteNamespaceRequest(namespace=namespace)
-    assert await refused(client.operator_service.delete_namespace(request)) == (
+    assert await rpc_error(client.operator_service.delete_namespace(request)) == (
         RPCStatusCode.FAILED_PRECONDITION,
         f"cannot delete a namespace that is a target of a Nexus endpoint e-{name}",
     )

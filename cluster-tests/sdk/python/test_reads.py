@@ -1,4 +1,4 @@
-"""Reads that the SDK has no words for: tools and older clients call them."""
+"""Read APIs that the SDK does not wrap, but that tools and older clients call."""
 
 import temporalio.api.workflowservice.v1 as api
 from temporalio.api.common.v1 import WorkflowExecution
@@ -9,7 +9,8 @@ from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.worker.v1 import WorkerHeartbeat
 from temporalio.service import RPCStatusCode
 
-from test_operations import events_of, refused, start_many
+from conftest import rpc_error
+from test_operations import events_of, start_many
 from workflows import Greeting
 
 
@@ -22,7 +23,7 @@ async def pages(rpc, request):
         request.next_page_token = page.next_page_token
 
 
-async def test_older_listings(client, name):
+async def test_legacy_list_and_scan_apis(client, name):
     handles = await start_many(client, name, 6, workflow_type=name)
     for handle in handles[:3]:
         await handle.terminate()
@@ -32,14 +33,17 @@ async def test_older_listings(client, name):
 
     ids, service = [handle.id for handle in handles], client.workflow_service
     by_type = {"namespace": "default", "maximum_page_size": 2, "type_filter": WorkflowTypeFilter(name=name)}
-    closed, running = api.ListClosedWorkflowExecutionsRequest(**by_type), api.ListOpenWorkflowExecutionsRequest(**by_type)
+    closed, running = (
+        api.ListClosedWorkflowExecutionsRequest(**by_type),
+        api.ListOpenWorkflowExecutionsRequest(**by_type),
+    )
     assert await listed(service.list_closed_workflow_executions, closed) == ids[:3]
     assert await listed(service.list_open_workflow_executions, running) == ids[3:]
     scan = api.ScanWorkflowExecutionsRequest(namespace="default", page_size=2, query=f"WorkflowType = '{name}'")
     assert await listed(service.scan_workflow_executions, scan) == ids
 
 
-async def test_a_history_from_its_end(client, worker, name):
+async def test_reads_a_history_in_reverse(client, worker, name):
     await client.execute_workflow(Greeting.run, "you", id=name, task_queue=name)
     request = api.GetWorkflowExecutionHistoryReverseRequest(
         namespace="default", execution=WorkflowExecution(workflow_id=name), maximum_page_size=2
@@ -50,14 +54,14 @@ async def test_a_history_from_its_end(client, worker, name):
 
 async def test_a_worker_is_described_by_another_node(client, worker_client, name):
     request = api.DescribeWorkerRequest(namespace="default", worker_instance_key=name)
-    assert (await refused(client.workflow_service.describe_worker(request)))[0] == RPCStatusCode.NOT_FOUND
+    assert (await rpc_error(client.workflow_service.describe_worker(request)))[0] == RPCStatusCode.NOT_FOUND
     heartbeat = WorkerHeartbeat(worker_instance_key=name, worker_identity="me", task_queue=name)
-    told = api.RecordWorkerHeartbeatRequest(namespace="default", worker_heartbeat=[heartbeat])
-    await worker_client.workflow_service.record_worker_heartbeat(told)
+    record = api.RecordWorkerHeartbeatRequest(namespace="default", worker_heartbeat=[heartbeat])
+    await worker_client.workflow_service.record_worker_heartbeat(record)
     assert (await client.workflow_service.describe_worker(request)).worker_info.worker_heartbeat == heartbeat
 
 
-async def test_a_queue_is_its_own_partition(client, name):
+async def test_task_queue_has_a_single_partition(client, name):
     request = api.ListTaskQueuePartitionsRequest(namespace="default", task_queue=TaskQueue(name=name))
     listed = await client.workflow_service.list_task_queue_partitions(request)
     for partitions in (listed.workflow_task_queue_partitions, listed.activity_task_queue_partitions):

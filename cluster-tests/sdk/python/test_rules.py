@@ -1,4 +1,4 @@
-"""Workflow rules: they pause activities before they begin, until an operator lets them go on."""
+"""Workflow rules, which pause matching activities before they start."""
 
 import asyncio
 from datetime import datetime, timedelta, timezone
@@ -22,7 +22,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import cluster, until
+from conftest import cluster, rpc_error, until, wait_until_settled
 
 
 @activity.defn
@@ -35,7 +35,7 @@ async def charge(fails: int) -> int:
 
 @workflow.defn
 class Order:
-    """Charges, on a queue of its own if it is told so: then the activity cannot ride with the workflow task."""
+    """Runs `charge` on `queue`. A queue other than the workflow's rules out eager execution."""
 
     @workflow.run
     async def run(self, fails: int, queue: str) -> int:
@@ -79,15 +79,9 @@ async def rules(client):
     return [rule.spec.id for rule in (await client.workflow_service.list_workflow_rules(request)).rules]
 
 
-async def refused(call):
-    with pytest.raises(RPCError) as error:
-        await call
-    return error.value.status, error.value.message
-
-
 @pytest.fixture
 async def enabled(client):
-    """Rules are off unless the cluster was told otherwise; whatever a test leaves behind is removed."""
+    """Skips the test unless rules are enabled, and deletes all rules afterwards."""
     try:
         await rules(client)
     except RPCError as error:
@@ -120,13 +114,13 @@ async def unpause(client, workflow_id):
     await client.workflow_service.unpause_activity(request, retry=True)
 
 
-async def test_rules_are_kept(client, clients, name, enabled):
+async def test_creates_describes_and_deletes_a_rule(client, clients, name, enabled):
     created = await create(client, spec(name, "Attempts > 100"), description="why", request_id="once")
     assert (created.created_by_identity, created.description) == ("operator", "why")
     assert created.HasField("create_time")
-    # The same call again; and another one.
+    # A retry of the request succeeds, but another request with the same rule id does not.
     assert await create(client, spec(name, "Attempts > 100"), request_id="once") == created
-    assert await refused(create(client, spec(name, "Attempts > 1"))) == (
+    assert await rpc_error(create(client, spec(name, "Attempts > 1"))) == (
         RPCStatusCode.INVALID_ARGUMENT,
         "Workflow Rule with this ID already exists.",
     )
@@ -135,58 +129,62 @@ async def test_rules_are_kept(client, clients, name, enabled):
         assert (await other.workflow_service.describe_workflow_rule(request)).rule == created
         assert name in await rules(other)
     await delete(clients[0], name)
-    gone = (RPCStatusCode.INVALID_ARGUMENT, "Workflow Rule with this ID not Found.")
-    assert await refused(delete(client, name)) == gone
-    assert await refused(client.workflow_service.describe_workflow_rule(request)) == gone
-    assert await refused(create(client, spec("", ""))) == (
+    not_found = (RPCStatusCode.INVALID_ARGUMENT, "Workflow Rule with this ID not Found.")
+    assert await rpc_error(delete(client, name)) == not_found
+    assert await rpc_error(client.workflow_service.describe_workflow_rule(request)) == not_found
+    assert await rpc_error(create(client, spec("", ""))) == (
         RPCStatusCode.INVALID_ARGUMENT,
         "Workflow Rule ID is not set.",
     )
     trigger = TriggerWorkflowRuleRequest(namespace=client.namespace)
-    assert await refused(client.workflow_service.trigger_workflow_rule(trigger)) == (
+    assert await rpc_error(client.workflow_service.trigger_workflow_rule(trigger)) == (
         RPCStatusCode.UNIMPLEMENTED,
         "method TriggerWorkflowRule not supported",
     )
 
 
-async def test_what_has_expired_makes_room(client, name, enabled):
+async def test_expired_rule_is_evicted_at_the_limit(client, name, enabled):
     past = datetime.now(timezone.utc) - timedelta(seconds=1)
     await create(client, spec(name + "-old", "Attempts > 100", expires=past))
     for number in range(9):
         await create(client, spec(f"{name}-{number}", "Attempts > 100"))
     await create(client, spec(name + "-last", "Attempts > 100"))
     assert name + "-old" not in await rules(client)
-    assert await refused(create(client, spec(name + "-more", "Attempts > 100"))) == (
+    assert await rpc_error(create(client, spec(name + "-more", "Attempts > 100"))) == (
         RPCStatusCode.INVALID_ARGUMENT,
         "Workflow Rule limit exceeded. Max: 10",
     )
 
 
-async def test_a_rule_holds_activities_back(client, clients, worker_client, name, enabled):
-    """Of a workflow that is meant, whichever way its activity goes to a worker; not of another one."""
-    await create(client, spec(name, "ActivityType = 'charge'", f"WorkflowId STARTS_WITH '{name}-held'"), description="down")
+async def test_rule_pauses_matching_activities(client, clients, worker_client, name, enabled):
+    """A rule pauses both eager and polled activities of matching workflows, and no others."""
+    await create(
+        client, spec(name, "ActivityType = 'charge'", f"WorkflowId STARTS_WITH '{name}-held'"), description="down"
+    )
     async with order_worker(worker_client, name), order_worker(worker_client, name + "-other"):
-        rides = await client.start_workflow(Order.run, args=[0, name], id=name + "-held-rides", task_queue=name)
-        waits = await client.start_workflow(Order.run, args=[0, name + "-other"], id=name + "-held-waits", task_queue=name)
-        free = await client.start_workflow(Order.run, args=[0, name], id=name + "-free", task_queue=name)
-        assert await free.result() == 1
-        for handle in (rides, waits):
+        eager = await client.start_workflow(Order.run, args=[0, name], id=name + "-held-eager", task_queue=name)
+        polled = await client.start_workflow(
+            Order.run, args=[0, name + "-other"], id=name + "-held-polled", task_queue=name
+        )
+        unmatched = await client.start_workflow(Order.run, args=[0, name], id=name + "-free", task_queue=name)
+        assert await unmatched.result() == 1
+        for handle in (eager, polled):
             await until(is_paused(clients[0], handle.id))
             info = (await pending(clients[0], handle.id))[0]
             assert (info.pause_info.rule.rule_id, info.pause_info.rule.reason) == (name, "down")
             assert info.pause_info.rule.identity == "operator" and info.attempt == 1
         query = f"WorkflowId STARTS_WITH '{name}' AND TemporalPauseInfo = 'property:activityType=charge'"
         assert (await client.count_workflows(query)).count == 2
-        # It survives the rule, until it is told to go on.
+        # Deleting the rule does not unpause the activities.
         await delete(client, name)
-        for handle in (rides, waits):
+        for handle in (eager, polled):
             assert await is_paused(clients[2], handle.id)()
             await unpause(clients[2], handle.id)
             assert await handle.result() == 1
         assert (await client.count_workflows(query)).count == 0
 
 
-async def test_a_rule_for_those_that_fail(client, worker_client, name, enabled):
+async def test_rule_pauses_an_activity_after_failed_attempts(client, worker_client, name, enabled):
     await create(client, spec(name, f"Attempts > 2 AND TaskQueue = '{name}'"))
     async with order_worker(worker_client, name):
         handle = await client.start_workflow(Order.run, args=[4, name], id=name, task_queue=name)
@@ -198,8 +196,8 @@ async def test_a_rule_for_those_that_fail(client, worker_client, name, enabled):
         assert await handle.result() == 5
 
 
-async def test_a_rule_holds_when_nodes_die(client, clients, name, enabled):
-    """Node 1 dies by kill -9 and comes back: the rule is known to all, and what it paused stays so."""
+async def test_rule_still_applies_after_a_node_is_killed(client, clients, name, enabled):
+    """Kills and restarts node 1. The rule still applies, and paused activities stay paused."""
     await create(client, spec(name, "ActivityType = 'charge'", f"WorkflowId STARTS_WITH '{name}'"))
     async with order_worker(clients[2], name):
         handles = [
@@ -213,6 +211,8 @@ async def test_a_rule_holds_when_nodes_die(client, clients, name, enabled):
                 await until(is_paused(client, handle.id))
         finally:
             await asyncio.to_thread(cluster, "start", "1")
+        # A task that is started during a leadership transfer may need a second attempt.
+        await asyncio.to_thread(wait_until_settled)
         await delete(client, name)
         for handle in [*handles, late]:
             await unpause(client, handle.id)

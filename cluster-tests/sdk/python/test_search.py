@@ -1,4 +1,4 @@
-"""Search attributes: how their values may be written, and how listings show them."""
+"""Search attributes: accepted value encodings, and how visibility queries match and return them."""
 
 import pytest
 from temporalio.api.common.v1 import WorkflowExecution
@@ -14,7 +14,7 @@ from temporalio.api.workflowservice.v1 import (
 from temporalio.service import RPCError, RPCStatusCode
 
 
-async def test_values_are_found_however_they_are_written(client, clients, name):
+async def test_queries_coerce_literals_and_match_list_encoded_values(client, clients, name):
     word, number = f"Word{name}", f"Number{name}"
     kinds = {word: IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD, number: IndexedValueType.INDEXED_VALUE_TYPE_INT}
     await client.operator_service.add_search_attributes(
@@ -24,7 +24,7 @@ async def test_values_are_found_however_they_are_written(client, clients, name):
         start = StartWorkflowExecutionRequest(namespace=client.namespace, workflow_id=name, request_id=name)
         start.workflow_type.name = "Idle"
         start.task_queue.name = name
-        # Lists, as older SDKs send all values.
+        # Older SDKs send every value as a list.
         for attribute, value in ((word, b'["1042"]'), (number, b"[7]")):
             payload = start.search_attributes.indexed_fields[attribute]
             payload.metadata["encoding"] = b"json/plain"
@@ -37,7 +37,10 @@ async def test_values_are_found_however_they_are_written(client, clients, name):
             ListWorkflowExecutionsRequest(namespace=client.namespace, query=f"WorkflowId = '{name}'")
         )
         [execution] = listed.executions
-        shown = {key: (field.data, field.metadata["type"]) for key, field in execution.search_attributes.indexed_fields.items()}
+        shown = {
+            key: (field.data, field.metadata["type"])
+            for key, field in execution.search_attributes.indexed_fields.items()
+        }
         assert shown == {word: (b'"1042"', b"Keyword"), number: (b"7", b"Int")}
         await client.get_workflow_handle(name).terminate()
     finally:
@@ -46,7 +49,7 @@ async def test_values_are_found_however_they_are_written(client, clients, name):
         )
 
 
-async def test_the_fields_that_namespaces_name(client):
+async def test_get_search_attributes_includes_system_and_preallocated_fields(client):
     known = (await client.workflow_service.get_search_attributes(GetSearchAttributesRequest())).keys
     assert known["WorkflowId"] == known["Keyword10"] == IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD
 
@@ -59,14 +62,14 @@ async def test_the_fields_that_namespaces_name(client):
         ("nowhere", 10, RPCStatusCode.NOT_FOUND, "Namespace nowhere is not found."),
     ],
 )
-async def test_there_are_no_archives(client, namespace, page_size, status, message):
+async def test_rejects_listing_archived_workflows(client, namespace, page_size, status, message):
     request = ListArchivedWorkflowExecutionsRequest(namespace=namespace, page_size=page_size)
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as error:
         await client.workflow_service.list_archived_workflow_executions(request)
-    assert (refused.value.status, refused.value.message) == (status, message)
+    assert (error.value.status, error.value.message) == (status, message)
 
 
-async def test_pages_that_would_be_too_large_are_cut_and_leave_nothing_out(client, name):
+async def test_splits_oversized_pages_without_losing_results(client, name):
     ids = [f"{name}-{number}" for number in range(40)]
     for workflow_id in ids:
         await client.start_workflow("Idle", id=workflow_id, task_queue=name, memo={"large": bytes(1_500_000)})

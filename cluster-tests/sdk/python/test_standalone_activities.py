@@ -1,4 +1,4 @@
-"""Activities without a workflow, and the queues that they wait in."""
+"""Standalone activities, and task queue rate limits, priorities and fairness."""
 
 import asyncio
 from datetime import timedelta
@@ -24,15 +24,15 @@ from temporalio.service import RPCError, RPCStatusCode
 import activities
 from conftest import cluster, make_worker, settled_terms, until, wait_until_settled
 
-TEN = timedelta(seconds=10)
+TIMEOUT = timedelta(seconds=10)
 
 
 def start(client, activity, *args, name, suffix="", **options):
-    options.setdefault("start_to_close_timeout", TEN)
+    options.setdefault("start_to_close_timeout", TIMEOUT)
     return client.start_activity(activity, args=args, id=name + suffix, task_queue=name, **options)
 
 
-async def test_a_result_and_its_description(client, clients, worker, name):
+async def test_completes_and_is_described_on_every_node(client, clients, worker, name):
     handle = await start(client, activities.greet, "World", name=name, summary="says hello")
     assert await handle.result() == "Hello, World!"
     for other in clients:
@@ -44,11 +44,18 @@ async def test_a_result_and_its_description(client, clients, worker, name):
 
 async def test_attempts_and_failures(client, worker, name):
     policy = RetryPolicy(initial_interval=timedelta(milliseconds=50))
-    assert await (await start(client, activities.fail_until, 3, name=name, suffix="-retries", retry_policy=policy)).result() == 3
-    assert await (await start(client, activities.count_with_heartbeats, 10, name=name, suffix="-beats", retry_policy=policy)).result() == [6, 10]
+    assert (
+        await (
+            await start(client, activities.fail_until, 3, name=name, suffix="-retries", retry_policy=policy)
+        ).result()
+        == 3
+    )
+    assert await (
+        await start(client, activities.count_with_heartbeats, 10, name=name, suffix="-beats", retry_policy=policy)
+    ).result() == [6, 10]
     with pytest.raises(ActivityFailureError) as failure:
-        await (await start(client, activities.fail_for_good, "never", name=name, suffix="-fails")).result()
-    assert isinstance(failure.value.cause, ApplicationError) and failure.value.cause.type == "ForGood"
+        await (await start(client, activities.fail_permanently, "never", name=name, suffix="-fails")).result()
+    assert isinstance(failure.value.cause, ApplicationError) and failure.value.cause.type == "Permanent"
 
 
 async def test_timeouts(client, worker, name):
@@ -65,15 +72,20 @@ async def test_timeouts(client, worker, name):
             await handle.result()
         assert isinstance(failure.value.cause, TimeoutError), kind
         assert (await handle.describe()).status == ActivityExecutionStatus.TIMED_OUT
-    nobody = await client.start_activity(
-        activities.greet, "x", id=name, task_queue=name + "-nobody", start_to_close_timeout=TEN, schedule_to_start_timeout=short
+    unpolled = await client.start_activity(
+        activities.greet,
+        "x",
+        id=name,
+        task_queue=name + "-unpolled",
+        start_to_close_timeout=TIMEOUT,
+        schedule_to_start_timeout=short,
     )
     with pytest.raises(ActivityFailureError):
-        await nobody.result()
+        await unpolled.result()
 
 
 async def test_cancel_and_terminate(client, worker, name):
-    handle = await start(client, activities.hang, True, name=name, heartbeat_timeout=TEN)
+    handle = await start(client, activities.hang, True, name=name, heartbeat_timeout=TIMEOUT)
 
     async def started():
         return (await handle.describe()).last_started_time is not None
@@ -85,31 +97,37 @@ async def test_cancel_and_terminate(client, worker, name):
     description = await handle.describe()
     assert (description.status, description.canceled_reason) == (ActivityExecutionStatus.CANCELED, "enough")
 
-    handle = await start(client, activities.hang, True, name=name, suffix="-2", heartbeat_timeout=TEN)
-    await handle.terminate(reason="at once")
+    handle = await start(client, activities.hang, True, name=name, suffix="-2", heartbeat_timeout=TIMEOUT)
+    await handle.terminate(reason="now")
     with pytest.raises(ActivityFailureError) as failure:
         await handle.result()
-    assert isinstance(failure.value.cause, TerminatedError) and "at once" in str(failure.value.cause)
+    assert isinstance(failure.value.cause, TerminatedError) and "now" in str(failure.value.cause)
 
 
 async def test_ids_and_policies(client, worker, name):
-    first = await start(client, activities.hang, True, name=name, heartbeat_timeout=TEN)
+    first = await start(client, activities.hang, True, name=name, heartbeat_timeout=TIMEOUT)
     with pytest.raises(ActivityAlreadyStartedError):
         await start(client, activities.greet, "x", name=name)
-    same = await start(client, activities.greet, "x", name=name, id_conflict_policy=ActivityIDConflictPolicy.USE_EXISTING)
+    same = await start(
+        client, activities.greet, "x", name=name, id_conflict_policy=ActivityIDConflictPolicy.USE_EXISTING
+    )
     assert same.run_id == first.run_id
     await first.terminate()
-    again = await start(client, activities.greet, "x", name=name, id_reuse_policy=ActivityIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY)
+    again = await start(
+        client, activities.greet, "x", name=name, id_reuse_policy=ActivityIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
+    )
     assert again.run_id != first.run_id and await again.result() == "Hello, x!"
     with pytest.raises(ActivityAlreadyStartedError):
-        await start(client, activities.greet, "x", name=name, id_reuse_policy=ActivityIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY)
+        await start(
+            client, activities.greet, "x", name=name, id_reuse_policy=ActivityIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
+        )
     assert (await first.describe()).status == ActivityExecutionStatus.TERMINATED
 
 
-async def test_what_a_second_start_attaches(client, clients, name):
-    """Nobody works: the first run stays open, and a request that is attached finds it, on any node."""
+async def test_second_start_attaches_its_request_id_and_links(client, clients, name):
+    """No worker runs, so the first run stays open. An attached request id resolves to it on every node."""
 
-    def begin(through, request_id, **options):
+    def send_start(via, request_id, **options):
         request = StartActivityExecutionRequest(
             namespace=client.namespace,
             request_id=request_id,
@@ -119,34 +137,34 @@ async def test_what_a_second_start_attaches(client, clients, name):
             start_to_close_timeout=Duration(seconds=10),
             **options,
         )
-        return through.workflow_service.start_activity_execution(request)
+        return via.workflow_service.start_activity_execution(request)
 
     use = dict(id_conflict_policy=ActivityIdConflictPolicy.ACTIVITY_ID_CONFLICT_POLICY_USE_EXISTING)
-    first = await begin(client, "first")
+    first = await send_start(client, "first")
     link = Link(batch_job=Link.BatchJob(job_id="job"))
     attach = OnConflictOptions(attach_request_id=True, attach_links=True)
-    second = await begin(client, "second", links=[link], on_conflict_options=attach, **use)
+    second = await send_start(client, "second", links=[link], on_conflict_options=attach, **use)
     assert (first.started, second.started, second.run_id) == (True, False, first.run_id)
-    assert (await begin(clients[0], "second")).run_id == first.run_id
+    assert (await send_start(clients[0], "second")).run_id == first.run_id
     request = DescribeActivityExecutionRequest(namespace=client.namespace, activity_id=name)
     assert list((await clients[2].workflow_service.describe_activity_execution(request)).info.links) == [link]
-    refusals = {
-        "ALREADY_EXISTS activity execution already started": begin(client, "third"),
-        "INVALID_ARGUMENT attaching request ID is required for attaching completion callbacks": begin(
+    rejections = {
+        "ALREADY_EXISTS activity execution already started": send_start(client, "third"),
+        "INVALID_ARGUMENT attaching request ID is required for attaching completion callbacks": send_start(
             client, "third", on_conflict_options=OnConflictOptions(attach_completion_callbacks=True), **use
         ),
-        "INVALID_ARGUMENT completion callbacks of standalone activities are not supported": begin(
+        "INVALID_ARGUMENT completion callbacks of standalone activities are not supported": send_start(
             client, "third", completion_callbacks=[Callback(nexus=Callback.Nexus(url="http://localhost/done"))]
         ),
     }
-    for words, call in refusals.items():
-        with pytest.raises(RPCError) as refused:
+    for expected, call in rejections.items():
+        with pytest.raises(RPCError) as error:
             await call
-        assert f"{refused.value.status.name} {refused.value.message}" == words
+        assert f"{error.value.status.name} {error.value.message}" == expected
     await client.get_activity_handle(name).terminate()
 
 
-async def test_listings_tell_activities_from_workflows(client, worker, name):
+async def test_visibility_separates_activities_from_workflows(client, worker, name):
     handles = [await start(client, activities.greet, str(n), name=name, suffix=f"-{n}") for n in range(3)]
     await asyncio.gather(*[handle.result() for handle in handles])
     waiting = await start(client, activities.greet, "later", name=name, suffix="-later", start_delay=timedelta(hours=1))
@@ -154,29 +172,31 @@ async def test_listings_tell_activities_from_workflows(client, worker, name):
     listed = [execution async for execution in client.list_activities(query)]
     assert sorted(e.activity_id for e in listed) == sorted(h.id for h in [*handles, waiting])
     assert [e.activity_id async for e in client.list_activities(f"ActivityId = '{name}-1'")] == [f"{name}-1"]
-    assert (await client.count_activities(f"{query} AND ExecutionStatus = 'Completed' AND ActivityType = 'greet'")).count == 3
+    assert (
+        await client.count_activities(f"{query} AND ExecutionStatus = 'Completed' AND ActivityType = 'greet'")
+    ).count == 3
     groups = (await client.count_activities(f"{query} GROUP BY ExecutionStatus")).groups
     assert {group.group_values[0]: group.count for group in groups} == {"Completed": 3, "Running": 1}
     assert (await client.count_workflows(query)).count == 0
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as error:
         await client.workflow_service.describe_workflow_execution(
             DescribeWorkflowExecutionRequest(
                 namespace=client.namespace, execution=WorkflowExecution(workflow_id=f"temporal-sys-activity:{name}-1")
             )
         )
-    assert refused.value.status == RPCStatusCode.INVALID_ARGUMENT
+    assert error.value.status == RPCStatusCode.INVALID_ARGUMENT
     delete = DeleteActivityExecutionRequest(namespace=client.namespace, activity_id=waiting.id)
     await client.workflow_service.delete_activity_execution(delete)
     assert (await client.count_activities(query)).count == 3
-    with pytest.raises(RPCError) as gone:
+    with pytest.raises(RPCError) as not_found:
         await waiting.describe()
-    assert gone.value.status == RPCStatusCode.NOT_FOUND
+    assert not_found.value.status == RPCStatusCode.NOT_FOUND
 
 
-async def test_who_waits_is_told_of_a_deletion(client, name):
-    """Nobody works. A question that comes after the deletion finds nothing: then once more."""
+async def test_deletion_wakes_a_waiting_caller(client, name):
+    """A waiting caller sees the deletion as a termination. Repeats if the deletion arrives before the long poll."""
 
-    async def told():
+    async def sees_termination():
         handle = await start(client, activities.greet, "x", name=name)
         waiting = asyncio.create_task(handle.result())
         await asyncio.sleep(0.1)
@@ -186,14 +206,14 @@ async def test_who_waits_is_told_of_a_deletion(client, name):
             await asyncio.wait_for(waiting, 20)
         except ActivityFailureError as failure:
             return isinstance(failure.cause, TerminatedError)
-        except RPCError as gone:
-            assert gone.status == RPCStatusCode.NOT_FOUND
+        except RPCError as not_found:
+            assert not_found.status == RPCStatusCode.NOT_FOUND
         return False
 
-    await until(told)
+    await until(sees_termination)
 
 
-async def test_operators(client, worker_client, name):
+async def test_pause_and_unpause(client, worker_client, name):
     handle = await start(client, activities.greet, "World", name=name)
     await handle.pause(reason="wait")
     async with make_worker(worker_client, name):
@@ -204,17 +224,19 @@ async def test_operators(client, worker_client, name):
         assert await handle.result() == "Hello, World!"
 
 
-async def test_nodes_may_die(client, clients, name):
-    """Node 1 dies by kill -9 with activities in all states, and comes back; each of them has its result."""
+async def test_activities_complete_after_a_node_is_killed(client, clients, name):
+    """Kills and restarts node 1 while activities are in various states. Every activity must still complete."""
     policy = RetryPolicy(initial_interval=timedelta(milliseconds=50))
-    handles = [await start(client, activities.fail_until, 2, name=name, suffix=f"-{n}", retry_policy=policy) for n in range(10)]
+    handles = [
+        await start(client, activities.fail_until, 2, name=name, suffix=f"-{n}", retry_policy=policy) for n in range(10)
+    ]
     async with make_worker(clients[2], name):
         results = asyncio.gather(*[handle.result() for handle in handles])
         await asyncio.to_thread(cluster, "kill", "1")
         try:
             handles = [await start(client, activities.greet, str(n), name=name, suffix=f"-late-{n}") for n in range(10)]
             assert await asyncio.gather(*[handle.result() for handle in handles]) == [f"Hello, {n}!" for n in range(10)]
-            # An attempt that was recorded but never reached a worker has timed out.
+            # An attempt that was recorded but never reached a worker times out, so there may be more than two.
             assert all(attempt >= 2 for attempt in await results)
         finally:
             await asyncio.to_thread(cluster, "start", "1")
@@ -232,7 +254,7 @@ async def describe_queue(client, name):
     )
 
 
-def config(client, name, **changes):
+def update_queue_config(client, name, **changes):
     return client.workflow_service.update_task_queue_config(
         UpdateTaskQueueConfigRequest(
             namespace=client.namespace,
@@ -244,29 +266,29 @@ def config(client, name, **changes):
     )
 
 
-async def test_a_rate_that_operators_set(client, clients, name):
+async def test_queue_rate_limit_blocks_dispatch_until_removed(client, clients, name):
     update = UpdateTaskQueueConfigRequest.RateLimitUpdate(rate_limit=RateLimit(requests_per_second=0), reason="stop")
-    answer = await config(client, name, update_queue_rate_limit=update)
-    assert answer.config.queue_rate_limit.metadata.update_identity == "operator"
+    response = await update_queue_config(client, name, update_queue_rate_limit=update)
+    assert response.config.queue_rate_limit.metadata.update_identity == "operator"
     handle = await start(client, activities.greet, "World", name=name)
     async with make_worker(clients[2], name):
 
-        async def held_back():
+        async def is_throttled():
             described = await describe_queue(clients[0], name)
             return described.stats.rate_limiting_active and described.stats.approximate_backlog_count == 1
 
-        await until(held_back)
+        await until(is_throttled)
         described = await describe_queue(clients[0], name)
         assert described.config.queue_rate_limit.metadata.reason == "stop"
         assert described.effective_rate_limit.requests_per_second == 0
         assert (await handle.describe()).last_started_time is None
-        await config(client, name, update_queue_rate_limit=UpdateTaskQueueConfigRequest.RateLimitUpdate())
+        await update_queue_config(client, name, update_queue_rate_limit=UpdateTaskQueueConfigRequest.RateLimitUpdate())
         assert await handle.result() == "Hello, World!"
 
 
 async def dispatch_order(client, worker_client, queue):
     """Queues activities of mixed priority and fairness key, runs them serially, and returns their labels in order."""
-    await config(client, queue, set_fairness_weight_overrides={"heavy": 3})
+    await update_queue_config(client, queue, set_fairness_weight_overrides={"heavy": 3})
     tasks = [
         *[("many", Priority(fairness_key="heavy"))] * 40,
         *[("few", Priority(fairness_key="light"))] * 12,
@@ -302,23 +324,23 @@ async def test_priorities_are_strict_and_keys_are_fair(client, worker_client, na
     assert 8 <= order[1:41].count("few") <= 12, "the light key gets a quarter of the dispatches"
 
 
-test_priorities_are_strict_and_keys_are_fair.seconds = 180
+test_priorities_are_strict_and_keys_are_fair.timeout_seconds = 180
 
 
-async def test_a_key_does_not_wait_behind_the_flood_of_another(client, clients, name):
-    """More wait than the shards have on offer, and the rate of their key holds them back."""
+async def test_fairness_key_is_not_blocked_by_another_keys_backlog(client, clients, name):
+    """One key has more tasks than the shards can offer and is rate limited. A later key must not wait behind it."""
     flood = 2_400
     limit = UpdateTaskQueueConfigRequest.RateLimitUpdate(rate_limit=RateLimit(requests_per_second=1))
-    await config(client, name, update_fairness_key_rate_limit_default=limit)
+    await update_queue_config(client, name, update_fairness_key_rate_limit_default=limit)
 
-    def one(key, number, priority_key=3):
+    def enqueue(key, number, priority_key=3):
         priority = Priority(priority_key=priority_key, fairness_key=key)
         return start(client, activities.greet, key, name=name, suffix=f"-{key}-{number}", priority=priority)
 
     for first in range(0, flood, 100):
-        await asyncio.gather(*(one("flood", number) for number in range(first, first + 100)))
-    late = await one("late", 0)
-    await one("last", 0, priority_key=5)
+        await asyncio.gather(*(enqueue("flood", number) for number in range(first, first + 100)))
+    late = await enqueue("late", 0)
+    await enqueue("last", 0, priority_key=5)
 
     async def all_are_counted():
         by_priority = (await describe_queue(client, name)).stats_by_priority_key

@@ -1,4 +1,4 @@
-"""A namespace whose deletion is delayed can be brought back."""
+"""Restoring a namespace during its deletion delay."""
 
 import asyncio
 import subprocess
@@ -8,8 +8,8 @@ from temporalio.api.operatorservice.v1 import DeleteNamespaceRequest
 from temporalio.client import Client
 from temporalio.service import RPCStatusCode
 
-from conftest import NODES, PROGRAM, make_worker
-from test_operations import refused, register, wait_gone
+from conftest import NODES, PROGRAM, make_worker, rpc_error
+from test_operations import register, wait_for_namespace_removal
 from workflows import Greeting
 
 
@@ -19,35 +19,35 @@ async def delete(client, namespace, seconds):
 
 
 async def undelete(namespace):
-    """Why not; nothing when it is done."""
+    """Runs `cluster undelete` and returns its error output, which is empty on success."""
     command = [PROGRAM, "cluster", "undelete", namespace, "--address", NODES[1]]
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
     assert done.returncode == (1 if done.stderr else 0)
     return done.stderr
 
 
-async def test_a_namespace_comes_back_with_its_workflows(client, name):
+async def test_undelete_restores_a_namespace_and_its_workflows(client, name):
     await register(client, name)
-    theirs = await Client.connect(NODES[1], namespace=name)
-    handle = await theirs.start_workflow(Greeting.run, "again", id=name, task_queue=name)
+    ns_client = await Client.connect(NODES[1], namespace=name)
+    handle = await ns_client.start_workflow(Greeting.run, "again", id=name, task_queue=name)
     first = await delete(client, name, 3600)
-    assert (await refused(handle.describe()))[0] == RPCStatusCode.NOT_FOUND
+    assert (await rpc_error(handle.describe()))[0] == RPCStatusCode.NOT_FOUND
 
     await register(client, name)
     assert "another namespace has the name" in await undelete(first)
     second = await delete(client, name, 3600)
     assert second in await undelete(name)
-    # While this one goes, there is time for the first to be removed by mistake.
+    # Waiting for this deletion also gives the server time to remove the first namespace by mistake.
     assert await delete(client, second, 1) == second
-    await wait_gone(client, 30, namespace=second)
+    await wait_for_namespace_removal(client, 60, namespace=second)
 
     assert not await undelete(name)
-    async with make_worker(theirs, name):
+    async with make_worker(ns_client, name):
         assert await handle.result() == "Hello, again!"
 
 
-async def test_without_a_delay_there_is_no_way_back(client, name):
+async def test_undelete_fails_without_a_deletion_delay(client, name):
     await register(client, name)
     deleted = await delete(client, name, 0)
     assert await undelete(deleted)
-    await wait_gone(client, 30, namespace=deleted)
+    await wait_for_namespace_removal(client, 60, namespace=deleted)

@@ -1,4 +1,4 @@
-"""Updates, alone and with the start of their workflow, and resets."""
+"""Workflow updates, update-with-start, and resets."""
 
 import asyncio
 import uuid
@@ -19,23 +19,18 @@ from temporalio.service import RPCError, RPCStatusCode
 
 import workflows
 from conftest import cluster, make_worker, until
-from workflows import Account, Hops
-
-UPDATE_EVENTS = {
-    EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_ACCEPTED,
-    EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_COMPLETED,
-}
+from workflows import Account, ContinuesAfterUpdate
 
 
 async def event_types(handle):
     return [event.event_type async for event in handle.fetch_history_events()]
 
 
-async def test_an_update_is_answered_and_stays_known(client, clients, worker, name):
+async def test_update_is_idempotent_and_its_result_is_retained(client, clients, worker, name):
     handle = await client.start_workflow(Account.run, id=name, task_queue=name)
     assert await handle.execute_update(Account.deposit, 5, id="first") == 5
     assert await handle.execute_update(Account.deposit, 2) == 7
-    # Under the same id it is the same update, on every node.
+    # Repeating an update id returns the original result on every node.
     for other in clients:
         assert await other.get_workflow_handle(name).execute_update(Account.deposit, 5, id="first") == 5
         assert await other.get_workflow_handle(name).get_update_handle("first").result() == 5
@@ -50,9 +45,9 @@ async def test_a_rejected_update_leaves_no_trace(client, worker, name):
     assert await handle.execute_update(Account.deposit, 1) == 1
     before = await event_types(handle)
     for _ in range(3):
-        with pytest.raises(WorkflowUpdateFailedError) as refused:
+        with pytest.raises(WorkflowUpdateFailedError) as error:
             await handle.execute_update(Account.deposit, -1, id="refused")
-        assert refused.value.cause.message == "nothing to deposit"
+        assert error.value.cause.message == "nothing to deposit"
     assert await event_types(handle) == before
     with pytest.raises(RPCError) as unknown:
         await handle.get_update_handle("refused").result()
@@ -60,14 +55,14 @@ async def test_a_rejected_update_leaves_no_trace(client, worker, name):
     assert await handle.execute_update(Account.deposit, 1) == 2
 
 
-async def test_an_update_before_its_worker(client, worker_client, name):
+async def test_update_waits_for_a_worker(client, worker_client, name):
     handle = await client.start_workflow(Account.run, id=name, task_queue=name)
     update = asyncio.create_task(handle.execute_update(Account.deposit, 3))
     async with make_worker(worker_client, name):
         assert await update == 3
 
 
-async def test_stages(client, worker, name):
+async def test_accepted_update_completes_later(client, worker, name):
     handle = await client.start_workflow(Account.run, id=name, task_queue=name)
     slow = await handle.start_update(Account.settle, wait_for_stage=WorkflowUpdateStage.ACCEPTED)
     assert not (await client.get_workflow_handle(name).describe()).status == WorkflowExecutionStatus.COMPLETED
@@ -76,7 +71,7 @@ async def test_stages(client, worker, name):
     assert await handle.result() == 0
 
 
-async def test_many_updates_at_once(client, worker, name):
+async def test_many_concurrent_updates(client, worker, name):
     handle = await client.start_workflow(Account.run, id=name, task_queue=name)
     for _ in range(5):
         await asyncio.gather(*(handle.execute_update(Account.deposit, 1) for _ in range(10)))
@@ -93,9 +88,11 @@ async def test_an_accepted_update_fails_with_its_workflow(client, worker, name):
     assert failed.value.cause.type == "AcceptedUpdateCompletedWorkflow"
 
 
-async def test_an_update_goes_on_to_the_next_run(client, worker, name):
-    handle = await client.start_workflow(Hops.run, 5, id=name, task_queue=name)
-    done = await asyncio.gather(*(client.get_workflow_handle(name).execute_update(Hops.hop) for _ in range(5)))
+async def test_updates_succeed_across_continue_as_new(client, worker, name):
+    await client.start_workflow(ContinuesAfterUpdate.run, 5, id=name, task_queue=name)
+    done = await asyncio.gather(
+        *(client.get_workflow_handle(name).execute_update(ContinuesAfterUpdate.hop) for _ in range(5))
+    )
     assert len(done) == 5
     await client.get_workflow_handle(name).terminate()
 
@@ -119,8 +116,8 @@ async def test_update_with_start(client, worker, name):
     assert (await client.get_workflow_handle(name).describe()).run_id != run_id
 
 
-async def test_updates_survive_a_leader(client, name, clients):
-    """Updates go on while a node dies by kill -9 and comes back: each is carried out once."""
+async def test_updates_apply_once_after_a_node_is_killed(client, name, clients):
+    """Sends updates while a node is down. Each must be applied exactly once."""
     async with make_worker(clients[0], name):
         handle = await client.start_workflow(Account.run, id=name, task_queue=name)
         assert await handle.execute_update(Account.deposit, 1) == 1
@@ -159,16 +156,16 @@ async def test_reset(client, clients, worker, name):
     run_id = handle.first_execution_run_id
     new_run_id = await reset(client, handle, (await completed_tasks(handle))[0])
     assert new_run_id != run_id
-    # What others said is said again; who asks finds the new run.
+    # The signal and the update are reapplied, and the workflow id now resolves to the new run.
     assert (await client.get_workflow_handle(name).describe()).run_id == new_run_id
     assert await client.get_workflow_handle(name).execute_update(Account.deposit, 2) == 7
     assert await client.get_workflow_handle(name).get_update_handle("five").result() == 5
     assert await client.get_workflow_handle(name).query(Account.notes) == ["kept"]
-    former = await clients[0].get_workflow_handle(name, run_id=run_id).describe()
-    assert former.status == WorkflowExecutionStatus.TERMINATED
-    assert former.raw_description.workflow_extended_info.reset_run_id == new_run_id
+    original = await clients[0].get_workflow_handle(name, run_id=run_id).describe()
+    assert original.status == WorkflowExecutionStatus.TERMINATED
+    assert original.raw_description.workflow_extended_info.reset_run_id == new_run_id
     await client.get_workflow_handle(name).signal(Account.close)
-    # The caller of the first run waits for the last.
+    # Without a run id, the result is that of the new run.
     assert await client.get_workflow_handle(name).result() == 7
 
 
@@ -184,11 +181,11 @@ async def has_note(handle):
     return await handle.query(Account.notes) == ["kept"]
 
 
-async def test_a_closed_workflow_is_reset(client, worker, name):
+async def test_resets_a_closed_workflow(client, worker, name):
     handle = await client.start_workflow(workflows.Greeting.run, "World", id=name, task_queue=name)
     assert await handle.result() == "Hello, World!"
     await reset(client, handle, 4, run_id=handle.result_run_id)
     assert await client.get_workflow_handle(name).result() == "Hello, World!"
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as error:
         await reset(client, handle, 999)
-    assert refused.value.status == RPCStatusCode.INVALID_ARGUMENT
+    assert error.value.status == RPCStatusCode.INVALID_ARGUMENT

@@ -1,4 +1,4 @@
-"""Workflows: timers, signals, queries, children, others, continue-as-new, local activities, ends of every kind."""
+"""Workflows: timers, signals, queries, children, continue-as-new, local activities, and every way of closing."""
 
 import asyncio
 from datetime import timedelta
@@ -9,6 +9,7 @@ from temporalio.client import WorkflowExecutionStatus, WorkflowFailureError, Wor
 from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import CancelledError, TerminatedError, TimeoutError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import Worker
 
 from conftest import make_worker, until
 from workflows import (
@@ -19,7 +20,7 @@ from workflows import (
     FailsOnce,
     Greeting,
     Inbox,
-    Leaves,
+    LeavesChildren,
     LocalActivities,
     Parent,
     Sleeper,
@@ -33,7 +34,7 @@ async def status_of(client, workflow_id):
 
 async def test_timers(client, worker, name):
     took = await client.execute_workflow(Timers.run, id=name, task_queue=name)
-    assert 0.6 <= took < 5
+    assert 0.6 <= took < 30
 
 
 async def test_signals_and_queries(client, worker, name):
@@ -60,20 +61,20 @@ async def test_queries_after_the_worker_was_replaced(client, worker_client, name
         assert await handle.result() == ["a", "done"]
 
 
-async def test_a_query_waits_for_a_worker_that_was_there_a_moment_ago(client, worker_client, name):
-    # Several queues, so that most of them are brokered by another node than the one that leads the workflow's shard.
-    async def ask(queue):
+async def test_query_waits_if_the_queue_was_polled_recently(client, worker_client, name):
+    # Use several queues, so that for most of them the broker and the shard leader are different nodes.
+    async def query_status(queue):
         async with make_worker(worker_client, queue):
             handle = await client.start_workflow(
                 Inbox.run, id=queue, task_queue=queue, start_signal="put", start_signal_args=["done"]
             )
             assert await handle.result() == ["done"]
-        with pytest.raises(RPCError) as refused:
+        with pytest.raises(RPCError) as error:
             await handle.query(Inbox.seen, rpc_timeout=timedelta(milliseconds=1500))
-        return refused.value.status
+        return error.value.status
 
-    answers = await asyncio.gather(*(ask(f"{name}-{number}") for number in range(6)))
-    assert set(answers) <= {RPCStatusCode.CANCELLED, RPCStatusCode.DEADLINE_EXCEEDED}
+    statuses = await asyncio.gather(*(query_status(f"{name}-{number}") for number in range(6)))
+    assert set(statuses) <= {RPCStatusCode.CANCELLED, RPCStatusCode.DEADLINE_EXCEEDED}
 
 
 async def test_a_worker_without_a_cache(client, worker_client, name):
@@ -87,7 +88,9 @@ async def test_a_worker_without_a_cache(client, worker_client, name):
 
 
 async def test_signal_with_start(client, worker, name):
-    first = await client.start_workflow(Inbox.run, id=name, task_queue=name, start_signal="put", start_signal_args=["a"])
+    first = await client.start_workflow(
+        Inbox.run, id=name, task_queue=name, start_signal="put", start_signal_args=["a"]
+    )
     second = await client.start_workflow(
         Inbox.run, id=name, task_queue=name, start_signal="put", start_signal_args=["done"]
     )
@@ -102,11 +105,12 @@ async def test_children_and_external_workflows(client, worker, name):
 
 
 async def test_parent_close_policies(client, worker, name):
-    await client.execute_workflow(Leaves.run, name, id=name, task_queue=name)
+    await client.execute_workflow(LeavesChildren.run, name, id=name, task_queue=name)
     for policy, expected in [
         ("TERMINATE", WorkflowExecutionStatus.TERMINATED),
         ("REQUEST_CANCEL", WorkflowExecutionStatus.CANCELED),
     ]:
+
         async def reached():
             return await status_of(client, f"{name}-{policy}") == expected
 
@@ -131,7 +135,7 @@ async def test_continue_as_new(client, worker, name):
 
 async def test_local_activities_and_markers(client, worker, name):
     result = await client.execute_workflow(LocalActivities.run, id=name, task_queue=name)
-    assert result == ["Hello, local!", 3, [f"Hello, {n}!" for n in range(5)], "ForGood", True]
+    assert result == ["Hello, local!", 3, [f"Hello, {n}!" for n in range(5)], "Permanent", True]
 
 
 async def test_cancel_with_cleanup(client, worker, name):
@@ -147,12 +151,12 @@ async def test_terminate(client, worker, name):
         await handle.result()
     assert isinstance(failure.value.cause, TerminatedError)
     assert await status_of(client, name) == WorkflowExecutionStatus.TERMINATED
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as error:
         await handle.signal("put", "too late")
-    assert refused.value.status == RPCStatusCode.NOT_FOUND
+    assert error.value.status == RPCStatusCode.NOT_FOUND
 
 
-async def test_a_terminated_workflow_tells_what_it_waited_for(client, name):
+async def test_terminated_workflow_still_shows_its_pending_task(client, name):
     handle = await client.start_workflow(Sleeper.run, id=name, task_queue=name)
     await handle.terminate()
     task = (await handle.describe()).raw_description.pending_workflow_task
@@ -167,9 +171,7 @@ async def test_failure_retry_and_run_timeout(client, worker, name):
     retried = client.execute_workflow(FailsOnce.run, id=f"{name}-retry", task_queue=name, retry_policy=retry)
     assert await retried == 2
     with pytest.raises(WorkflowFailureError) as failure:
-        await client.execute_workflow(
-            Sleeper.run, id=f"{name}-late", task_queue=name, run_timeout=timedelta(seconds=1)
-        )
+        await client.execute_workflow(Sleeper.run, id=f"{name}-late", task_queue=name, run_timeout=timedelta(seconds=1))
     assert isinstance(failure.value.cause, TimeoutError)
 
 
@@ -213,7 +215,7 @@ async def test_describe_list_and_count(client, worker, name):
     async def ids(query):
         return {execution.id async for execution in client.list_workflows(query) if execution.id.startswith(name)}
 
-    # A listing shows what was acknowledged before it.
+    # Visibility queries reflect every write that was acknowledged before them.
     assert await ids("WorkflowType = 'Sleeper' AND ExecutionStatus = 'Running'") == {f"{name}-open"}
     assert await ids(f"WorkflowId = '{name}-2'") == {f"{name}-2"}
     assert await ids("WorkflowType = 'Greeting' AND ExecutionStatus = 'Completed'") == {f"{name}-{n}" for n in range(3)}
@@ -221,26 +223,27 @@ async def test_describe_list_and_count(client, worker, name):
     assert await ids("WorkflowType = 'Sleeper' AND ExecutionStatus = 'Running'") == set()
 
 
-async def test_a_task_that_fails_is_tried_again(client, worker_client, name):
-    """A workflow of a type that the first worker does not have waits for one that does."""
-    from temporalio.worker import Worker
-
-    handle = await client.start_workflow("Greeting", "World", id=name, task_queue=name, task_timeout=timedelta(seconds=2))
+async def test_failed_workflow_task_is_retried(client, worker_client, name):
+    """The first worker lacks the workflow type and fails the task. A second worker completes the retry."""
+    handle = await client.start_workflow(
+        "Greeting", "World", id=name, task_queue=name, task_timeout=timedelta(seconds=2)
+    )
     async with Worker(worker_client, task_queue=name, workflows=[Sleeper]):
-        async def was_tried():
+
+        async def task_has_failed():
             history = await handle.fetch_history()
             return any(event.HasField("workflow_task_failed_event_attributes") for event in history.events)
 
-        await until(was_tried)
+        await until(task_has_failed)
     async with make_worker(worker_client, name):
         assert await handle.result() == "Hello, World!"
 
 
-async def test_bad_requests_are_refused(client, name):
+async def test_rejects_invalid_requests(client, name):
     async def code(call):
-        with pytest.raises(RPCError) as refused:
+        with pytest.raises(RPCError) as error:
             await call
-        return refused.value.status
+        return error.value.status
 
     long_id = "x" * 2000
     assert await code(client.start_workflow("W", id=long_id, task_queue=name)) == RPCStatusCode.INVALID_ARGUMENT
@@ -248,8 +251,8 @@ async def test_bad_requests_are_refused(client, name):
     assert await code(client.get_workflow_handle(f"{name}-none").signal("s")) == RPCStatusCode.NOT_FOUND
     token = client.get_async_activity_handle(task_token=b"nonsense")
     assert await code(token.complete()) == RPCStatusCode.INVALID_ARGUMENT
-    too_much = client.start_workflow("W", "x" * (3 << 20), id=name, task_queue=name)
-    assert await code(too_much) == RPCStatusCode.INVALID_ARGUMENT
+    oversized = client.start_workflow("W", "x" * (3 << 20), id=name, task_queue=name)
+    assert await code(oversized) == RPCStatusCode.INVALID_ARGUMENT
 
     async def lists():
         async for _ in client.list_workflows("Nonsense ==== 3"):

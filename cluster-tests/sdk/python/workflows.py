@@ -1,11 +1,11 @@
-"""Workflows that together use all that a worker may ask of the server."""
+"""Test workflows that together exercise the commands a worker can send."""
 
 import asyncio
 from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, ChildWorkflowError, TimeoutError
+from temporalio.exceptions import ActivityError, ApplicationError, ChildWorkflowError, TimeoutError
 from temporalio.workflow import ActivityCancellationType, ChildWorkflowCancellationType, ParentClosePolicy
 
 with workflow.unsafe.imports_passed_through():
@@ -31,9 +31,13 @@ class Retries:
         third = await workflow.execute_activity(
             activities.fail_until, 3, start_to_close_timeout=LONG, retry_policy=FAST_RETRY
         )
-        own_delay = await workflow.execute_activity(activities.back_off, start_to_close_timeout=LONG)
+        delayed = await workflow.execute_activity(activities.back_off, start_to_close_timeout=LONG)
         resumed = await workflow.execute_activity(
-            activities.count_with_heartbeats, 10, start_to_close_timeout=LONG, heartbeat_timeout=LONG, retry_policy=FAST_RETRY
+            activities.count_with_heartbeats,
+            10,
+            start_to_close_timeout=LONG,
+            heartbeat_timeout=LONG,
+            retry_policy=FAST_RETRY,
         )
         try:
             await workflow.execute_activity(
@@ -42,20 +46,20 @@ class Retries:
                 start_to_close_timeout=LONG,
                 retry_policy=RetryPolicy(initial_interval=timedelta(milliseconds=10), maximum_attempts=2),
             )
-            gave_up = None
+            exhausted = None
         except ActivityError as error:
-            gave_up = [error.retry_state.name, error.cause.message, error.cause.details[0]]
+            exhausted = [error.retry_state.name, error.cause.message, error.cause.details[0]]
         try:
-            await workflow.execute_activity(activities.fail_for_good, "broken", start_to_close_timeout=LONG)
-            for_good = None
+            await workflow.execute_activity(activities.fail_permanently, "broken", start_to_close_timeout=LONG)
+            permanent = None
         except ActivityError as error:
-            for_good = [error.retry_state.name, error.cause.type, error.cause.details[0]]
-        return [third, own_delay, resumed, gave_up, for_good]
+            permanent = [error.retry_state.name, error.cause.type, error.cause.details[0]]
+        return [third, delayed, resumed, exhausted, permanent]
 
 
 @workflow.defn
 class Timeouts:
-    """Runs into each of the four timeouts of activities; the types that it caught."""
+    """Triggers each of the four activity timeouts and returns their types."""
 
     @workflow.run
     async def run(self) -> list[str]:
@@ -68,19 +72,22 @@ class Timeouts:
 
         return await asyncio.gather(
             caught(activities.hang, False, start_to_close_timeout=SHORT, retry_policy=NO_RETRY),
-            caught(activities.hang, False, schedule_to_close_timeout=SHORT),
+            # Long enough for a busy worker to start the activity, so that no other timeout applies.
+            caught(activities.hang, False, schedule_to_close_timeout=timedelta(seconds=5)),
             caught(
-                activities.greet, "nobody", task_queue="unpolled", schedule_to_start_timeout=SHORT, schedule_to_close_timeout=LONG
+                activities.greet,
+                "nobody",
+                task_queue="unpolled",
+                schedule_to_start_timeout=SHORT,
+                schedule_to_close_timeout=LONG,
             ),
-            caught(
-                activities.hang, False, start_to_close_timeout=LONG, heartbeat_timeout=SHORT, retry_policy=NO_RETRY
-            ),
+            caught(activities.hang, False, start_to_close_timeout=LONG, heartbeat_timeout=SHORT, retry_policy=NO_RETRY),
         )
 
 
 @workflow.defn
 class CancelsActivity:
-    """Cancels a running activity itself, and says how that ended."""
+    """Cancels an activity once it is running, and returns how it ended."""
 
     @workflow.run
     async def run(self, kind: str) -> str:
@@ -88,10 +95,10 @@ class CancelsActivity:
             activities.hang,
             True,
             start_to_close_timeout=LONG,
-            heartbeat_timeout=timedelta(seconds=2),
+            heartbeat_timeout=LONG,
             cancellation_type=ActivityCancellationType[kind],
         )
-        await asyncio.sleep(0.5)
+        await workflow.execute_activity(activities.wait_for_hang, start_to_close_timeout=LONG)
         handle.cancel()
         try:
             await handle
@@ -101,11 +108,15 @@ class CancelsActivity:
 
 
 @workflow.defn
-class AwaitsOutside:
+class AwaitsAsyncCompletion:
     @workflow.run
     async def run(self, activity_id: str) -> str:
         return await workflow.execute_activity(
-            activities.wait_for_outside, activity_id=activity_id, start_to_close_timeout=LONG, heartbeat_timeout=LONG, retry_policy=NO_RETRY
+            activities.complete_async,
+            activity_id=activity_id,
+            start_to_close_timeout=LONG,
+            heartbeat_timeout=LONG,
+            retry_policy=NO_RETRY,
         )
 
 
@@ -113,16 +124,16 @@ class AwaitsOutside:
 class Timers:
     @workflow.run
     async def run(self) -> float:
-        began = workflow.time()
-        forgotten = asyncio.create_task(asyncio.sleep(3600))
+        started = workflow.time()
+        long_timer = asyncio.create_task(asyncio.sleep(3600))
         await asyncio.gather(asyncio.sleep(0.2), asyncio.sleep(0.4), asyncio.sleep(0.6))
-        forgotten.cancel()
-        return workflow.time() - began
+        long_timer.cancel()
+        return workflow.time() - started
 
 
 @workflow.defn
 class Inbox:
-    """Collects signals until "done", and answers queries meanwhile."""
+    """Collects signals until it receives "done". A query returns those received so far."""
 
     def __init__(self) -> None:
         self.items: list[str] = []
@@ -147,7 +158,7 @@ class Inbox:
 
 @workflow.defn
 class Parent:
-    """Starts children of every kind, signals one, cancels one, and leaves some behind."""
+    """Runs a child, signals one, cancels one, awaits one that fails, and signals a missing workflow."""
 
     @workflow.run
     async def run(self, prefix: str) -> list:
@@ -157,7 +168,9 @@ class Parent:
         await workflow.get_external_workflow_handle(f"{prefix}-inbox").signal(Inbox.put, "done")
         items = await inbox
         sleeper = await workflow.start_child_workflow(
-            Sleeper.run, id=f"{prefix}-sleeper", cancellation_type=ChildWorkflowCancellationType.WAIT_CANCELLATION_COMPLETED
+            Sleeper.run,
+            id=f"{prefix}-sleeper",
+            cancellation_type=ChildWorkflowCancellationType.WAIT_CANCELLATION_COMPLETED,
         )
         sleeper.cancel()
         try:
@@ -171,16 +184,16 @@ class Parent:
         except ChildWorkflowError as error:
             failed = error.cause.message
         try:
-            await workflow.get_external_workflow_handle(f"{prefix}-nobody").signal("put", "x")
-            nobody = "delivered"
+            await workflow.get_external_workflow_handle(f"{prefix}-missing").signal("put", "x")
+            missing = "delivered"
         except ApplicationError as error:
-            nobody = error.type or "ApplicationError"
-        return [greeting, items, cancelled, failed, nobody]
+            missing = error.type or "ApplicationError"
+        return [greeting, items, cancelled, failed, missing]
 
 
 @workflow.defn
-class Leaves:
-    """Starts a child with each parent-close policy and ends."""
+class LeavesChildren:
+    """Starts one child per parent close policy, then completes."""
 
     @workflow.run
     async def run(self, prefix: str) -> None:
@@ -205,7 +218,7 @@ class Fails:
 
 @workflow.defn
 class FailsOnce:
-    """Fails in its first run and succeeds in the one that its retry policy starts."""
+    """Fails on the first attempt and succeeds when retried."""
 
     @workflow.run
     async def run(self) -> int:
@@ -239,21 +252,21 @@ class LocalActivities:
         third = await workflow.execute_local_activity(
             activities.fail_until, 3, start_to_close_timeout=LONG, retry_policy=FAST_RETRY
         )
-        both = await asyncio.gather(
+        greetings = await asyncio.gather(
             *[workflow.execute_local_activity(activities.greet, str(n), start_to_close_timeout=LONG) for n in range(5)]
         )
         try:
-            await workflow.execute_local_activity(activities.fail_for_good, "local", start_to_close_timeout=LONG)
+            await workflow.execute_local_activity(activities.fail_permanently, "local", start_to_close_timeout=LONG)
             failed = "ended"
         except ApplicationError as error:
             failed = error.type
         patched = workflow.patched("a-marker")
-        return [greeting, third, both, failed, patched]
+        return [greeting, third, greetings, failed, patched]
 
 
 @workflow.defn
 class CleansUp:
-    """Is cancelled, and still runs an activity before it says so."""
+    """Runs a cleanup activity after it is cancelled."""
 
     @workflow.run
     async def run(self) -> str:
@@ -265,8 +278,8 @@ class CleansUp:
 
 
 @workflow.defn
-class Wide:
-    """Many activities at once."""
+class FanOut:
+    """Runs many activities concurrently."""
 
     @workflow.run
     async def run(self, width: int) -> int:
@@ -277,36 +290,40 @@ class Wide:
 
 
 @workflow.defn
-class Steady:
-    """A step of work again and again: what runs while nodes die."""
+class Sequence:
+    """Runs a series of activities, as background work while nodes are killed."""
 
     @workflow.run
     async def run(self, steps: int) -> list[str]:
         done = []
         for step in range(steps):
-            done.append(await workflow.execute_activity(activities.greet, str(step), start_to_close_timeout=timedelta(seconds=5)))
+            done.append(
+                await workflow.execute_activity(
+                    activities.greet, str(step), start_to_close_timeout=timedelta(seconds=5)
+                )
+            )
             await asyncio.sleep(0.1)
         return done
 
 
 @workflow.defn
 class Account:
-    """Is updated until it is closed; says what it holds then."""
+    """Accepts deposits by update until it is closed, then returns the balance."""
 
     def __init__(self) -> None:
-        self.held = 0
+        self.total = 0
         self.closed = False
-        self.noted: list[str] = []
+        self.saved_notes: list[str] = []
 
     @workflow.run
     async def run(self) -> int:
         await workflow.wait_condition(lambda: self.closed and workflow.all_handlers_finished())
-        return self.held
+        return self.total
 
     @workflow.update
     def deposit(self, amount: int) -> int:
-        self.held += amount
-        return self.held
+        self.total += amount
+        return self.total
 
     @deposit.validator
     def check_deposit(self, amount: int) -> None:
@@ -316,11 +333,11 @@ class Account:
     @workflow.update
     async def settle(self) -> int:
         await workflow.wait_condition(lambda: self.closed)
-        return self.held
+        return self.total
 
     @workflow.signal
     def note(self, text: str) -> None:
-        self.noted.append(text)
+        self.saved_notes.append(text)
 
     @workflow.signal
     def close(self) -> None:
@@ -328,47 +345,47 @@ class Account:
 
     @workflow.query
     def balance(self) -> int:
-        return self.held
+        return self.total
 
     @workflow.query
     def notes(self) -> list[str]:
-        return self.noted
+        return self.saved_notes
 
 
 @workflow.defn
-class Hops:
+class ContinuesAfterUpdate:
     """Continues as new after every update."""
 
     def __init__(self) -> None:
-        self.hopped = False
+        self.updated = False
 
     @workflow.run
     async def run(self, left: int) -> None:
-        await workflow.wait_condition(lambda: self.hopped and workflow.all_handlers_finished())
+        await workflow.wait_condition(lambda: self.updated and workflow.all_handlers_finished())
         workflow.continue_as_new(left - 1)
 
     @workflow.update
     def hop(self) -> None:
-        self.hopped = True
+        self.updated = True
 
 
 @workflow.defn
 class Waiting:
     def __init__(self) -> None:
-        self.may_go = False
+        self.released = False
 
     @workflow.run
     async def run(self) -> None:
-        await workflow.wait_condition(lambda: self.may_go)
+        await workflow.wait_condition(lambda: self.released)
 
     @workflow.signal
     def go(self) -> None:
-        self.may_go = True
+        self.released = True
 
 
 @workflow.defn
 class LastResult:
-    """Counts the runs of its schedule."""
+    """Returns the previous scheduled run's result plus one."""
 
     @workflow.run
     async def run(self) -> int:
@@ -387,16 +404,16 @@ ALL = [
     LastResult,
     Waiting,
     Account,
-    Hops,
+    ContinuesAfterUpdate,
     Greeting,
     Retries,
     Timeouts,
     CancelsActivity,
-    AwaitsOutside,
+    AwaitsAsyncCompletion,
     Timers,
     Inbox,
     Parent,
-    Leaves,
+    LeavesChildren,
     Sleeper,
     Fails,
     FailsOnce,
@@ -404,6 +421,6 @@ ALL = [
     CountsDown,
     LocalActivities,
     CleansUp,
-    Wide,
-    Steady,
+    FanOut,
+    Sequence,
 ]

@@ -65,7 +65,7 @@ impl TornWrite {
         Self(preload(node, include_str!("tear.c"), "TORN_WRITE"))
     }
 
-    /// Drops `part` (one of [`TornWrite::PARTS`]) of the next multi-sector write, and kills the process before it syncs.
+    /// Drops `part` (one of [`TornWrite::PARTS`]) of the next multi-sector write, then kills the process.
     pub fn tear_next(&self, part: &str) {
         symlink(part, &self.0).expect("no torn write is pending");
     }

@@ -12,6 +12,8 @@ const STEP: Duration = Duration::from_millis(50);
 
 /// Ids of the activities that are awaiting asynchronous completion.
 pub static WAITING: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// Ids of the workflows whose `hang` activity has started.
+static HANG_STARTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// How `hang` ended, by workflow id.
 static HANG_OUTCOMES: Mutex<Option<HashMap<String, &'static str>>> = Mutex::new(None);
 
@@ -70,15 +72,27 @@ impl Activities {
     /// Runs until it is cancelled.
     #[activity]
     pub async fn hang(ctx: ActivityContext, heartbeats: bool) -> Result<(), ActivityError> {
+        let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
+        HANG_STARTED.lock().expect("lock is not poisoned").push(workflow_id.clone());
         while !ctx.is_cancelled() {
             if heartbeats {
                 ctx.record_heartbeat(()).await?;
             }
             tokio::time::sleep(STEP).await;
         }
-        let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
         HANG_OUTCOMES.lock().expect("lock is not poisoned").get_or_insert_default().insert(workflow_id, "cancelled");
         Err(ActivityError::cancelled())
+    }
+
+    /// Returns once this workflow's `hang` activity has started.
+    #[activity]
+    pub async fn wait_for_hang(ctx: ActivityContext) -> Result<(), ActivityError> {
+        let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
+        let has_started = || HANG_STARTED.lock().expect("lock is not poisoned").contains(&workflow_id);
+        while !has_started() {
+            tokio::time::sleep(STEP).await;
+        }
+        Ok(())
     }
 
     /// Adds its id to [`WAITING`] and leaves completion to the test.

@@ -126,7 +126,8 @@ impl Timeouts {
         let close = |timeouts| ActivityOptions::with_close_timeouts(timeouts);
         let all = [
             ActivityOptions::with_start_to_close_timeout(SHORT).retry_policy(no_retry()).build(),
-            ActivityOptions::with_schedule_to_close_timeout(SHORT).build(),
+            // Long enough for a busy worker to start the activity, so that no other timeout applies.
+            ActivityOptions::with_schedule_to_close_timeout(Duration::from_secs(5)).build(),
             close(ActivityCloseTimeouts::ScheduleToClose(LONG))
                 .schedule_to_start_timeout(SHORT)
                 .task_queue("unpolled".to_string())
@@ -147,7 +148,7 @@ impl Timeouts {
     }
 }
 
-/// Starts an activity, cancels it, and returns how it ended.
+/// Cancels an activity once it is running, and returns how it ended.
 #[workflow]
 #[derive(Default)]
 pub struct CancelsActivity;
@@ -160,12 +161,10 @@ impl CancelsActivity {
             true => ActivityCancellationType::WaitCancellationCompleted,
             false => ActivityCancellationType::TryCancel,
         };
-        let options = ActivityOptions::with_start_to_close_timeout(LONG)
-            .heartbeat_timeout(Duration::from_secs(2))
-            .cancellation_type(kind)
-            .build();
+        let options =
+            ActivityOptions::with_start_to_close_timeout(LONG).heartbeat_timeout(LONG).cancellation_type(kind).build();
         let running = ctx.execute_activity(Activities::hang, true, options);
-        ctx.timer(SHORT).await;
+        ctx.execute_activity(Activities::wait_for_hang, (), plain()).await?;
         running.cancel();
         Ok(match running.await {
             Ok(()) => "ended".to_string(),

@@ -25,8 +25,8 @@ import (
 )
 
 const (
-	// A stall lasts as long as a poll, 55 s.
-	patience = 30 * time.Second
+	// Must stay below the 55 s poll timeout, which is how long a stall lasts.
+	stallTimeout = 30 * time.Second
 	// How long sticky tasks are kept waiting, so that the server reports them as a backlog.
 	backlogAge = 500 * time.Millisecond
 	// How long the response with the first positive hint is delayed, so that the others overtake it.
@@ -82,7 +82,7 @@ func Burst(ctx workflow.Context) error {
 	return workflow.ExecuteActivity(ctx, "Wait").Get(ctx, nil)
 }
 
-// Single has no sticky task, whose response would replace the hint.
+// Single completes in its first task. A sticky task's response would replace the stale hint.
 func Single(workflow.Context) error {
 	return nil
 }
@@ -101,8 +101,8 @@ func (s scenario) run(queue string) error {
 	}
 	defer connection.Close()
 
-	// With this timeout a sticky task that no poller takes is a failure, too.
-	options := worker.Options{StickyScheduleToStartTimeout: 2 * patience}
+	// A long timeout, so that an unpolled sticky task fails the test instead of moving to the normal queue.
+	options := worker.Options{StickyScheduleToStartTimeout: 2 * stallTimeout}
 	if s.autoscaling {
 		options.WorkflowTaskPollerBehavior = worker.NewPollerBehaviorAutoscaling(
 			worker.PollerBehaviorAutoscalingOptions{InitialNumberOfPollers: s.pollers / 2})
@@ -132,7 +132,7 @@ func (s scenario) run(queue string) error {
 }
 
 func (s scenario) burst(connection client.Client, queue string, activity *barrier, network *interference) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), stallTimeout)
 	defer cancel()
 	var runs []client.WorkflowRun
 	for range s.workflows {
@@ -161,7 +161,7 @@ func (s scenario) burst(connection client.Client, queue string, activity *barrie
 }
 
 func single(connection client.Client, queue string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), stallTimeout)
 	defer cancel()
 	run, err := connection.ExecuteWorkflow(ctx, client.StartWorkflowOptions{TaskQueue: queue}, Single)
 	if err != nil {

@@ -29,7 +29,7 @@ import (
 
 const (
 	queue = "restarts-go"
-	// Each has a connection of its own, so that the balancer has something to spread.
+	// Each worker has its own connection, which gives the load balancer several to distribute.
 	workers = 6
 	steps   = 3
 	// A workflow that takes longer has stalled. A lost task is not retried within this time.

@@ -1,4 +1,4 @@
-// The activity.
+// The smoke test's activity.
 export async function greet(name: string): Promise<string> {
   return `Hello, ${name}!`;
 }

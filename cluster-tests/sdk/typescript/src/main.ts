@@ -1,4 +1,4 @@
-// A first workflow of the TypeScript SDK: one activity, a worker and a client, on the cluster at BRISTLECONE_ADDRESS.
+// Smoke test for the TypeScript SDK: runs one workflow with one activity on the cluster at BRISTLECONE_ADDRESS.
 import { Client, Connection } from '@temporalio/client';
 import { NativeConnection, Worker } from '@temporalio/worker';
 import * as activities from './activities';

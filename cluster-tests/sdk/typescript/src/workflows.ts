@@ -1,4 +1,4 @@
-// The workflow.
+// The smoke test's workflow.
 import { proxyActivities } from '@temporalio/workflow';
 import type * as activities from './activities';
 

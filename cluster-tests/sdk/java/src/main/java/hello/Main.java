@@ -14,7 +14,7 @@ import io.temporal.workflow.WorkflowMethod;
 import java.time.Duration;
 import java.util.concurrent.TimeUnit;
 
-/** A first workflow of the Java SDK: one activity, a worker and a client, on the cluster at BRISTLECONE_ADDRESS. */
+/** Smoke test for the Java SDK: runs one workflow with one activity on the cluster at BRISTLECONE_ADDRESS. */
 public final class Main {
   private static final String QUEUE = "hello-java";
 
