@@ -25,7 +25,7 @@ const BOXED: [&str; 25] = [
     ".bristlecone.entity.v1.Reply.kind.schedule",
     ".bristlecone.entity.v1.CompleteWorkflowTask.request",
     ".bristlecone.entity.v1.FailWorkflowTask.request",
-    ".bristlecone.entity.v1.Answer.reply",
+    ".bristlecone.entity.v1.OutboxReply.reply",
     ".bristlecone.entity.v1.ChildClosed.close_event",
     ".bristlecone.entity.v1.Reply.kind.start",
     ".bristlecone.entity.v1.Reply.kind.describe",

@@ -51,13 +51,13 @@ pub enum LoadError {
 pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Entity, LoadError> {
     let mut loader = Loader::new(id.clone());
     let mut known = false;
-    scan(rows, "workflow", &keys::entity_rows(slot, &id.namespace_id, &id.workflow_id), |key, value| {
+    scan(rows, "workflow", &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id), |key, value| {
         known = true;
         loader.row(entity_row(key, value)?);
         Ok(())
     })?;
     if known {
-        scan(rows, "outbox", &keys::outbox_of(slot, &id.namespace_id, &id.workflow_id), |key, value| {
+        scan(rows, "outbox", &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id), |key, value| {
             if let Key::Outbox { sequence, .. } = key {
                 loader.row(Row::Send { sequence, send: Some(Send::decode(value)?.into()) });
             }
@@ -96,7 +96,7 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str
     if record(rows, slot, id)?.is_some_and(|record| record.current_run_id == run_id) {
         return Ok(true);
     }
-    Ok(indexed_workflow_id(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.workflow_id))
+    Ok(indexed_workflow_id(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.encoded_id))
 }
 
 /// Reads the entity record. Returns `None` if it is absent or cannot be decoded.
@@ -104,7 +104,7 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Option<record::Entity>, Error> {
-    let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
+    let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Record).encode(slot);
     Ok(rows.get(&key)?.and_then(|value| record::Entity::decode(value).ok()))
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn run_in_any_namespace(
     };
     let run = std::sync::Arc::unwrap_or_clone(run);
     // A slot holds many entities, and the run may belong to another one.
-    Ok((run.started.workflow_id == id.workflow_id).then_some((run, first)))
+    Ok((run.started.workflow_id == id.encoded_id).then_some((run, first)))
 }
 
 /// Computes derived state from the loaded rows. Catches panics, which would otherwise crash every node that becomes

@@ -334,6 +334,16 @@ fn quoted_examples_match_their_files() {
     none(found);
 }
 
+/// Code must ask `EntityKind` for an entity's kind instead of testing a prefix. Tests may spell out the encoding.
+#[test]
+fn entity_id_prefixes_appear_in_one_source_file() {
+    let is_test = |name: &str| name.starts_with("cluster-tests/") || name.contains("/tests");
+    for prefix in ["temporal-sys-activity:", "temporal-sys-scheduler:"] {
+        let found = sources().into_iter().filter(|(name, text)| !is_test(name) && text.contains(prefix));
+        assert_eq!(found.map(|(name, _)| name).collect::<Vec<_>>(), ["proto/src/entity_id.rs"], "{prefix}");
+    }
+}
+
 #[test]
 fn scripts_can_be_run() {
     use std::os::unix::fs::PermissionsExt;

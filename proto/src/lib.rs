@@ -9,6 +9,7 @@
 #![cfg(not(test))]
 #![forbid(unsafe_code)]
 
+mod entity_id;
 mod own {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
     include!(concat!(env!("OUT_DIR"), "/own.rs"));
@@ -16,6 +17,7 @@ mod own {
 
 pub use bristlecone_api::{API_DESCRIPTORS, google, temporal};
 pub use bristlecone_raft_proto::record as raft;
+pub use entity_id::EntityKind;
 pub use own::bristlecone::{admin::v1 as admin, entity::v1 as entity, node::v1 as node, record::v1 as record};
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].

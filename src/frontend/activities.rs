@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::activity::standalone;
-use bristlecone_machine::context::{duration, nanos};
 use bristlecone_machine::reply;
+use bristlecone_machine::time::{duration, nanos};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
@@ -30,14 +30,14 @@ use crate::token::{ActivityChangeToken, BadToken};
 
 /// Returns the entity id of a standalone activity.
 pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> EntityId {
-    entity_id(namespace, &standalone::entity_workflow_id(activity_id))
+    EntityId::new(&namespace.id, &namespace.name, EntityKind::Activity, activity_id)
 }
 
 /// Returns the execution that contains an activity: the named workflow, or the standalone activity itself if
 /// `workflow_id` is empty.
 pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> WorkflowExecution {
     let workflow_id =
-        if workflow_id.is_empty() { standalone::entity_workflow_id(activity_id) } else { workflow_id.to_owned() };
+        if workflow_id.is_empty() { EntityKind::Activity.encode(activity_id) } else { workflow_id.to_owned() };
     WorkflowExecution { workflow_id, run_id: run_id.to_owned() }
 }
 
@@ -73,7 +73,7 @@ impl Frontend {
         let mut response = *self.router().call(entity, request, deadline).await?;
         response.long_poll_token = self.tokens().seal(&ActivityChangeToken {
             namespace_id: entity.namespace_id.clone(),
-            activity_id: standalone::activity_id(&entity.workflow_id).unwrap_or_default().to_owned(),
+            activity_id: entity.business_id().to_owned(),
             run_id: response.run_id.clone(),
             transitions: response.info.as_ref().map_or(0, |info| info.state_transition_count),
         });
@@ -86,7 +86,7 @@ impl Frontend {
         let token: ActivityChangeToken =
             opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
         let same = token.namespace_id == entity.namespace_id
-            && standalone::activity_id(&entity.workflow_id) == Some(&token.activity_id)
+            && entity.business_id() == token.activity_id
             && token.run_id == run_id;
         if same {
             Ok(token.transitions)
@@ -103,7 +103,7 @@ impl Frontend {
         after: i64,
         call: &Call,
     ) -> Result<HistoryEnd> {
-        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run_id.to_owned() };
+        let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_owned() };
         let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
         self.end(entity, head, Some(after), self.wait_until(entity, call)).await
     }
@@ -149,7 +149,7 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInf
     attributes.indexed_fields.remove(NAMESPACE_DIVISION);
     let took = run.close_time.as_ref().zip(run.start_time.as_ref());
     ActivityExecutionListInfo {
-        activity_id: standalone::activity_id(&execution.workflow_id).unwrap_or_default().to_owned(),
+        activity_id: EntityKind::Activity.business_id_in(&execution.workflow_id).unwrap_or_default().to_owned(),
         run_id: execution.run_id,
         activity_type: Some(ActivityType { name: run.r#type.map(|t| t.name).unwrap_or_default() }),
         schedule_time: run.start_time,
@@ -193,6 +193,6 @@ mod tests {
     #[test]
     fn empty_workflow_id_means_standalone_activity() {
         assert_eq!(execution("w", "a", "").workflow_id, "w");
-        assert_eq!(standalone::activity_id(&execution("", "a", "").workflow_id), Some("a"));
+        assert_eq!(EntityKind::Activity.business_id_in(&execution("", "a", "").workflow_id), Some("a"));
     }
 }

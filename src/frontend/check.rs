@@ -1,7 +1,7 @@
 //! Request validation that needs no workflow state. The state machine makes further checks.
 
-use bristlecone_machine::activity::standalone;
 use bristlecone_machine::{Limits, reply, validate};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
@@ -44,9 +44,12 @@ pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result
 /// Validates a workflow id: it must be set, within the length limit, and free of reserved prefixes.
 pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
     validate::required(workflow_id, "WorkflowId", limits).map_err(reply::invalid_argument)?;
-    match standalone::activity_id(workflow_id) {
-        None => Ok(()),
-        Some(_) => Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server.")),
+    match EntityKind::of(workflow_id) {
+        // Workflow RPCs may address a schedule. The state machine rejects an attempt to start a workflow under its id.
+        EntityKind::Workflow | EntityKind::Schedule => Ok(()),
+        EntityKind::Activity => {
+            Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server."))
+        }
     }
 }
 

@@ -268,7 +268,7 @@ impl HistorySource for Frontend {
 
 fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<HistoryPageToken> {
     let token: HistoryPageToken = tokens.open(token).map_err(|BadToken| errors::bad_history_token())?;
-    if token.namespace_id != entity.namespace_id || token.workflow_id != entity.workflow_id {
+    if token.namespace_id != entity.namespace_id || token.workflow_id != entity.encoded_id {
         return Err(errors::bad_history_token());
     }
     if !run_id.is_empty() && token.run_id != run_id {
@@ -307,7 +307,7 @@ fn token_at(entity: &EntityId, end: &HistoryEnd, next_event_id: i64) -> HistoryP
         end_event_id: end.next_event_id,
         running: end.running,
         namespace_id: entity.namespace_id.clone(),
-        workflow_id: entity.workflow_id.clone(),
+        workflow_id: entity.encoded_id.clone(),
         virtual_events: Vec::new(),
     }
 }

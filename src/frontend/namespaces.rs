@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::context::duration_nanos;
+use bristlecone_machine::time::duration_nanos;
 use bristlecone_machine::{Limits, reply, validate};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
@@ -112,11 +113,7 @@ impl Frontend {
 
 /// Returns the entity id of a workflow.
 pub(crate) fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> EntityId {
-    EntityId {
-        namespace_id: namespace.id.clone(),
-        workflow_id: workflow_id.to_owned(),
-        namespace: namespace.name.clone(),
-    }
+    EntityId::new(&namespace.id, &namespace.name, EntityKind::Workflow, workflow_id)
 }
 
 /// Checks that a namespace name is set and within the length limit.

@@ -1,7 +1,8 @@
 //! Shared code for the schedule RPCs.
 
-use bristlecone_machine::schedule::{ID_PREFIX, LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
+use bristlecone_machine::schedule::{LIST_INFO, NAMESPACE_DIVISION, WORKFLOW_TYPE, complete_ranges};
 use bristlecone_machine::{reply, validate};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
@@ -9,7 +10,6 @@ use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleListEntry
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use prost::Message;
 
-use super::namespaces::entity_id;
 use super::{Frontend, Result, check, errors};
 use crate::memory;
 use crate::query::{self, Expr, Query};
@@ -22,9 +22,9 @@ impl Frontend {
     pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(record::Namespace, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
-        let id = format!("{ID_PREFIX}{schedule_id}");
-        check::workflow_id(&id, &self.settings().core)?;
-        Ok((namespace.record.clone(), entity_id(&namespace.record, &id)))
+        let entity = EntityId::new(&namespace.record.id, &namespace.record.name, EntityKind::Schedule, schedule_id);
+        check::workflow_id(&entity.encoded_id, &self.settings().core)?;
+        Ok((namespace.record.clone(), entity))
     }
 
     /// Checks the length of a request id.
@@ -84,7 +84,7 @@ pub(super) fn list_entry(record: WorkflowExecutionInfo) -> ScheduleListEntry {
         info
     });
     ScheduleListEntry {
-        schedule_id: workflow_id.strip_prefix(ID_PREFIX).unwrap_or(&workflow_id).to_owned(),
+        schedule_id: EntityKind::Schedule.business_id_in(&workflow_id).unwrap_or(&workflow_id).to_owned(),
         memo: Some(memo).filter(|memo: &Memo| !memo.fields.is_empty()),
         search_attributes: record.search_attributes.and_then(without_internal),
         info,
@@ -129,7 +129,10 @@ mod tests {
         let info = ScheduleListInfo { spec: Some(spec), notes: "n".into(), ..ScheduleListInfo::default() };
         let payload = |data: Vec<u8>| Payload { data: data.into(), ..Payload::default() };
         let record = WorkflowExecutionInfo {
-            execution: Some(WorkflowExecution { workflow_id: format!("{ID_PREFIX}daily"), run_id: "r".into() }),
+            execution: Some(WorkflowExecution {
+                workflow_id: EntityKind::Schedule.encode("daily"),
+                run_id: "r".into(),
+            }),
             memo: Some(Memo { fields: [(LIST_INFO.to_owned(), payload(info.encode_to_vec()))].into() }),
             search_attributes: Some(SearchAttributes {
                 indexed_fields: [("TemporalSchedulePaused".to_owned(), payload(b"true".to_vec()))].into(),

@@ -1,7 +1,7 @@
 //! Resolves a worker's task token, or an activity's ids, to the entity that owns the task.
 
-use bristlecone_machine::activity::standalone;
 use bristlecone_machine::reply;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken,
 };
@@ -42,8 +42,9 @@ impl Frontend {
     pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(EntityId, ActivityRef)> {
         let token: ActivityTaskToken = self.open_task(token, namespace)?;
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
-        if standalone::activity_id(&token.workflow_id).is_some() {
-            self.check_standalone_activities(&namespace.record.name)?;
+        match EntityKind::of(&token.workflow_id) {
+            EntityKind::Activity => self.check_standalone_activities(&namespace.record.name)?,
+            EntityKind::Workflow | EntityKind::Schedule => {}
         }
         let entity = entity_id(&namespace.record, &token.workflow_id);
         let activity = ActivityRef {

@@ -4,8 +4,8 @@
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
 //! only for that query. Every full page has a token, so the last page may be empty.
 
-use bristlecone_machine::context;
 use bristlecone_machine::reply;
+use bristlecone_machine::time;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkflowExecution, WorkflowType};
@@ -132,8 +132,7 @@ pub(super) fn equals(name: &str, text: &str) -> Condition {
 /// Converts the time range of the deprecated list RPCs into a condition on the attribute `name`.
 pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Option<Condition>> {
     let Some(range) = range else { return Ok(None) };
-    let nanos =
-        |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(context::nanos(time)));
+    let nanos = |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(time::nanos(time)));
     let check = match (nanos(range.earliest_time.as_ref()), nanos(range.latest_time.as_ref())) {
         (None, None) => return Ok(None),
         (Some(earliest), Some(latest)) if earliest > latest => {
@@ -180,9 +179,7 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
     };
     let has_parent = !row.parent_workflow_id.is_empty();
     let duration = match (row.close_time.as_ref(), execution_time.as_ref()) {
-        (Some(close), Some(from)) => {
-            Some(context::duration(context::nanos(close).saturating_sub(context::nanos(from))))
-        }
+        (Some(close), Some(from)) => Some(time::duration(time::nanos(close).saturating_sub(time::nanos(from)))),
         _ => None,
     };
     let at_close = |value: i64| if closed { value } else { 0 };

@@ -8,7 +8,7 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::{context, reply};
+use bristlecone_machine::{reply, time};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
 
@@ -100,8 +100,8 @@ fn attribute(name: &str, worker: &WorkerHeartbeat) -> Option<Attribute> {
         "SdkName" => worker.sdk_name.clone(),
         "SdkVersion" => worker.sdk_version.clone(),
         "WorkerStatus" | "Status" | "status" => format!("{:?}", worker.status()),
-        "StartTime" => return Some(Attribute::Time(worker.start_time.as_ref().map(context::nanos))),
-        "HeartbeatTime" => return Some(Attribute::Time(worker.heartbeat_time.as_ref().map(context::nanos))),
+        "StartTime" => return Some(Attribute::Time(worker.start_time.as_ref().map(time::nanos))),
+        "HeartbeatTime" => return Some(Attribute::Time(worker.heartbeat_time.as_ref().map(time::nanos))),
         _ => return None,
     };
     Some(Attribute::Text(text))

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::context::{duration_nanos, nanos};
-use bristlecone_proto::entity::{EntityId, Raze};
+use bristlecone_machine::time::{duration_nanos, nanos};
+use bristlecone_proto::entity::{EntityId, PurgeEntity};
 use bristlecone_proto::node::{meta_call, remains};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -140,12 +140,12 @@ impl NamespaceDeletion {
         let removals = items.into_iter().map(|remains::Item { encoded_id, run_id }| async move {
             let entity = EntityId {
                 namespace_id: namespace.id.clone(),
-                workflow_id: encoded_id.clone(),
+                encoded_id: encoded_id.clone(),
                 // Shards reject the original name, which the namespace keeps if its rename failed.
                 namespace: String::new(),
             };
             let removed = if run_id.is_empty() {
-                self.router.call(&entity, Raze {}, call_deadline()).await
+                self.router.call(&entity, PurgeEntity {}, call_deadline()).await
             } else {
                 let workflow_execution = Some(WorkflowExecution { workflow_id: encoded_id, run_id });
                 let request = DeleteWorkflowExecutionRequest { namespace: namespace.name.clone(), workflow_execution };
@@ -153,7 +153,7 @@ impl NamespaceDeletion {
             };
             if let Err(rejection) = &removed {
                 let reason = &rejection.message;
-                tracing::info!(entity = entity.workflow_id, reason, "failed to remove an entity; will retry");
+                tracing::info!(entity = entity.encoded_id, reason, "failed to remove an entity; will retry");
             }
             removed.is_ok()
         });

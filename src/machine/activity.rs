@@ -66,7 +66,7 @@ struct Found {
 /// The pending activity that a worker, or a client, with this identity speaks of.
 fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<Found, Rejection> {
     let Some(wanted) = activity else { return Err(reply::invalid_argument("Request is nil.")) };
-    validate::length(identity, "Identity", draft.at().limits).map_err(reply::invalid_argument)?;
+    validate::length(identity, "Identity", draft.ctx().limits).map_err(reply::invalid_argument)?;
     let run_id = draft.find_run(&wanted.run_id)?;
     let run = draft.run(&run_id);
     if !run.is_running() {
@@ -105,7 +105,7 @@ fn find_started(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &st
 
 /// Why nobody waits for what a worker says: in other words of a workflow than of a standalone activity.
 fn not_wanted(draft: &Draft<'_>, of_workflow: fn() -> Rejection) -> Rejection {
-    if standalone::is_standalone(draft.id()) { standalone::not_found(draft.id()) } else { of_workflow() }
+    if draft.id().kind().is_standalone_activity() { standalone::not_found(draft.id()) } else { of_workflow() }
 }
 
 /// Writes the started event of the attempt that is about to close, if it was started.

@@ -3,12 +3,9 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use prost_types::Timestamp;
 
 use crate::activity::rules::Rule;
-
-/// Unix time in nanoseconds. Shard time never runs backwards.
-pub type UnixNanos = i64;
+use crate::time::UnixNanos;
 
 /// The outside world at the moment of a decision.
 #[derive(Debug, Clone)]
@@ -267,25 +264,4 @@ impl Default for Limits {
             schedule_starts_per_second: 0.0,
         }
     }
-}
-
-/// Unix nanoseconds as the API's timestamp.
-pub fn timestamp(nanos: UnixNanos) -> Timestamp {
-    const SECOND: i64 = 1_000_000_000;
-    Timestamp { seconds: nanos.div_euclid(SECOND), nanos: nanos.rem_euclid(SECOND) as i32 }
-}
-
-/// The API's timestamp as Unix nanoseconds, saturating.
-pub fn nanos(timestamp: &Timestamp) -> UnixNanos {
-    timestamp.seconds.saturating_mul(1_000_000_000).saturating_add(i64::from(timestamp.nanos))
-}
-
-/// A duration of the API in nanoseconds, saturating; `None` is 0.
-pub fn duration_nanos(duration: Option<&prost_types::Duration>) -> i64 {
-    duration.map_or(0, |d| d.seconds.saturating_mul(1_000_000_000).saturating_add(i64::from(d.nanos)))
-}
-
-/// Nanoseconds as a duration of the API.
-pub fn duration(nanos: i64) -> prost_types::Duration {
-    prost_types::Duration { seconds: nanos / 1_000_000_000, nanos: (nanos % 1_000_000_000) as i32 }
 }

@@ -11,6 +11,8 @@ pub(crate) mod outbox;
 pub mod row;
 pub mod rows;
 pub(crate) mod tasks;
+#[cfg(test)]
+mod tests;
 pub(crate) mod visibility;
 pub(crate) mod wake;
 
@@ -27,9 +29,9 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
 
-use crate::context::UnixNanos;
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
+use crate::time::UnixNanos;
 
 /// A workflow id and whatever of it is loaded.
 ///
@@ -239,7 +241,7 @@ pub struct SoftStart {
     pub identity: String,
     pub at: UnixNanos,
     /// When it has to be written at the latest.
-    pub harden_by: UnixNanos,
+    pub persist_by: UnixNanos,
     /// Transition count of the run when the task was started.
     pub transitions: i64,
 }

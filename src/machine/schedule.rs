@@ -50,9 +50,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::Bytes;
 use prost::Message;
 
-use crate::context::{Limits, duration, duration_nanos, nanos, timestamp};
+use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
+use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run;
 use crate::{Step, budget, reply, validate};
 
@@ -64,8 +65,6 @@ pub use show::{LIST_INFO, WORKFLOW_TYPE};
 pub(crate) use show::{describe, listed_in};
 pub use spec::{Next, Search, Spec};
 
-/// Of the id of a schedule's chain; the schedule's own id follows. No workflow may have such an id.
-pub const ID_PREFIX: &str = "temporal-sys-scheduler:";
 /// Value of the search attribute that keeps schedules out of the listings of workflows.
 pub const NAMESPACE_DIVISION: &str = "TemporalScheduler";
 /// Bytes of a note.
@@ -117,7 +116,7 @@ fn created() -> bristlecone_proto::entity::Reply {
 }
 
 fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Result<Schedule, Rejection> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     if request.encoded_len() > limits.blob_bytes_max {
         return Err(reply::invalid_argument(validate::BLOB_TOO_LARGE));
     }
@@ -195,7 +194,7 @@ fn checked_update(
     let action = completed_action(draft, asked)?;
     let spec = canonical_spec(asked)?;
     check_fields(draft, request.memo.as_ref(), request.search_attributes.as_ref())?;
-    fits(request, draft.at().limits)?;
+    fits(request, draft.ctx().limits)?;
     Ok((action, spec))
 }
 
@@ -204,7 +203,7 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     if patch.pause.len() > NOTE_BYTES_MAX || patch.unpause.len() > NOTE_BYTES_MAX {
         return draft.reject(reply::invalid_argument("Schedule notes exceeds limit."));
     }
-    if let Err(rejection) = fits(&patch, draft.at().limits) {
+    if let Err(rejection) = fits(&patch, draft.ctx().limits) {
         return draft.reject(rejection);
     }
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
@@ -345,14 +344,12 @@ fn completed_action(draft: &Draft<'_>, asked: &ApiSchedule) -> Result<ScheduleAc
     let Some(mut workflow) = start_workflow(asked.action.as_ref()).cloned() else {
         return Ok(ScheduleAction::default());
     };
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let invalid = |text: String| reply::invalid_argument(text);
     // A base id of nothing makes an id of the time alone.
     let workflow_id = format!("{}{TIME_SUFFIX}", workflow.workflow_id);
     validate::required(&workflow_id, "WorkflowId", limits).map_err(invalid)?;
-    if workflow_id.starts_with(ID_PREFIX) {
-        return Err(invalid(format!("workflow ID cannot start with reserved prefix {ID_PREFIX}")));
-    }
+    validate::unreserved_workflow_id(&workflow_id).map_err(invalid)?;
     let workflow_type = workflow.workflow_type.as_ref().map_or("", |t| &t.name);
     validate::required(workflow_type, "WorkflowType", limits).map_err(invalid)?;
     workflow.task_queue = Some(validate::inherited_queue(workflow.task_queue.as_ref(), "", limits).map_err(invalid)?);
@@ -373,7 +370,7 @@ fn completed_action(draft: &Draft<'_>, asked: &ApiSchedule) -> Result<ScheduleAc
     }
     validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
     let attributes = workflow.search_attributes.as_ref();
-    validate::search_attributes::check(attributes, draft.at()).map_err(invalid)?;
+    validate::search_attributes::check(attributes, draft.ctx()).map_err(invalid)?;
     validate::search_attributes::check_size(attributes, limits).map_err(invalid)?;
     Ok(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) })
 }
@@ -383,8 +380,8 @@ fn check_fields(
     memo: Option<&bristlecone_proto::temporal::api::common::v1::Memo>,
     attributes: Option<&bristlecone_proto::temporal::api::common::v1::SearchAttributes>,
 ) -> Result<(), Rejection> {
-    let limits = draft.at().limits;
-    validate::search_attributes::check(attributes, draft.at()).map_err(reply::invalid_argument)?;
+    let limits = draft.ctx().limits;
+    validate::search_attributes::check(attributes, draft.ctx()).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, limits).map_err(reply::invalid_argument)?;
     if validate::memo_fits(memo, limits) { Ok(()) } else { Err(reply::invalid_argument(validate::MEMO_TOO_LARGE)) }
 }

@@ -1,8 +1,11 @@
-//! Parsers for datetimes and durations, shared by search attributes, schedules, queries, configuration and the CLI.
+//! Conversions between nanoseconds and the protobuf time types, and parsers for datetimes and durations.
+//!
+//! The parsers are shared by search attributes, schedules, queries, configuration and the CLI.
 
 use jiff::civil::{DateTime, date};
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
+use prost_types::{Duration, Timestamp};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -18,6 +21,29 @@ const UNITS: [(&str, i64); 9] = [
     ("h", 3_600 * SECOND),
     ("d", 86_400 * SECOND),
 ];
+
+/// Nanoseconds since the Unix epoch.
+pub type UnixNanos = i64;
+
+/// Converts Unix nanoseconds to a protobuf timestamp.
+pub fn timestamp(nanos: UnixNanos) -> Timestamp {
+    Timestamp { seconds: nanos.div_euclid(SECOND), nanos: nanos.rem_euclid(SECOND) as i32 }
+}
+
+/// Converts a protobuf timestamp to Unix nanoseconds, saturating on overflow.
+pub fn nanos(timestamp: &Timestamp) -> UnixNanos {
+    timestamp.seconds.saturating_mul(SECOND).saturating_add(i64::from(timestamp.nanos))
+}
+
+/// Converts a protobuf duration to nanoseconds, saturating on overflow. `None` converts to 0.
+pub fn duration_nanos(duration: Option<&Duration>) -> i64 {
+    duration.map_or(0, |d| d.seconds.saturating_mul(SECOND).saturating_add(i64::from(d.nanos)))
+}
+
+/// Converts nanoseconds to a protobuf duration.
+pub fn duration(nanos: i64) -> Duration {
+    Duration { seconds: nanos / SECOND, nanos: (nanos % SECOND) as i32 }
+}
 
 /// The units that [`parse_duration`] accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

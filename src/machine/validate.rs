@@ -16,6 +16,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::{Link, Memo, Payloads, Priority, link};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, TaskQueueKind};
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
@@ -43,6 +44,17 @@ pub fn required(value: &str, what: &str, limits: &Limits) -> Result<(), String> 
         return Err(format!("{what} is not set on request."));
     }
     length(value, what, limits)
+}
+
+/// Rejects a new workflow's id if it would address a schedule.
+pub(crate) fn unreserved_workflow_id(workflow_id: &str) -> Result<(), String> {
+    match EntityKind::of(workflow_id) {
+        // An id that addresses a standalone activity is rejected by the frontend, or else when the start is dispatched.
+        EntityKind::Workflow | EntityKind::Activity => Ok(()),
+        kind @ EntityKind::Schedule => {
+            Err(format!("workflow ID cannot start with reserved prefix {}", kind.encode("")))
+        }
+    }
 }
 
 /// Checks the length of an optional id, name or type. `what` names the field in the error message.

@@ -37,8 +37,8 @@ impl Priority {
                 | Kind::Delete(_)
                 | Kind::DeleteStandalone(_)
                 | Kind::DeleteSchedule(_)
-                | Kind::Forget(_)
-                | Kind::Raze(_),
+                | Kind::DropReceipt(_)
+                | Kind::PurgeEntity(_),
             ) => Self::Completion,
             _ => Self::Normal,
         }

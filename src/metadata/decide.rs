@@ -1,7 +1,7 @@
 //! What a change of the metadata comes to: pure, on the view that the change will be applied to.
 
-use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
 use bristlecone_proto::record;

@@ -7,8 +7,8 @@
 //! # Used by
 //! `decide.rs` (changes), the API's edge (reading).
 
-use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant, Worker};

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Is, Rule};
-use bristlecone_machine::context::{nanos, timestamp};
 use bristlecone_machine::reply;
+use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CreateRule, DeleteRule};
 use bristlecone_proto::record;

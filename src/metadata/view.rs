@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bristlecone_machine as machine;
-use bristlecone_machine::context::duration_nanos;
+use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;

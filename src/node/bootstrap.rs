@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_machine::context::timestamp;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{JoinRequest, Request, request, response};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Cluster as ClusterRecord, Member, NodeIdentity, Shard, member};

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::context::{duration, timestamp};
 use bristlecone_machine::reply::code;
+use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::context::nanos;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::record::Visibility;
 use bristlecone_storage::state::keys::{Double, IndexValue, Part};
 

@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 
 use bristlecone_machine::activity::standalone;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::attribute::{Attribute, NAMESPACE_DIVISION, Names};
@@ -153,7 +154,7 @@ fn only_activities(condition: Option<Condition>) -> Condition {
 /// Rewrites a check of activity ids as a check of the workflow ids under which the activities are stored.
 fn in_entity_id(check: Check) -> Check {
     let to_workflow_id = |value: Value| match value {
-        Value::Text(id) => Value::Text(standalone::entity_workflow_id(&id)),
+        Value::Text(id) => Value::Text(EntityKind::Activity.encode(&id)),
         other => other,
     };
     match check {
@@ -162,7 +163,7 @@ fn in_entity_id(check: Check) -> Check {
         Check::Order(order, value) => Check::Order(order, to_workflow_id(value)),
         Check::In(values) => Check::In(values.into_iter().map(to_workflow_id).collect()),
         Check::Between(from, to) => Check::Between(to_workflow_id(from), to_workflow_id(to)),
-        Check::StartsWith(prefix) => Check::StartsWith(standalone::entity_workflow_id(&prefix)),
+        Check::StartsWith(prefix) => Check::StartsWith(EntityKind::Activity.encode(&prefix)),
         Check::Present => Check::Present,
     }
 }

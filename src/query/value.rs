@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use bristlecone_machine::time::parse_datetime;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 
@@ -80,8 +81,7 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
             .ok_or_else(|| FilterError::Invalid(format!("unable to parse datetime '{text}'"))),
         (Kind::Keyword | Kind::KeywordList | Kind::Text, Literal::Text(text)) => {
             let is_schedule = written_as == "ScheduleId" && attribute.name == "WorkflowId";
-            let prefix = if is_schedule { "temporal-sys-scheduler:" } else { "" };
-            Ok(Value::Text(format!("{prefix}{text}")))
+            Ok(Value::Text(if is_schedule { EntityKind::Schedule.encode(text) } else { text.clone() }))
         }
         _ => Err(FilterError::Invalid(format!(
             "invalid value type for search attribute {written_as} of type {:?}: {}",

@@ -6,8 +6,8 @@ mod undo;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::activity::standalone;
 use bristlecone_machine::reply;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
     ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
     WorkflowTaskToken,
@@ -273,7 +273,7 @@ impl TaskDispatcher {
         let token = delivery.started.as_ref().and_then(|started| started.token.as_ref());
         let entity = EntityId {
             namespace_id: namespace.id.clone(),
-            workflow_id: token.map(|token| token.workflow_id.clone()).unwrap_or_default(),
+            encoded_id: token.map(|token| token.workflow_id.clone()).unwrap_or_default(),
             namespace: namespace.name.clone(),
         };
         self.assemble(&entity, delivery)
@@ -322,7 +322,7 @@ impl TaskDispatcher {
         let token = delivery.token.unwrap_or_default();
         let entity = EntityId {
             namespace_id: namespace.id.clone(),
-            workflow_id: token.workflow_id.clone(),
+            encoded_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
         let page = (
@@ -375,7 +375,7 @@ impl TaskDispatcher {
             end_event_id: end,
             running: false,
             namespace_id: entity.namespace_id.clone(),
-            workflow_id: entity.workflow_id.clone(),
+            workflow_id: entity.encoded_id.clone(),
             virtual_events,
         };
         Ok((History { events }, self.tokens.seal(&token)))
@@ -385,9 +385,9 @@ impl TaskDispatcher {
         let token = started.token.unwrap_or_default();
         let scheduled = started.scheduled.unwrap_or_default();
         // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
-        let (workflow_execution, activity_run_id) = match standalone::activity_id(&token.workflow_id) {
-            Some(_) => (WorkflowExecution::default(), token.run_id.clone()),
-            None => {
+        let (workflow_execution, activity_run_id) = match EntityKind::of(&token.workflow_id) {
+            EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone()),
+            EntityKind::Workflow | EntityKind::Schedule => {
                 let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
                 (run, String::new())
             }

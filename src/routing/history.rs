@@ -98,7 +98,7 @@ impl HistoryClient {
         let (me, peers) = (self.router.node_id(), self.router.peers());
         loop {
             let view = self.router.meta();
-            let shard = view.shard_of(slot_of(&entity.namespace_id, &entity.workflow_id));
+            let shard = view.shard_of(slot_of(&entity.namespace_id, &entity.encoded_id));
             let response = match shard.and_then(|shard| self.router.leader_of(shard)) {
                 Some(node) if node == me => self.read_local(&read).await.ok().map(response::Kind::History),
                 Some(node) => match peers.ask(node, request::Kind::History(read.clone()), deadline).await {
@@ -123,7 +123,7 @@ impl HistoryClient {
                 return Err(unavailable(&format!("node {me} cannot read the history from shard {group_id}; retry")));
             }
             // Stop retrying if the run was deleted.
-            let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run_id.to_string() };
+            let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_string() };
             let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
             if let Err(rejection) = self.history_end(entity, head, None, deadline).await
                 && rejection.code == code::NOT_FOUND
@@ -156,7 +156,7 @@ impl HistoryClient {
             max_events: i64::from(read.max_events.max(1)),
             reverse: read.reverse,
         };
-        let slot = slot_of(&entity.namespace_id, &entity.workflow_id);
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let _permit = self.memory.history_read().await;
         self.store.event_reader().read(slot, range).await.map_err(|error| match error {
             ReadError::Store(error) => self.store.read_failed(&error),

@@ -46,7 +46,8 @@ impl NamespaceData {
 
     async fn fence_shard(&self, shard: &Shard, namespace_id: &str, deadline: Instant) -> Result<()> {
         let workflow_id = placeholder_id(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
-        let entity = EntityId { namespace_id: namespace_id.to_string(), workflow_id, namespace: String::new() };
+        let entity =
+            EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
         loop {
             let Err(rejection) = self.router.call(&entity, Fence {}, deadline).await else {
                 return Ok(());

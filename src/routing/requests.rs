@@ -137,5 +137,5 @@ entity_requests! {
     Quarantine(entity::Quarantine);
     Release(entity::Release);
     Fence(entity::Fence);
-    Raze(entity::Raze);
+    PurgeEntity(entity::PurgeEntity);
 }

@@ -106,7 +106,7 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         input::Kind::Update(_) | input::Kind::PollUpdate(_) | input::Kind::Reset(_) => true,
         input::Kind::PauseWorkflow(pause) => !pause.request_id.is_empty(),
         // Applying these a second time changes nothing.
-        input::Kind::UpdateWorkflowOptions(_) | input::Kind::Raze(_) => true,
+        input::Kind::UpdateWorkflowOptions(_) | input::Kind::PurgeEntity(_) => true,
         input::Kind::UnpauseWorkflow(_) => false,
         input::Kind::UpdateWithStart(both) => both.start.as_ref().is_some_and(|start| !start.request_id.is_empty()),
         input::Kind::Describe(_)
@@ -124,12 +124,12 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         | input::Kind::FailActivity(_)
         | input::Kind::CancelActivity(_)
         | input::Kind::HeartbeatActivity(_)
-        | input::Kind::Forget(_)
-        | input::Kind::Purge(_)
+        | input::Kind::DropReceipt(_)
+        | input::Kind::PurgeRun(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)
         | input::Kind::Fence(_)
-        | input::Kind::Harden(_)
+        | input::Kind::PersistTaskStart(_)
         | input::Kind::UndoWorkflowTaskStart(_)
         | input::Kind::UndoActivityStart(_)
         | input::Kind::Wake(_) => true,
@@ -146,7 +146,7 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         | input::Kind::AwaitChild(_)
         | input::Kind::SignalExternal(_)
         | input::Kind::CancelExternal(_)
-        | input::Kind::Answer(_) => false,
+        | input::Kind::OutboxReply(_) => false,
     }
 }
 
@@ -226,7 +226,7 @@ impl Router {
         let mut hops = 0;
         loop {
             let view = self.meta();
-            let slot = slot_of(&entity.namespace_id, &entity.workflow_id);
+            let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
             let Some(shard) = view.shard_of(slot) else {
                 let me = self.inner.me;
                 return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));

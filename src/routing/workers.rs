@@ -118,7 +118,7 @@ impl WorkerRegistry {
             }
         }
         for heartbeat in all {
-            let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::context::nanos);
+            let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
             let known = latest.get(&heartbeat.worker_instance_key);
             if known.is_none_or(|known| time(known) <= time(&heartbeat)) {
                 latest.insert(heartbeat.worker_instance_key.clone(), heartbeat);

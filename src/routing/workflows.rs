@@ -122,7 +122,7 @@ impl WorkflowClient {
             }
             outcome => outcome,
         };
-        let execution = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: status.run_id };
+        let execution = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: status.run_id };
         Ok(UpdateWorkflowExecutionResponse {
             update_ref: Some(UpdateRef { workflow_execution: Some(execution), update_id: status.update_id }),
             outcome,

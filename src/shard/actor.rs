@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_proto::entity::{EntityId, Harden, Purge, Wake, input};
+use bristlecone_proto::entity::{EntityId, PersistTaskStart, PurgeRun, Wake, input};
 use bristlecone_proto::node::QueueKey;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
@@ -117,7 +117,7 @@ impl Actor {
         loop {
             self.monitor.iteration_began();
             if *self.stop.borrow() {
-                self.harden_all();
+                self.persist_all_task_starts();
                 return self.commit().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
             }
             // Check here too, because a busy shard never reaches `wait`.
@@ -299,7 +299,7 @@ impl Actor {
         if self.cache_budget.trim(&mut self.entities) {
             // A soft start pins its entity, so persist them all.
             for (run_id, id) in self.entities.soft_starts() {
-                self.admit(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
+                self.admit(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
             }
         }
     }
@@ -330,7 +330,7 @@ impl Actor {
                 let found = found.map_err(|error| self.read_failed(&error))?;
 
                 for Expired { entity, run_id } in self.sweeper.finished(found, took) {
-                    self.admit(ShardMessage::one_way(entity, input::Kind::Purge(Purge { run_id })));
+                    self.admit(ShardMessage::one_way(entity, input::Kind::PurgeRun(PurgeRun { run_id })));
                 }
             }
             Event::Refill(refill, read) => {

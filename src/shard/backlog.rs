@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::context::{UnixNanos, timestamp};
 use bristlecone_machine::entity::row::TaskKey;
+use bristlecone_machine::time::{UnixNanos, timestamp};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use bristlecone_proto::record;
@@ -288,7 +288,7 @@ impl TaskPosition {
 fn offered(namespace_id: &str, priority: u8, position: &TaskPosition, task: &record::Task) -> OfferedTask {
     let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
     OfferedTask {
-        entity: Some(EntityId { namespace_id, workflow_id, namespace: String::new() }),
+        entity: Some(EntityId { namespace_id, encoded_id: workflow_id, namespace: String::new() }),
         run_id: position.run_id.to_string(),
         scheduled_event_id: position.event,
         attempt: task.attempt,

@@ -268,7 +268,7 @@ mod tests {
             let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<EntityKey>>::new());
             for number in 0..1_500 {
                 let (second, entity) = (1 + number * 7 % 5, EntityKey::new("ns", &number.to_string()));
-                let id = EntityId { namespace_id: "ns".into(), workflow_id: number.to_string(), ..EntityId::default() };
+                let id = EntityId { namespace_id: "ns".into(), encoded_id: number.to_string(), ..EntityId::default() };
                 let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
                 rows::write(entity.slot(), &id, &row, &mut batch);
                 deadlines.on_row(entity.slot(), &entity, second * SECOND, true);

@@ -60,7 +60,7 @@ impl Target {
             Kind::Delete(request) => request.workflow_execution.as_ref().map_or("", |execution| &execution.run_id),
             Kind::DeleteStandalone(request) => &request.run_id,
             Kind::DeleteSchedule(_) => "",
-            Kind::Raze(_) => return Some(Self::Everything),
+            Kind::PurgeEntity(_) => return Some(Self::Everything),
             _ => return None,
         };
         Some(if run_id.is_empty() { Self::Current } else { Self::Run(run_id.to_string()) })
@@ -75,7 +75,7 @@ impl Target {
     /// Returns the target of a deletion by retention.
     pub fn of_purge(body: &Body) -> Option<Self> {
         let Body::Input { input, .. } = body else { return None };
-        let Some(Kind::Purge(purge)) = &input.kind else { return None };
+        let Some(Kind::PurgeRun(purge)) = &input.kind else { return None };
         Some(Self::Run(purge.run_id.clone()))
     }
 
@@ -120,11 +120,11 @@ pub fn plan(
 /// the record is corrupt and nothing is open, returns the most recently closed run.
 fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<String>, Error> {
     let record = loader::record(store, slot, id)?;
-    let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record).encode(slot);
+    let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Record).encode(slot);
     let is_corrupt = record.is_none() && store.get(&key)?.is_some();
     let mut runs: BTreeSet<String> =
         record.map(|record| record.current_run_id).filter(|run_id| !run_id.is_empty()).into_iter().collect();
-    let workflow_id = IndexValue::Keyword { value: id.workflow_id.as_str().into() };
+    let workflow_id = IndexValue::Keyword { value: id.encoded_id.as_str().into() };
     let listed = keys::index_of(slot, &id.namespace_id, &Attribute::WorkflowId, &workflow_id);
     store.scan(&listed, Direction::Forward, &mut |key, _| match Key::parse(key) {
         Ok((_, Key::Index { close, run, .. })) if close == keys::OPEN || (is_corrupt && runs.is_empty()) => {
@@ -170,14 +170,14 @@ impl ErasurePlan {
     fn plan_entity(&mut self, store: &dyn Read, slot: Slot, id: &EntityId, now: UnixNanos) -> Result<(), Error> {
         let keeps_messages = self.target != Target::Everything;
         let mut left = Loader::new(id.clone());
-        visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
+        visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
             match key.and_then(|key| loader::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 _ => self.rows.delete(raw),
             }
         })?;
         let mut last_kept = None;
-        visit(store, &keys::outbox_of(slot, &id.namespace_id, &id.workflow_id), |raw, key, value| {
+        visit(store, &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
             let Some(Key::Outbox { sequence, .. }) = key else { return self.rows.delete(raw) };
             match Send::decode(value) {
                 Ok(send) if keeps_messages => {
@@ -200,7 +200,7 @@ impl ErasurePlan {
         visit(store, &keys::deadlines(slot), |raw, key, _| {
             if let Some(Key::Deadline { namespace, workflow, .. }) = key
                 && namespace == Id::new(&id.namespace_id)
-                && workflow == id.workflow_id
+                && workflow == id.encoded_id
             {
                 self.rows.delete(raw);
             }

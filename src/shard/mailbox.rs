@@ -394,7 +394,7 @@ impl Waiting {
 /// Returns a hash of the entity whose cap the message counts against. Messages without a deadline are internal (claims,
 /// outbox replies) and have no cap, because the entity's pending work already bounds them.
 fn capped_entity(message: &ShardMessage) -> Option<u64> {
-    message.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.workflow_id.as_bytes()))
+    message.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.encoded_id.as_bytes()))
 }
 
 fn lane_of(body: &Body) -> Lane {
@@ -433,11 +433,11 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::UpdateActivityOptions(_)
         | input::Kind::Update(_)
         | input::Kind::Reset(_)
-        | input::Kind::Purge(_)
+        | input::Kind::PurgeRun(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)
         | input::Kind::Fence(_)
-        | input::Kind::Raze(_)
+        | input::Kind::PurgeEntity(_)
         | input::Kind::PauseWorkflow(_)
         | input::Kind::UnpauseWorkflow(_)
         | input::Kind::UpdateWorkflowOptions(_)
@@ -462,18 +462,18 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::AwaitChild(_)
         | input::Kind::SignalExternal(_)
         | input::Kind::CancelExternal(_)
-        | input::Kind::Answer(_)
-        | input::Kind::Forget(_)
+        | input::Kind::OutboxReply(_)
+        | input::Kind::DropReceipt(_)
         | input::Kind::Wake(_)
-        | input::Kind::Harden(_) => Lane::Completions,
+        | input::Kind::PersistTaskStart(_) => Lane::Completions,
     }
 }
 
 /// Returns whether the message is a wake or an outbox reply. No caller retries those, so they are never shed while
 /// their entity is blocked.
 pub fn has_no_retry(body: &Body) -> bool {
-    use input::Kind::{Answer, Wake};
-    matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | Answer(_))))
+    use input::Kind::{OutboxReply, Wake};
+    matches!(body, Body::Input { input, .. } if matches!(input.kind, Some(Wake(_) | OutboxReply(_))))
 }
 
 /// Returns whether the message is a timer wake.
@@ -513,7 +513,7 @@ mod tests {
 
     fn wake(namespace: &str, workflow: usize) -> ShardMessage {
         let workflow_id = workflow.to_string();
-        let entity = EntityId { namespace_id: namespace.into(), workflow_id, ..EntityId::default() };
+        let entity = EntityId { namespace_id: namespace.into(), encoded_id: workflow_id, ..EntityId::default() };
         ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
@@ -589,7 +589,7 @@ mod tests {
         mailbox.take(Lane::Completions, 5, &mut taken);
         let order: Vec<_> = taken
             .iter()
-            .map(|message| (message.entity.namespace_id.as_str(), message.entity.workflow_id.as_str()))
+            .map(|message| (message.entity.namespace_id.as_str(), message.entity.encoded_id.as_str()))
             .collect();
         assert_eq!(order, [("busy", "0"), ("quiet", "0"), ("busy", "1"), ("quiet", "1"), ("busy", "2")]);
         assert_eq!(mailbox.drain().len(), LANE_MAX - 5);

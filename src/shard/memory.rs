@@ -204,7 +204,7 @@ pub fn weigh_entity(entity: &Entity) -> usize {
     // The compiled spec is about as large as the definition.
     let schedule = entity.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
     ENTITY_BYTES
-        + 3 * entity.id.workflow_id.len()
+        + 3 * entity.id.encoded_id.len()
         + entity.record.as_ref().map_or(0, Message::encoded_len)
         + weigh_rows(&entity.sends)
         + weigh_rows(&entity.receipts)

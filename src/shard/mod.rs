@@ -87,7 +87,7 @@ impl EntityKey {
 
     /// Returns the key of an entity.
     pub fn of(id: &EntityId) -> Self {
-        Self::new(&id.namespace_id, &id.workflow_id)
+        Self::new(&id.namespace_id, &id.encoded_id)
     }
 
     /// Returns the id of the entity's namespace.
@@ -102,7 +102,7 @@ impl EntityKey {
 
     /// Returns the entity's id, with an empty namespace name.
     pub fn to_id(&self) -> EntityId {
-        EntityId { namespace_id: self.0.0.clone(), workflow_id: self.0.1.clone(), namespace: String::new() }
+        EntityId { namespace_id: self.0.0.clone(), encoded_id: self.0.1.clone(), namespace: String::new() }
     }
 
     /// Returns the hash slot that holds the entity.
@@ -353,7 +353,7 @@ impl Shards {
 
     /// Returns the local replica that holds an entity's slot.
     pub fn of_entity(&self, entity: &EntityId) -> Option<Shard> {
-        let slot = u32::from(slot_of(&entity.namespace_id, &entity.workflow_id));
+        let slot = u32::from(slot_of(&entity.namespace_id, &entity.encoded_id));
         let shards = self.by_group.read();
         let holds = |shard: &&Shard| shard.group.extent().is_some_and(|e| e.first_slot <= slot && slot < e.end_slot);
         shards.values().find(holds).cloned()

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, Send, input};
+use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_storage::runtime::{Clock, UnixNanos};
 use bristlecone_storage::state::keys::Slot;
@@ -184,8 +184,8 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
     let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
     input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
     let Some(reply) = attempt(&mut from, &target, input).await else { return };
-    let answer = Answer { sequence, run_id: send.run_id, reply: Some(reply.into()) };
-    let mut message = ShardMessage::one_way(sender, input::Kind::Answer(answer));
+    let answer = OutboxReply { sequence, run_id: send.run_id, reply: Some(reply.into()) };
+    let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
     while let Err(back) = from.mailbox.push(message) {
         message = *back;
         tokio::time::sleep(BACKOFF_MAX).await;
@@ -196,8 +196,8 @@ pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Se
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     tokio::time::sleep(RECEIPT_RETENTION).await;
     for _ in 0..FORGET_ATTEMPTS {
-        let forget = Forget { sender: Some(sender.clone()), sequence };
-        let input = Input { kind: Some(input::Kind::Forget(forget)), origin: None };
+        let forget = DropReceipt { sender: Some(sender.clone()), sequence };
+        let input = Input { kind: Some(input::Kind::DropReceipt(forget)), origin: None };
         if ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
             return;
         }
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn resends_a_row_that_outlives_its_reply() {
-        let target = EntityId { namespace_id: "n".into(), workflow_id: "child".into(), namespace: String::new() };
+        let target = EntityId { namespace_id: "n".into(), encoded_id: "child".into(), namespace: String::new() };
         let sender = EntityKey::new("n", "parent");
         let mut outbox = Outbox::default();
         let sequences = |outbox: &mut Outbox| -> Vec<u64> {

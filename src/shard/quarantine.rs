@@ -103,7 +103,7 @@ impl Faults {
     /// Fails if the store cannot be read.
     pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, entity: &Entity) -> Result<(), Error> {
         if self.corrupt.is_some() || stored_reason(entity).is_some() {
-            self.is_indexed = rows.get(&index_key(slot, &entity.id.namespace_id, &entity.id.workflow_id))?.is_some();
+            self.is_indexed = rows.get(&index_key(slot, &entity.id.namespace_id, &entity.id.encoded_id))?.is_some();
         }
         Ok(())
     }

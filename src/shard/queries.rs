@@ -116,7 +116,7 @@ impl Queries {
     /// Adds a direct query, which the caller must then offer. Returns its id.
     pub fn add(&mut self, query: WaitingQuery, entity: EntityId, route: DirectQuery, now: Instant) -> u64 {
         let WaitingQuery { id, run_id, request, respond, deadline, .. } = query;
-        let sticky_for = bristlecone_machine::context::duration_nanos(route.sticky_timeout.as_ref());
+        let sticky_for = bristlecone_machine::time::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
         let direct = DirectQueryTask {
@@ -143,7 +143,7 @@ impl Queries {
         Some(QueryDelivery {
             token: Some(QueryTaskToken {
                 namespace_id: query.entity.namespace_id.clone(),
-                workflow_id: query.entity.workflow_id.clone(),
+                workflow_id: query.entity.encoded_id.clone(),
                 node_id: me,
                 query_id: id,
             }),
@@ -167,7 +167,7 @@ impl Queries {
     pub fn reset_sticky_message(&self, id: u64) -> Option<ShardMessage> {
         let query = self.direct.get(&id)?;
         let entity = query.entity.clone();
-        let run = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: query.run_id.clone() };
+        let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: query.run_id.clone() };
         let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
         Some(ShardMessage::one_way(entity, input::Kind::ResetSticky(reset)))
     }

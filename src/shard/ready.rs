@@ -167,8 +167,7 @@ mod tests {
     use bristlecone_proto::entity::{EntityId, Wake, input};
 
     fn message(namespace: &str, number: usize) -> ShardMessage {
-        let entity =
-            EntityId { namespace_id: namespace.into(), workflow_id: number.to_string(), ..EntityId::default() };
+        let entity = EntityId { namespace_id: namespace.into(), encoded_id: number.to_string(), ..EntityId::default() };
         ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
@@ -178,7 +177,7 @@ mod tests {
         let (mut decided, now) = (Vec::new(), Instant::now());
         while let Some(ShardMessage { entity, .. }) = ready.next(0, 1_000, now) {
             ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) { BATCH_WORK } else { 1 });
-            decided.push(entity.namespace_id + &entity.workflow_id);
+            decided.push(entity.namespace_id + &entity.encoded_id);
         }
         decided
     }

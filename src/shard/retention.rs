@@ -149,7 +149,8 @@ fn sweep(
                 let Some(workflow_id) = loader::indexed_workflow_id(rows, slot, namespace_id, &run_id)? else {
                     continue;
                 };
-                let entity = EntityId { namespace_id: namespace_id.clone(), workflow_id, namespace: String::new() };
+                let entity =
+                    EntityId { namespace_id: namespace_id.clone(), encoded_id: workflow_id, namespace: String::new() };
                 swept.expired.push(Expired { entity, run_id });
             }
             if remaining == 0 {
@@ -163,7 +164,7 @@ fn sweep(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bristlecone_machine::context::timestamp;
+    use bristlecone_machine::time::timestamp;
     use bristlecone_proto::record::Visibility;
     use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore};
     use bristlecone_storage::vfs::ModelVfs;
@@ -195,7 +196,7 @@ mod tests {
         let found = |retention, now| {
             let retentions = BTreeMap::from([(NAMESPACE.to_string(), retention)]);
             let expired = sweep(&store, &[6, 7, 8], &retentions, now, None).expect("rows").expired;
-            expired.into_iter().map(|expired| expired.entity.workflow_id).collect::<Vec<_>>()
+            expired.into_iter().map(|expired| expired.entity.encoded_id).collect::<Vec<_>>()
         };
         assert_eq!(found(300, 401), ["w4", "w1"]);
         assert_eq!(found(300, 400), ["w4"]);

@@ -26,19 +26,19 @@ const FEW_ROWS: usize = 64;
 pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
     match row {
         Row::Entity(record) => {
-            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Record);
+            let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Record);
             put_or_delete(slot, &key, record.as_ref(), batch);
         }
         Row::Schedule(schedule) => {
-            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::Schedule);
+            let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Schedule);
             put_or_delete(slot, &key, schedule.as_deref(), batch);
         }
         Row::ScheduleHead(head) => {
-            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::ScheduleHead);
+            let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::ScheduleHead);
             put_or_delete(slot, &key, head.as_deref(), batch);
         }
         Row::ScheduleResult(result) => {
-            let key = Key::entity(&id.namespace_id, &id.workflow_id, EntityRow::ScheduleResult);
+            let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::ScheduleResult);
             put_or_delete(slot, &key, result.as_deref(), batch);
         }
         Row::Head { run_id, head } => put_or_delete(slot, &Key::run(run_id, RunRow::Head), head.as_deref(), batch),
@@ -91,14 +91,14 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             let key = Key::Deadline {
                 due: *due,
                 namespace: Id::new(&id.namespace_id),
-                workflow: Text::from(id.workflow_id.as_str()),
+                workflow: Text::from(id.encoded_id.as_str()),
             };
             put_or_delete(slot, &key, armed.then_some(&()), batch);
         }
         Row::Send { sequence, send } => {
             let key = Key::Outbox {
                 namespace: Id::new(&id.namespace_id),
-                workflow: Text::from(id.workflow_id.as_str()),
+                workflow: Text::from(id.encoded_id.as_str()),
                 sequence: *sequence,
             };
             put_or_delete(slot, &key, send.as_deref(), batch);
@@ -109,7 +109,7 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
                 workflow: Text::from(key.workflow_id.as_str()),
                 sequence: key.sequence,
             };
-            put_or_delete(slot, &Key::entity(&id.namespace_id, &id.workflow_id, row), receipt.as_deref(), batch);
+            put_or_delete(slot, &Key::entity(&id.namespace_id, &id.encoded_id, row), receipt.as_deref(), batch);
         }
         Row::Visibility { run_id, before, now } => {
             index::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);

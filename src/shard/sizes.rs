@@ -59,7 +59,7 @@ impl SizeWarnings {
     fn warn(&mut self, entity: &Entity, threshold: &'static str, size: i64) {
         if self.0.get(threshold).is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             self.0.insert(threshold, Instant::now());
-            let (namespace, workflow) = (&entity.id.namespace, &entity.id.workflow_id);
+            let (namespace, workflow) = (&entity.id.namespace, &entity.id.encoded_id);
             tracing::warn!(namespace, workflow, threshold, size, "workflow exceeds a size warning threshold");
         }
     }

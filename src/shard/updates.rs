@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bristlecone_machine::{News, UpdateNews, reply};
+use bristlecone_machine::{UpdateEvent, UpdateStateChange, reply};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input};
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
@@ -176,12 +176,12 @@ pub fn settle(
     pending: &mut PendingBatch,
     ready: &mut ReadyQueue,
     entity: &EntityId,
-    news: Vec<UpdateNews>,
+    news: Vec<UpdateStateChange>,
 ) {
     if cached.updates.is_empty() {
         return;
     }
-    let last: BTreeMap<(String, String), UpdateNews> =
+    let last: BTreeMap<(String, String), UpdateStateChange> =
         news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
 
     let news_of =
@@ -189,7 +189,7 @@ pub fn settle(
     let concerned: Vec<_> = cached.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
     for waiting in concerned {
         if let Some(news) = news_of(&waiting) {
-            settle_one(cached, pending, ready, entity, waiting, &news.news);
+            settle_one(cached, pending, ready, entity, waiting, &news.event);
         }
     }
 }
@@ -200,11 +200,11 @@ fn settle_one(
     ready: &mut ReadyQueue,
     entity: &EntityId,
     mut waiting: WaitingUpdate,
-    news: &News,
+    news: &UpdateEvent,
 ) {
     let may_retry = waiting.start.is_some() && !waiting.started_its_run();
     match news {
-        News::Accepted => {
+        UpdateEvent::Accepted => {
             waiting.status.set_stage(Stage::Accepted);
             if waiting.wanted > Stage::Accepted {
                 cached.updates.push(waiting);
@@ -213,18 +213,18 @@ fn settle_one(
             let status = waiting.status.clone();
             pending.defer(waiting.answered(status));
         }
-        News::Completed(outcome) => {
+        UpdateEvent::Completed(outcome) => {
             let stage = Stage::Completed.into();
             let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
             pending.defer(waiting.answered(status));
         }
         // The run closed before it accepted an update-with-start. Retry, which can now start a new run.
-        News::Aborted(rejection) if may_retry && rejection.code == reply::code::NOT_FOUND => {
+        UpdateEvent::Aborted(rejection) if may_retry && rejection.code == reply::code::NOT_FOUND => {
             retry(ready, entity, waiting);
         }
-        News::Aborted(rejection) => pending.defer(waiting.failed(rejection.clone())),
+        UpdateEvent::Aborted(rejection) => pending.defer(waiting.failed(rejection.clone())),
         // Clients retry this error and then reach the next run.
-        News::Continuing => {
+        UpdateEvent::Continuing => {
             let closing = "workflow operation can not be applied because workflow is closing";
             pending.defer(waiting.failed(reply::busy_workflow(closing)));
         }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use bristlecone_machine::{listing_of_run, listing_of_schedule};
+use bristlecone_machine::{run_visibility, schedule_visibility};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_proto::record::{Head, Visibility};
@@ -89,16 +89,16 @@ pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) ->
             "" => owns(rows, slot, entity, run_id)?,
             owner => owner == entity.namespace_id,
         };
-        return Ok(is_owned.then(|| listing_of_run(entity, &run)));
+        return Ok(is_owned.then(|| run_visibility(entity, &run)));
     }
     let schedule = loader::entity(rows, slot, entity)?.schedule;
     let schedule = schedule.filter(|schedule| schedule.definition.run_id == run_id);
-    Ok(schedule.map(|schedule| listing_of_schedule(entity, &schedule)))
+    Ok(schedule.map(|schedule| schedule_visibility(entity, &schedule)))
 }
 
 /// Returns whether a run with this entity's workflow id belongs to the entity rather than to another namespace.
 fn owns(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) -> Result<bool, Error> {
-    let row = Key::entity(&entity.namespace_id, &entity.workflow_id, EntityRow::Record).encode(slot);
+    let row = Key::entity(&entity.namespace_id, &entity.encoded_id, EntityRow::Record).encode(slot);
     Ok(rows.get(&row)?.is_some() || record(rows, slot, &entity.namespace_id, run_id)?.is_some())
 }
 
@@ -199,7 +199,7 @@ impl<'a> Auditor<'a> {
         match loader::entity(self.rows, self.slot, entity) {
             Ok(loaded) => {
                 if let Some(schedule) = loaded.schedule {
-                    let listed = listing_of_schedule(entity, &schedule);
+                    let listed = schedule_visibility(entity, &schedule);
                     self.check_rows(entity, &listed, counts)?;
                 }
                 Ok(())
@@ -221,7 +221,7 @@ impl<'a> Auditor<'a> {
             return Ok(());
         }
         match loader::run_in_any_namespace(self.rows, self.slot, &entity, run_id) {
-            Ok(Some((run, _))) => self.check_rows(&entity, &listing_of_run(&entity, &run), counts),
+            Ok(Some((run, _))) => self.check_rows(&entity, &run_visibility(&entity, &run), counts),
             Err(LoadError::Store(error)) => Err(error),
             Ok(None) | Err(LoadError::Corrupt(_)) => {
                 self.faults.unreadable += 1;
@@ -264,7 +264,7 @@ impl<'a> Auditor<'a> {
 
     /// Compares the stored record and index rows of a run or schedule with the expected ones.
     fn check_rows(&mut self, entity: &EntityId, listed: &Visibility, counts: &mut Counts) -> Result<(), Error> {
-        let EntityId { namespace_id, workflow_id, .. } = entity;
+        let EntityId { namespace_id, encoded_id: workflow_id, .. } = entity;
         self.faults.checked += 1;
         count(counts, self.slot, namespace_id, listed);
         let stored = record(self.rows, self.slot, namespace_id, &listed.run_id)?;
@@ -357,5 +357,5 @@ impl<'a> Auditor<'a> {
 }
 
 pub(crate) fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
-    EntityId { namespace_id: namespace_id.to_owned(), workflow_id: workflow_id.to_owned(), namespace: String::new() }
+    EntityId { namespace_id: namespace_id.to_owned(), encoded_id: workflow_id.to_owned(), namespace: String::new() }
 }

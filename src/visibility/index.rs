@@ -14,9 +14,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use bristlecone_machine::activity::standalone;
-use bristlecone_machine::context::nanos;
-use bristlecone_machine::schedule;
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
@@ -59,9 +58,10 @@ pub fn write(
 /// Returns the value of a run's index rows. Schedules and standalone activities are marked, so that workflow queries
 /// can skip them without reading their records. Rows written by earlier versions are unmarked.
 pub fn mark(run: &Visibility) -> &'static [u8] {
-    let is_separate =
-        [schedule::ID_PREFIX, standalone::PREFIX].iter().any(|prefix| run.workflow_id.starts_with(prefix));
-    if is_separate { b"\x01" } else { b"" }
+    match EntityKind::of(&run.workflow_id) {
+        EntityKind::Workflow => b"",
+        EntityKind::Activity | EntityKind::Schedule => b"\x01",
+    }
 }
 
 /// Returns a run's position in the default order: open runs first, then by latest close time, then latest start time.

@@ -40,7 +40,7 @@ pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchB
     let stored = audit::record(rows, slot, namespace_id, run_id)?;
     let entity = EntityId {
         namespace_id: namespace_id.clone(),
-        workflow_id: match &stored {
+        encoded_id: match &stored {
             Some(stored) if suspect.workflow_id.is_empty() => stored.workflow_id.clone(),
             _ => suspect.workflow_id.clone(),
         },

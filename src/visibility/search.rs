@@ -323,7 +323,7 @@ impl<'a> Search<'a> {
     }
 
     fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
-        let start_time = Some(bristlecone_machine::context::timestamp(start));
+        let start_time = Some(bristlecone_machine::time::timestamp(start));
         self.filter.sort_values(&Visibility { start_time, ..Visibility::default() })
     }
 
@@ -432,7 +432,7 @@ fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     let sort_values = match order {
         Order::Default => 0,
         Order::StartTime { .. } => {
-            let start_time = Some(bristlecone_machine::context::timestamp(0));
+            let start_time = Some(bristlecone_machine::time::timestamp(0));
             filter.sort_values(&Visibility { start_time, ..Visibility::default() }).len()
         }
         Order::Other => return None,

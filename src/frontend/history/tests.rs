@@ -113,7 +113,7 @@ fn call(client: &'static str) -> Call {
 }
 
 fn reading(token: &[u8], page_size: i32) -> Result<HistoryRead> {
-    let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
+    let entity = EntityId { namespace_id: "n".into(), encoded_id: "w".into(), namespace: "shop".into() };
     let execution = WorkflowExecution { workflow_id: "w".into(), run_id: String::new() };
     HistoryRead::begin(entity, execution, page_size, token, (&tokens(), &Settings::default()))
 }
@@ -248,7 +248,7 @@ fn rejects_token_of_another_run() {
         tokens().seal(&token)
     };
     let rejected = |token: &[u8], run_id: &str| {
-        let entity = EntityId { namespace_id: "n".into(), workflow_id: "w".into(), namespace: "shop".into() };
+        let entity = EntityId { namespace_id: "n".into(), encoded_id: "w".into(), namespace: "shop".into() };
         let execution = WorkflowExecution { workflow_id: "w".into(), run_id: run_id.into() };
         HistoryRead::begin(entity, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
     };

@@ -1,8 +1,8 @@
 //! `DeleteNamespace` marks a namespace as deleted and renames it, which frees its name immediately. It can be undeleted
 //! until its delay expires. Deleting it again with a different delay reschedules the removal.
 
-use bristlecone_machine::context::{duration, duration_nanos, timestamp};
 use bristlecone_machine::reply;
+use bristlecone_machine::time::{duration, duration_nanos, timestamp};
 use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;

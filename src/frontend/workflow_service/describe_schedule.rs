@@ -57,7 +57,7 @@ async fn describe(
 
 /// Returns whether the chain of runs that starts with `first` is open. Assumes so if the state cannot be read.
 async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &WorkflowExecution) -> bool {
-    let entity = EntityId { workflow_id: first.workflow_id.clone(), ..schedule.clone() };
+    let entity = EntityId { encoded_id: first.workflow_id.clone(), ..schedule.clone() };
     let request = DescribeWorkflowExecutionRequest {
         namespace: entity.namespace.clone(),
         execution: Some(WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() }),

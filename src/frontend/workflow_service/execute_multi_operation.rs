@@ -3,8 +3,8 @@
 //! # Contract
 //! If either operation is rejected, both fail, and the error carries a status for each.
 
-use bristlecone_machine::context::duration_nanos;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::{Rejection, UpdateWithStart};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, ExecuteMultiOperationResponse, StartWorkflowExecutionRequest,

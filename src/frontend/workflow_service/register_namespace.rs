@@ -1,7 +1,7 @@
 //! `RegisterNamespace` creates a namespace. Every live node knows about it when the call returns.
 
-use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};

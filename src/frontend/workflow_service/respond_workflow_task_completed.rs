@@ -1,6 +1,6 @@
 //! `RespondWorkflowTaskCompleted` completes a workflow task and applies the worker's commands.
 
-use bristlecone_machine::context::timestamp;
+use bristlecone_machine::time::timestamp;
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::WorkflowTaskToken;
 use bristlecone_proto::temporal::api::command::v1::Command;

@@ -1,7 +1,7 @@
 //! `UpdateNamespace` changes the fields that the request sets and keeps the others.
 
-use bristlecone_machine::context::timestamp;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState as State, ReplicationState};

@@ -1,6 +1,6 @@
 //! Where an execution is reset to.
 
-use bristlecone_machine::context;
+use bristlecone_machine::time;
 use bristlecone_proto::entity::HistoryHead;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -123,7 +123,7 @@ async fn build(
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;
-    let expired = point.expire_time.as_ref().is_some_and(|time| context::nanos(time) < frontend.wall());
+    let expired = point.expire_time.as_ref().is_some_and(|time| time::nanos(time) < frontend.wall());
     let refused = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::context::nanos;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
 use bristlecone_proto::record::Visibility;

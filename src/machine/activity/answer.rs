@@ -14,17 +14,16 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
 
 use super::{Found, add_started, find, find_started, is_started, retry};
-use crate::activity::standalone;
-use crate::context::timestamp;
 use crate::entity::draft::Draft;
+use crate::time::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 
 /// Completed. By id, a workflow's activity that no worker has started can be completed too.
 pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) -> Step {
     let by_id = input.activity.as_ref().is_some_and(|activity| activity.by_id);
-    let by_id = by_id && !standalone::is_standalone(draft.id());
-    let fits = validate::payloads_fit(input.result.as_ref(), draft.at().limits);
+    let by_id = by_id && !draft.id().kind().is_standalone_activity();
+    let fits = validate::payloads_fit(input.result.as_ref(), draft.ctx().limits);
     let found = if by_id && fits {
         find(&draft, input.activity.as_ref(), &input.identity)
     } else {
@@ -59,7 +58,7 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
 
 /// Failed: the next attempt follows, or the activity closes. Workers say so with application failures alone.
 pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let by_id = input.activity.as_ref().is_some_and(|activity| activity.by_id);
     if let Some(failure) = &input.failure
         && !by_id
@@ -100,14 +99,14 @@ pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> S
         Ok(found) => found,
         Err(rejection) => return draft.reject(rejection),
     };
-    if !validate::payloads_fit(input.details.as_ref(), draft.at().limits) {
+    if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         draft.begin_transition(&found.run_id);
         let failure = failure::server(failure::CANCEL_DETAILS_TOO_LARGE, true);
         end_failed(&mut draft, &found, Some(failure), &input.identity, None);
         return draft.finish(reply::done());
     }
     let Found { run_id, activity } = found;
-    if !activity.cancel_requested && standalone::is_standalone(draft.id()) {
+    if !activity.cancel_requested && draft.id().kind().is_standalone_activity() {
         return draft.reject(reply::failed_precondition("invalid transition from Started"));
     }
     if !activity.cancel_requested {
@@ -140,7 +139,7 @@ pub(super) fn end_failed(
 ) {
     let Found { run_id, activity } = found;
     // Of a standalone activity only what its worker calls a failure of the application is tried again.
-    let is_final = standalone::is_standalone(draft.id()) && !is_of_application(failure.as_ref());
+    let is_final = draft.id().kind().is_standalone_activity() && !is_of_application(failure.as_ref());
     let next = if is_final {
         Err(RetryState::NonRetryableFailure)
     } else {

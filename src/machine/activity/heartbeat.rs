@@ -4,8 +4,8 @@ use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
 use super::{answer, find_started};
-use crate::context::timestamp;
 use crate::entity::draft::Draft;
+use crate::time::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 
@@ -17,7 +17,7 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
         Err(rejection) => return draft.reject(rejection),
     };
     draft.begin_transition(&found.run_id);
-    if !validate::payloads_fit(input.details.as_ref(), draft.at().limits) {
+    if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         let failure = failure::server(failure::HEARTBEAT_TOO_LARGE, true);
         answer::end_failed(&mut draft, &found, Some(failure), &input.identity, None);
         let response = RecordActivityTaskHeartbeatResponse { cancel_requested: true, ..Default::default() };

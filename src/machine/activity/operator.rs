@@ -26,11 +26,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::{is_started, options};
-use crate::activity::standalone;
 use crate::budget::MASK_PATHS_MAX;
-use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
+use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{fold, retry};
 use crate::{Step, reply, validate};
 
@@ -194,7 +193,7 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
         Ok(delay) => delay,
         Err(rejection) => return draft.reject(rejection),
     };
-    let (now, limits) = (draft.now(), draft.at().limits);
+    let (now, limits) = (draft.now(), draft.ctx().limits);
     draft.begin_transition(&run_id);
     let mut last = None;
     for id in ids {
@@ -237,7 +236,7 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
 
 /// Rejects a request that would copy more into its activities than a run may hold, before any copy is made.
 fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<(), Rejection> {
-    let limit = draft.at().limits.state_bytes_max;
+    let limit = draft.ctx().limits.state_bytes_max;
     if i64::try_from(activities.saturating_mul(bytes)).is_ok_and(|total| total <= limit) {
         return Ok(());
     }
@@ -252,7 +251,7 @@ fn new_delay(
     given: Option<&ActivityOptions>,
     paths: &BTreeSet<String>,
 ) -> Result<Option<i64>, Rejection> {
-    let named = paths.contains("startDelay") && standalone::is_standalone(draft.id());
+    let named = paths.contains("startDelay") && draft.id().kind().is_standalone_activity();
     let Some(given) = given.filter(|_| named) else { return Ok(None) };
     let delay = validate::duration(given.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;

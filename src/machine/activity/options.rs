@@ -112,7 +112,7 @@ fn lower_camel(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::duration;
+    use crate::time::duration;
     use alloc::string::ToString;
     use bristlecone_proto::temporal::api::common::v1::{Priority, RetryPolicy};
 

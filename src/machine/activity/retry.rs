@@ -5,9 +5,9 @@ use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
-use crate::activity::{rules, standalone};
-use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
+use crate::activity::rules;
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
 use crate::workflow::retry;
 
@@ -30,7 +30,7 @@ pub(super) fn follow(
     let rule = rules::pauses(draft, run_id, activity);
     // The API promises that the last attempt of a paused activity ends it; that of a workflow waits all the same, as by
     // the original server.
-    let ends = standalone::is_standalone(draft.id()) && is_last(activity);
+    let ends = draft.id().kind().is_standalone_activity() && is_last(activity);
     match decide(activity, !ends && (activity.paused || rule.is_some()), failure, draft.now()) {
         Decision::Close(state) => return Err(state),
         Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),
@@ -69,7 +69,7 @@ fn next_attempt(
     failure: Option<&Failure>,
     interval: Option<i64>,
 ) {
-    let (now, limits) = (draft.now(), draft.at().limits);
+    let (now, limits) = (draft.now(), draft.ctx().limits);
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
     // Of a standalone activity, whoever looks at it learns what no history tells: the failure stays whole.

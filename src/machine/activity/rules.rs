@@ -17,11 +17,9 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use crate::activity::is_started;
-use crate::activity::standalone;
-use crate::context;
-use crate::context::{UnixNanos, nanos};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::{self, UnixNanos, nanos};
 
 /// A rule that an operator made.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,8 +95,8 @@ enum Value<'a> {
 
 /// The id of a rule that pauses the activity before its next attempt, if there is one.
 pub(crate) fn pauses(draft: &Draft<'_>, run_id: &str, activity: &record::Activity) -> Option<String> {
-    let rules = &draft.at().namespace.rules;
-    if rules.is_empty() || activity.paused || standalone::is_standalone(draft.id()) {
+    let rules = &draft.ctx().namespace.rules;
+    if rules.is_empty() || activity.paused || draft.id().kind().is_standalone_activity() {
         return None;
     }
     let run = draft.run(run_id);
@@ -112,7 +110,7 @@ pub(crate) fn pauses(draft: &Draft<'_>, run_id: &str, activity: &record::Activit
 
 /// Pauses an activity because a rule says so. The transition must have begun.
 pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, rule_id: String) {
-    let now = context::timestamp(draft.now());
+    let now = time::timestamp(draft.now());
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
     if !is_started(activity) {

@@ -1,7 +1,7 @@
 //! Standalone activities: an activity that a client starts, without a workflow around it.
 //!
 //! # Contract
-//! A standalone activity is a chain of its own, whose id is [`PREFIX`] and the activity's id, and each start of it
+//! A standalone activity is a chain of its own, whose id is made from the activity's id, and each start of it
 //! is a run with one pending activity and no workflow task. So attempts, timeouts, heartbeats, cancellation,
 //! operators' commands, task rows, deadlines, listings and retention are those of a workflow's activities and of
 //! runs. What differs stands here:
@@ -25,7 +25,7 @@ mod outcome;
 use alloc::format;
 use alloc::string::{String, ToString};
 
-use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
@@ -41,9 +41,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
-use crate::context::{Limits, duration_nanos, timestamp};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::{duration_nanos, timestamp};
 use crate::validate;
 use crate::workflow::fold;
 use crate::workflow::new_run::{self, NewRun};
@@ -53,65 +54,14 @@ pub(crate) use describe::describe;
 pub(crate) use end::{delete, request_cancel, terminate};
 pub(crate) use outcome::note;
 
-/// What the chain ids of standalone activities begin with; workflows have no such ids.
-pub const PREFIX: &str = "temporal-sys-activity:";
 /// The namespace division under which they stand in listings.
 pub const DIVISION: &str = "activity.activity";
 /// The only event of such a run, which its activity is scheduled by.
 const SCHEDULED_EVENT_ID: i64 = 1;
 
-pub fn entity_workflow_id(activity_id: &str) -> String {
-    format!("{PREFIX}{activity_id}")
-}
-
-/// The id of the activity that a chain is, if it is one.
-pub fn activity_id(workflow_id: &str) -> Option<&str> {
-    workflow_id.strip_prefix(PREFIX)
-}
-
-pub(crate) fn is_standalone(entity: &EntityId) -> bool {
-    entity.workflow_id.starts_with(PREFIX)
-}
-
-/// Whether a chain of this kind takes the input: no workflow has the id of an activity's chain, and no
-/// activity is anywhere else.
-pub(crate) fn fits(entity: &EntityId, kind: &Kind) -> bool {
-    let only_activities = matches!(
-        kind,
-        Kind::StartStandalone(_)
-            | Kind::DescribeStandalone(_)
-            | Kind::CancelStandalone(_)
-            | Kind::TerminateStandalone(_)
-            | Kind::DeleteStandalone(_)
-    );
-    let either = matches!(
-        kind,
-        Kind::CompleteActivity(_)
-            | Kind::FailActivity(_)
-            | Kind::CancelActivity(_)
-            | Kind::HeartbeatActivity(_)
-            | Kind::StartActivity(_)
-            | Kind::UndoActivityStart(_)
-            | Kind::PauseActivity(_)
-            | Kind::UnpauseActivity(_)
-            | Kind::ResetActivity(_)
-            | Kind::UpdateActivityOptions(_)
-            | Kind::HistoryHead(_)
-            | Kind::Wake(_)
-            | Kind::Purge(_)
-            // A namespace that is deleted takes them with it.
-            | Kind::Delete(_)
-            | Kind::Raze(_)
-            | Kind::Release(_)
-            | Kind::Answer(_)
-            | Kind::Forget(_)
-    );
-    either || only_activities == is_standalone(entity)
-}
-
 /// No run of this activity id (or not this run), or nothing that a worker may answer.
 pub(crate) fn not_found(entity: &EntityId) -> Rejection {
-    let id = activity_id(&entity.workflow_id).unwrap_or(&entity.workflow_id);
+    let id = entity.business_id();
     reply::not_found(format!("activity not found for ID: {id}"))
 }
 
@@ -222,7 +172,7 @@ fn new_run(
         attempt: 1,
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
         priority: request.priority.clone(),
-        workflow_id: entity_workflow_id(&request.activity_id),
+        workflow_id: EntityKind::Activity.encode(&request.activity_id),
         ..WorkflowExecutionStartedEventAttributes::default()
     };
     NewRun {
@@ -243,7 +193,7 @@ fn schedule(
 ) {
     let now = draft.now();
     let delay = duration_nanos(request.start_delay.as_ref());
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let run = draft.run_mut(run_id);
     let head =
         record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
@@ -276,7 +226,7 @@ fn checked(
     draft: &Draft<'_>,
     request: &StartActivityExecutionRequest,
 ) -> Result<ScheduleActivityTaskCommandAttributes, Rejection> {
-    let at = draft.at();
+    let ctx = draft.ctx();
     let invalid = |text: String| reply::invalid_argument(text);
     let command = ScheduleActivityTaskCommandAttributes {
         activity_id: request.activity_id.clone(),
@@ -290,18 +240,18 @@ fn checked(
         priority: request.priority.clone(),
         ..ScheduleActivityTaskCommandAttributes::default()
     };
-    let command = validate::activity::complete(&command, 0, "", at.limits).map_err(invalid)?;
+    let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
     validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    length(&request.request_id, "request ID", at.limits)?;
-    length(&request.identity, "identity", at.limits)?;
-    if !validate::payloads_fit(request.input.as_ref(), at.limits) {
+    length(&request.request_id, "request ID", ctx.limits)?;
+    length(&request.identity, "identity", ctx.limits)?;
+    if !validate::payloads_fit(request.input.as_ref(), ctx.limits) {
         return Err(reply::invalid_argument("input exceeds length limit"));
     }
-    validate::search_attributes::check(request.search_attributes.as_ref(), at).map_err(invalid)?;
-    validate::search_attributes::check_size(request.search_attributes.as_ref(), at.limits).map_err(invalid)?;
-    validate::user_metadata(request.user_metadata.as_ref(), at.limits).map_err(invalid)?;
-    validate::links(&request.links, at.limits).map_err(invalid)?;
+    validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
+    validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
+    validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
+    validate::links(&request.links, ctx.limits).map_err(invalid)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));
     }
@@ -330,7 +280,7 @@ fn find(draft: &Draft<'_>, activity_id: &str, run_id: &str) -> Result<String, Re
     if activity_id.is_empty() {
         return Err(reply::invalid_argument("activity ID is required"));
     }
-    length(activity_id, "activity ID", draft.at().limits)?;
+    length(activity_id, "activity ID", draft.ctx().limits)?;
     if !run_id.is_empty() && !crate::entity::ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("invalid run id: must be a valid UUID"));
     }

@@ -14,10 +14,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::is_started;
 use crate::activity::{rules, standalone};
-use crate::context::timestamp;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
+use crate::time::timestamp;
 use crate::{Step, reply};
 
 /// Claims the offered attempt for a poll. A claim repeated with the poll's request id is answered again;
@@ -176,7 +176,7 @@ fn started(
     let id = draft.id();
     let token = ActivityTaskToken {
         namespace_id: id.namespace_id.clone(),
-        workflow_id: id.workflow_id.clone(),
+        workflow_id: id.encoded_id.clone(),
         run_id: run_id.into(),
         scheduled_event_id,
         activity_id: activity.activity_id.clone(),

@@ -12,9 +12,9 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use prost_types::{Duration, Timestamp};
 
 use super::{add_started, is_started, retry};
-use crate::activity::{rules, standalone};
-use crate::context::{UnixNanos, duration_nanos, nanos};
+use crate::activity::rules;
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::validate::failure;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ fn offer(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) {
 fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, timeout_type: TimeoutType) {
     let name = crate::workflow::command::camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
     let mut timeout = failure::timeout(format!("activity {name} timeout"), timeout_type);
-    let alone = standalone::is_standalone(draft.id());
+    let alone = draft.id().kind().is_standalone_activity();
     if alone {
         timeout.source.clear();
     }
@@ -139,7 +139,7 @@ fn after(from: UnixNanos, timeout: Option<&Duration>) -> Option<UnixNanos> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::{duration, timestamp};
+    use crate::time::{duration, timestamp};
 
     const SECOND: i64 = 1_000_000_000;
 

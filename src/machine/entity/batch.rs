@@ -7,8 +7,9 @@
 
 use bristlecone_proto::entity::input::Kind;
 
+use crate::dispatch::decide;
 use crate::entity::draft::Draft;
-use crate::{Step, decide, reply};
+use crate::{Step, reply};
 
 /// Jobs that a workflow remembers. An entry is needed only until its job has recorded its progress.
 const JOBS_MAX: usize = 16;

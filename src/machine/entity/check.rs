@@ -9,10 +9,10 @@ use alloc::string::String;
 
 use bristlecone_proto::record;
 
-use crate::context::nanos;
 use crate::entity::draft::weight;
 use crate::entity::outbox;
 use crate::entity::{Due, DueKind, Entity, Run};
+use crate::time::nanos;
 use crate::{activity, schedule};
 
 /// What is wrong with a chain.

@@ -6,8 +6,8 @@
 
 use alloc::vec::Vec;
 
-use crate::context::{UnixNanos, duration_nanos, nanos};
 use crate::entity::{DueKind, Entity, Run};
+use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::workflow::successor;
 
 /// The one timer that the shell keeps per chain, in two parts.
@@ -39,7 +39,7 @@ pub fn deadline(entity: &Entity) -> Deadlines {
 /// When a soft start has to be written, or a speculative task has waited for too long.
 pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
     match (&run.soft_start, &run.speculative) {
-        (Some(soft), _) => Some(soft.harden_by),
+        (Some(soft), _) => Some(soft.persist_by),
         (None, Some(task)) => {
             let wait = duration_nanos(task.schedule_to_start_timeout.as_ref());
             task.scheduled_time.as_ref().map(|at| nanos(at).saturating_add(wait))

@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::Purge;
+use bristlecone_proto::entity::PurgeRun;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
@@ -30,7 +30,7 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
 }
 
 /// Removes a closed run; an open or unknown one is left alone.
-pub(crate) fn purge(mut draft: Draft<'_>, purge: &Purge) -> Step {
+pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     if draft.get(&purge.run_id).is_none_or(crate::Run::is_running) {
         return draft.unchanged(reply::done());
     }
@@ -40,7 +40,7 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &Purge) -> Step {
 
 /// Forgets all of the chain: nobody knows of its namespace any more. What it owes to others is lost,
 /// and how many runs its slot has of the namespace is forgotten with it.
-pub(crate) fn raze(mut draft: Draft<'_>) -> Step {
+pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     draft.forget_counts();
     if draft.record().is_none() && draft.entity().sends.is_empty() && draft.entity().receipts.is_empty() {
         return draft.finish(reply::done());

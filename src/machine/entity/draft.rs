@@ -36,6 +36,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send};
 use bristlecone_proto::record;
@@ -46,19 +47,20 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 
 use crate::activity::standalone;
-use crate::context::{StepContext, UnixNanos};
+use crate::context::StepContext;
 use crate::entity::{Entity, ReceiptKey, Run, Schedule};
 use crate::entity::{ids, tasks};
 use crate::schedule::Missed;
+use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
-use crate::workflow::update::UpdateNews;
+use crate::workflow::update::UpdateStateChange;
 use crate::workflow::{event, external_payloads, fold, terminate};
 use crate::{Step, budget, reply};
 
 pub(crate) struct Draft<'a> {
     before: &'a Entity,
     entity: Entity,
-    at: &'a StepContext<'a>,
+    ctx: &'a StepContext<'a>,
     /// What this step writes, by run.
     writing: BTreeMap<String, Writing>,
     purged: Vec<String>,
@@ -71,7 +73,7 @@ pub(crate) struct Draft<'a> {
     /// Work units spent so far.
     work: Cell<usize>,
     /// What became of updates.
-    pub(crate) news: Vec<UpdateNews>,
+    pub(crate) update_changes: Vec<UpdateStateChange>,
     /// Actions that the schedule left out.
     pub(crate) missed: Vec<Missed>,
 }
@@ -88,11 +90,11 @@ struct Writing {
 }
 
 impl<'a> Draft<'a> {
-    pub fn new(before: &'a Entity, at: &'a StepContext<'a>) -> Self {
+    pub fn new(before: &'a Entity, ctx: &'a StepContext<'a>) -> Self {
         Self {
             before,
             entity: before.clone(),
-            at,
+            ctx,
             writing: BTreeMap::new(),
             purged: Vec::new(),
             forgets_counts: false,
@@ -100,19 +102,19 @@ impl<'a> Draft<'a> {
             rewrite_deadline: false,
             continues: false,
             work: Cell::new(0),
-            news: Vec::new(),
+            update_changes: Vec::new(),
             missed: Vec::new(),
         }
     }
 
     // ------------------------------------------------------------ looking
 
-    pub fn at(&self) -> &'a StepContext<'a> {
-        self.at
+    pub fn ctx(&self) -> &'a StepContext<'a> {
+        self.ctx
     }
 
     pub fn now(&self) -> UnixNanos {
-        self.at.now
+        self.ctx.now
     }
 
     pub fn id(&self) -> &EntityId {
@@ -176,8 +178,10 @@ impl<'a> Draft<'a> {
         };
         match self.get(wanted) {
             Some(run) => Ok(run.id.clone()),
-            None if standalone::is_standalone(self.id()) => Err(standalone::not_found(self.id())),
-            None => Err(reply::workflow_not_found(&self.entity.id.workflow_id, run_id)),
+            None => Err(match self.id().kind() {
+                EntityKind::Workflow | EntityKind::Schedule => reply::workflow_not_found(&self.id().encoded_id, run_id),
+                EntityKind::Activity => standalone::not_found(self.id()),
+            }),
         }
     }
 
@@ -185,12 +189,12 @@ impl<'a> Draft<'a> {
     pub fn find_running(&self, execution: Option<&WorkflowExecution>) -> Result<String, Rejection> {
         let run_id = self.find(execution)?;
         if self.run(&run_id).is_running() {
-            Ok(run_id)
-        } else if standalone::is_standalone(self.id()) {
-            Err(standalone::not_found(self.id()))
-        } else {
-            Err(reply::workflow_completed())
+            return Ok(run_id);
         }
+        Err(match self.id().kind() {
+            EntityKind::Workflow | EntityKind::Schedule => reply::workflow_completed(),
+            EntityKind::Activity => standalone::not_found(self.id()),
+        })
     }
 
     // ------------------------------------------------------------ changing
@@ -204,7 +208,7 @@ impl<'a> Draft<'a> {
         self.writing.insert(run_id.to_string(), Writing::default());
         self.raw_run_mut(run_id).head.transitions += 1;
         self.write_speculative_task(run_id);
-        self.harden(run_id);
+        self.persist_task_start(run_id);
     }
 
     /// Before something is noted on a closed run: its transitions are over, and listings tell their number.
@@ -243,12 +247,12 @@ impl<'a> Draft<'a> {
 
     /// Adds an event that happens now. Returns its id, or 0 when it waits in the buffer.
     pub fn add(&mut self, run_id: &str, attributes: Attributes) -> i64 {
-        self.add_event(run_id, event::new(self.at.now, attributes))
+        self.add_event(run_id, event::new(self.ctx.now, attributes))
     }
 
     /// As [`Draft::add`], with the links of the request that caused it.
     pub fn add_linked(&mut self, run_id: &str, attributes: Attributes, links: &[Link]) -> i64 {
-        self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.at.now, attributes) })
+        self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.ctx.now, attributes) })
     }
 
     /// As [`Draft::add`], with the user metadata of the command that caused it.
@@ -258,7 +262,7 @@ impl<'a> Draft<'a> {
         attributes: Attributes,
         user_metadata: Option<&UserMetadata>,
     ) -> i64 {
-        let event = HistoryEvent { user_metadata: user_metadata.cloned(), ..event::new(self.at.now, attributes) };
+        let event = HistoryEvent { user_metadata: user_metadata.cloned(), ..event::new(self.ctx.now, attributes) };
         self.add_event(run_id, event)
     }
 
@@ -266,21 +270,22 @@ impl<'a> Draft<'a> {
     pub fn add_event(&mut self, run_id: &str, event: HistoryEvent) -> i64 {
         debug_assert!(self.run(run_id).is_running(), "nothing follows a close event");
         self.spend(budget::EVENT_WORK);
-        if standalone::is_standalone(self.id()) {
-            standalone::note(self, run_id, event);
-            return 0;
-        }
-        if event::is_buffered(event.event_type()) {
-            self.buffer(run_id, event);
-            0
-        } else {
-            self.number(run_id, event)
+        match self.id().kind() {
+            EntityKind::Activity => {
+                standalone::note(self, run_id, event);
+                0
+            }
+            EntityKind::Workflow | EntityKind::Schedule if event::is_buffered(event.event_type()) => {
+                self.buffer(run_id, event);
+                0
+            }
+            EntityKind::Workflow | EntityKind::Schedule => self.number(run_id, event),
         }
     }
 
     /// Gives the event the next id, folds it, and puts it at the end of the current batch.
     fn number(&mut self, run_id: &str, mut event: HistoryEvent) -> i64 {
-        let limits = self.at.limits;
+        let limits = self.ctx.limits;
         let (run, writing) = self.parts(run_id);
         let id = run.head.next_event_id;
         run.head.next_event_id += 1;
@@ -375,19 +380,19 @@ impl<'a> Draft<'a> {
     /// A fresh id (uuid version 4).
     pub fn new_id(&mut self) -> String {
         self.ids_made += 1;
-        ids::uuid(self.at.seed, self.ids_made)
+        ids::uuid(self.ctx.seed, self.ids_made)
     }
 
     /// A random number below `end`; 0 when that is no positive number.
     pub fn random_below(&mut self, end: i64) -> i64 {
         self.ids_made += 1;
-        ids::random_below(self.at.seed, self.ids_made, end)
+        ids::random_below(self.ctx.seed, self.ids_made, end)
     }
 
     /// A fresh id for a run (uuid version 7).
     pub fn new_run_id(&mut self) -> String {
         self.ids_made += 1;
-        ids::run_id(self.at.now, self.at.seed, self.ids_made)
+        ids::run_id(self.ctx.now, self.ctx.seed, self.ids_made)
     }
 
     /// A new run with its first event written; it becomes the current run of the chain. A current run
@@ -395,9 +400,9 @@ impl<'a> Draft<'a> {
     pub fn create_run(&mut self, new: NewRun) {
         let NewRun { run_id, request_id, attributes, user_metadata, links } = new;
         let first_run_id = attributes.first_execution_run_id.clone();
-        let event = event::new(self.at.now, Attributes::WorkflowExecutionStartedEventAttributes(attributes));
+        let event = event::new(self.ctx.now, Attributes::WorkflowExecutionStartedEventAttributes(attributes));
         let event = HistoryEvent { user_metadata, links, ..event };
-        let run = fold::start::run(&run_id, &event, self.at.limits);
+        let run = fold::start::run(&run_id, &event, self.ctx.limits);
         let mut run = run.expect("the event was made with these attributes");
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
@@ -482,7 +487,7 @@ impl<'a> Draft<'a> {
     /// The chain's own record, made when there is none. A record that was removed and is made again
     /// never repeats an outbox sequence, since sequences begin with the time.
     pub fn record_mut(&mut self) -> &mut record::Entity {
-        let now = self.at.now;
+        let now = self.ctx.now;
         self.entity.record.get_or_insert_with(|| record::Entity {
             next_send: u64::try_from(now).unwrap_or(0),
             ..record::Entity::default()
@@ -493,7 +498,7 @@ impl<'a> Draft<'a> {
 
     /// The same decision from the beginning: everything done so far is forgotten.
     pub fn restart(self) -> Self {
-        Self { work: self.work, ..Self::new(self.before, self.at) }
+        Self { work: self.work, ..Self::new(self.before, self.ctx) }
     }
 
     /// The step that this draft has become. A run whose history or state grew beyond all limits is
@@ -525,7 +530,15 @@ impl<'a> Draft<'a> {
         let rows = self.rows();
         let offers = tasks::speculative_change(self.before, &self.entity);
         let work = self.work.get().saturating_add(rows.len() * budget::ROW_WORK);
-        Step { next: Some(self.entity), rows, reply, offers, news: self.news, missed: self.missed, work }
+        Step {
+            next: Some(self.entity),
+            rows,
+            reply,
+            offers,
+            update_changes: self.update_changes,
+            missed: self.missed,
+            work,
+        }
     }
 
     /// An open run that this step adds events to although its history is over a limit, and the termination reason.
@@ -533,7 +546,7 @@ impl<'a> Draft<'a> {
     /// A buffered event triggers the check but is not counted until it is flushed, as in Temporal 1.31. Persisting a
     /// workflow task start does not trigger it, because a read can cause that.
     fn too_long(&self) -> Option<(String, &'static str)> {
-        let limits = self.at.limits;
+        let limits = self.ctx.limits;
         let goes_on = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
         let touched = self.writing.keys().filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
         for (before, run) in touched.filter(|(_, run)| run.is_running()) {
@@ -553,7 +566,7 @@ impl<'a> Draft<'a> {
 
     /// An open run that waits for too much, or writes too many events at once, and why it has to end.
     fn too_heavy(&self) -> Option<(String, &'static str)> {
-        let limits = self.at.limits;
+        let limits = self.ctx.limits;
         let known = self.writing.keys().filter(|run_id| self.before.runs.contains_key(*run_id));
         for run in known.filter_map(|run_id| self.get(run_id)).filter(|run| run.is_running()) {
             if run.head.state_bytes > limits.state_bytes_max {

@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use crate::context::UnixNanos;
+use crate::time::UnixNanos;
 
 /// The `n`-th uuid (version 4) of an input with this seed.
 pub fn uuid(seed: u128, n: u64) -> String {

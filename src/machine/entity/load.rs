@@ -18,11 +18,11 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Stat
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::activity;
-use crate::context::nanos;
 use crate::entity::row::Row;
 use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Entity, Run, Schedule};
 use crate::schedule::Spec;
+use crate::time::nanos;
 use crate::workflow::fold;
 
 /// Ids of the runs that have to be loaded before [`crate::step`] takes the input: the one that the input
@@ -66,7 +66,9 @@ fn named(kind: &Kind) -> Named<'_> {
         | Kind::ScheduledStart(_)
         | Kind::ScheduledClosed(_) => Named::Nothing,
         Kind::ScheduledWatch(_) => Named::Run(""),
-        Kind::Forget(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => Named::Nothing,
+        Kind::DropReceipt(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => {
+            Named::Nothing
+        }
         Kind::Signal(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::RequestCancel(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
         Kind::Terminate(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
@@ -105,10 +107,10 @@ fn named(kind: &Kind) -> Named<'_> {
         Kind::AwaitChild(r) => Named::Run(&r.run_id),
         Kind::SignalExternal(r) => Named::Run(&r.run_id),
         Kind::CancelExternal(r) => Named::Run(&r.run_id),
-        Kind::Answer(r) => Named::Run(&r.run_id),
-        Kind::Harden(r) => Named::Run(&r.run_id),
-        Kind::Purge(r) => Named::Run(&r.run_id),
-        Kind::Raze(_) => Named::Run(""),
+        Kind::OutboxReply(r) => Named::Run(&r.run_id),
+        Kind::PersistTaskStart(r) => Named::Run(&r.run_id),
+        Kind::PurgeRun(r) => Named::Run(&r.run_id),
+        Kind::PurgeEntity(_) => Named::Run(""),
         Kind::PauseWorkflow(r) => Named::Run(&r.run_id),
         Kind::UnpauseWorkflow(r) => Named::Run(&r.run_id),
         Kind::UpdateWorkflowOptions(r) => of_execution(r.workflow_execution.as_ref()),

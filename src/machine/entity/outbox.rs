@@ -3,14 +3,14 @@
 //! # Contract
 //! A message is a row of the sender ([`crate::Row::Send`]) until its answer is applied. The shell delivers
 //! it again and again, in order per pair of chains, until it has an answer, and hands that to the sender
-//! as [`Answer`]. The receiver keeps a receipt with its answer, in the step that has the effect: a
+//! as [`OutboxReply`]. The receiver keeps a receipt with its answer, in the step that has the effect: a
 //! message that comes again gets the answer that it had, and has no effect.
 //!
 //! | dies after | what is left | what recovers it |
 //! |---|---|---|
 //! | the row is written | the row | it is delivered |
 //! | the effect | row, receipt | delivered again; the receipt answers |
-//! | the answer is applied | receipt | the sender's shell sends [`Forget`] |
+//! | the answer is applied | receipt | the sender's shell sends [`DropReceipt`] |
 //!
 //! Rejections that say «not now» leave no receipt and no answer: the row stays and is delivered again.
 //!
@@ -24,7 +24,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
-    Answer, EntityId, Forget, Origin, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
+    DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, StartChild, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use prost::Message;
@@ -50,30 +50,30 @@ pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step
     if rejection(&step.reply).is_some_and(is_temporary) {
         return step;
     }
-    let Step { next, mut rows, reply, offers, news, missed, work } = step;
+    let Step { next, mut rows, reply, offers, update_changes, missed, work } = step;
     let mut next = next.unwrap_or_else(|| entity.clone());
     let key = key(sender, origin.sequence);
     let receipt = record::Receipt { reply: reply.encode_to_vec().into() };
     next.receipts.put(key.clone(), receipt.clone());
     rows.push(Row::Receipt { key, receipt: Some(receipt.into()) });
-    Step { next: Some(next), rows, reply, offers, news, missed, work }
+    Step { next: Some(next), rows, reply, offers, update_changes, missed, work }
 }
 
 /// The sender's row is gone: nobody will repeat the message.
-pub(crate) fn forget(mut draft: Draft<'_>, input: &Forget) -> Step {
+pub(crate) fn forget(mut draft: Draft<'_>, input: &DropReceipt) -> Step {
     let known = input.sender.as_ref().is_some_and(|sender| draft.forget_receipt(&key(sender, input.sequence)));
     if known { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
 }
 
 fn key(sender: &EntityId, sequence: u64) -> ReceiptKey {
-    ReceiptKey { namespace_id: sender.namespace_id.clone(), workflow_id: sender.workflow_id.clone(), sequence }
+    ReceiptKey { namespace_id: sender.namespace_id.clone(), workflow_id: sender.encoded_id.clone(), sequence }
 }
 
 // ---------------------------------------------------------------- sending
 
 /// The receiver answered: the row goes, and what it was for goes on. An answer that comes again finds
 /// no row.
-pub(crate) fn answer(mut draft: Draft<'_>, input: &Answer) -> Step {
+pub(crate) fn answer(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     let Some(send) = draft.entity().sends.get(&input.sequence).cloned() else { return draft.unchanged(reply::done()) };
     if input.run_id != send.run_id {
         // The run that wrote the row may not be loaded: the answer would be lost on it.

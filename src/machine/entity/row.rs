@@ -12,8 +12,8 @@ use bristlecone_proto::entity::Send;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::context::UnixNanos;
 use crate::entity::ReceiptKey;
+use crate::time::UnixNanos;
 
 /// One row to write; `None` removes it.
 #[derive(Debug, Clone, PartialEq)]

@@ -7,9 +7,10 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
-use crate::context::{Limits, nanos};
+use crate::context::Limits;
 use crate::entity::row::{Row, TaskKey, TaskKind};
 use crate::entity::{Entity, Run};
+use crate::time::nanos;
 use crate::workflow::workflow_task;
 
 /// Levels of priority unless others are configured.
@@ -30,7 +31,7 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
 /// All task rows that the entity's state calls for.
 pub fn waiting(entity: &Entity) -> Vec<Offer> {
     let Some(run) = entity.current() else { return Vec::new() };
-    let workflow_id = &entity.id.workflow_id;
+    let workflow_id = &entity.id.encoded_id;
     let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
     of_workflow(workflow_id, run).into_iter().chain(activities).collect()
 }
@@ -42,7 +43,7 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
         runs.find_map(|run| {
             // One that went with an answer was never offered.
             let task = run.speculative.as_deref().filter(|_| !workflow_task::went_with_answer(run))?;
-            Some(of_task(&entity.id.workflow_id, run, task))
+            Some(of_task(&entity.id.encoded_id, run, task))
         })
     };
     let (before, now) = (of(before), of(now));

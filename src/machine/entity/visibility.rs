@@ -7,9 +7,9 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 
 use crate::activity::standalone;
-use crate::context::{duration_nanos, timestamp};
 use crate::entity::Run;
 use crate::payload;
+use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
 
@@ -21,7 +21,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
     let root = started.root_workflow_execution.as_ref();
     let backoff = run.head.standalone.as_ref().map_or(backoff, |known| duration_nanos(known.start_delay.as_ref()));
     record::Visibility {
-        workflow_id: entity.workflow_id.clone(),
+        workflow_id: entity.encoded_id.clone(),
         run_id: run.id.clone(),
         workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
         task_queue: task_queue(run),
@@ -37,7 +37,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         search_attributes: search_attributes(run),
         parent_workflow_id: parent.map(|e| e.workflow_id.clone()).unwrap_or_default(),
         parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
-        root_workflow_id: root.map_or_else(|| entity.workflow_id.clone(), |e| e.workflow_id.clone()),
+        root_workflow_id: root.map_or_else(|| entity.encoded_id.clone(), |e| e.workflow_id.clone()),
         root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
     }
 }

@@ -13,7 +13,6 @@ use bristlecone_proto::temporal::api::history::v1::{
     TimerFiredEventAttributes, WorkflowExecutionTimedOutEventAttributes,
 };
 
-use crate::activity::standalone;
 use crate::budget::DUE_PER_STEP_MAX;
 use crate::entity::deadline::{self, What};
 use crate::entity::draft::Draft;
@@ -77,7 +76,8 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
 /// sleeps on until a worker has it.
 fn is_quiet(draft: &Draft<'_>, run_id: &str) -> bool {
     let mut activities = draft.run(run_id).activities.iter();
-    standalone::is_standalone(draft.id()) && activities.all(|(_, pending)| activity::only_offers(pending, draft.now()))
+    draft.id().kind().is_standalone_activity()
+        && activities.all(|(_, pending)| activity::only_offers(pending, draft.now()))
 }
 
 /// Does what is due. Says whether the workflow has to see it.

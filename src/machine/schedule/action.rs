@@ -29,8 +29,8 @@ use jiff::Timestamp;
 use prost::Message;
 
 use super::{Missed, SECOND, advance, show};
-use crate::context::{UnixNanos, nanos, timestamp};
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, nanos, timestamp};
 use crate::workflow::start as workflow_start;
 use crate::workflow::start::policy::{self, Decision};
 use crate::{Step, reply};
@@ -159,7 +159,7 @@ fn of_workflow(workflow_id: &str) -> WorkflowExecution {
 }
 
 fn send(draft: &mut Draft<'_>, workflow_id: &str, kind: input::Kind) {
-    let target = EntityId { workflow_id: workflow_id.to_string(), ..draft.id().clone() };
+    let target = EntityId { encoded_id: workflow_id.to_string(), ..draft.id().clone() };
     draft.send("", target, Input { kind: Some(kind), ..Input::default() });
 }
 
@@ -211,7 +211,7 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
         }
     }
     let run_id = workflow_start::create_run(&mut draft, request, None);
-    let by = record::ScheduledBy { workflow_id: schedule.workflow_id.clone(), action: input.action };
+    let by = record::ScheduledBy { workflow_id: schedule.encoded_id.clone(), action: input.action };
     draft.run_mut(&run_id).head.scheduled_by = Some(by);
     let response = StartWorkflowExecutionResponse {
         first_execution_run_id: run_id.clone(),
@@ -230,7 +230,7 @@ pub(crate) fn tell(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     if !run.head.successor_run_id.is_empty() || !run.head.reset_run_id.is_empty() {
         return;
     }
-    let most = draft.at().limits.blob_bytes_max.saturating_sub(OVERHEAD_BYTES);
+    let most = draft.ctx().limits.blob_bytes_max.saturating_sub(OVERHEAD_BYTES);
     let status = run.head.status;
     let first_run_id = run.started.first_execution_run_id.clone();
     let (result, failure) = match draft.new_event(run_id, event_id).and_then(|event| event.attributes.clone()) {
@@ -240,12 +240,12 @@ pub(crate) fn tell(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     };
     let message = ScheduledClosed {
         action: by.action,
-        execution: Some(WorkflowExecution { workflow_id: draft.id().workflow_id.clone(), run_id: first_run_id }),
+        execution: Some(WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: first_run_id }),
         status,
         result: result.filter(|result| result.encoded_len() <= most),
         failure: failure.filter(|failure| failure.encoded_len() <= most),
     };
-    let target = EntityId { workflow_id: by.workflow_id, ..draft.id().clone() };
+    let target = EntityId { encoded_id: by.workflow_id, ..draft.id().clone() };
     let input = Input { kind: Some(input::Kind::ScheduledClosed(message)), ..Input::default() };
     draft.send(run_id, target, input);
 }
@@ -264,7 +264,7 @@ pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
     match told {
         Some(message) => draft.unchanged(reply::of(ReplyKind::ScheduledClosed(message))),
         None => {
-            let rejection = reply::workflow_not_found(&draft.id().workflow_id, "");
+            let rejection = reply::workflow_not_found(&draft.id().encoded_id, "");
             draft.reject(rejection)
         }
     }
@@ -315,7 +315,7 @@ pub(crate) fn watched(
         // Nothing is known of it any more.
         Err(_) => {
             let execution =
-                WorkflowExecution { workflow_id: target.workflow_id.clone(), run_id: message.first_run_id.clone() };
+                WorkflowExecution { workflow_id: target.encoded_id.clone(), run_id: message.first_run_id.clone() };
             note_end(draft, &ScheduledClosed { execution: Some(execution), ..ScheduledClosed::default() });
         }
     }

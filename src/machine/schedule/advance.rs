@@ -10,9 +10,9 @@ use prost::Message;
 
 use super::show::{FutureTimes, future_times};
 use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, spend, start_workflow};
-use crate::context::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 
 /// Times that one step looks at; the next step goes on.
 const TIMES_MAX: usize = 10_000;
@@ -216,7 +216,7 @@ fn work_off(draft: &mut Draft<'_>) -> bool {
             return false;
         }
         let room = room_for_starts(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
-        let room = room.min(draft.at().schedule_starts_max);
+        let room = room.min(draft.ctx().schedule_starts_max);
         if room == 0 {
             return head.starting.is_empty();
         }

@@ -81,7 +81,7 @@ pub(super) fn regardless(buffered: &[ScheduleBuffered], default: Policy) -> Plan
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::timestamp;
+    use crate::time::timestamp;
 
     fn buffered(policies: &[Policy]) -> Vec<ScheduleBuffered> {
         let start = |(at, policy): (usize, &Policy)| ScheduleBuffered {

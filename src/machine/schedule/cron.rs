@@ -12,8 +12,7 @@ use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::context::UnixNanos;
-use crate::time::{Units, parse_duration};
+use crate::time::{Units, UnixNanos, parse_duration};
 
 const SECOND: i64 = 1_000_000_000;
 

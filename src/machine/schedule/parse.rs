@@ -10,8 +10,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 };
 
 use super::calendar::YEARS;
-use crate::context::{duration, duration_nanos};
-use crate::time::{Units, parse_duration};
+use crate::time::{Units, duration, duration_nanos, parse_duration};
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;

@@ -17,9 +17,9 @@ use prost::Message;
 use super::{
     NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
 };
-use crate::context::{UnixNanos, nanos, timestamp};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::{Step, reply};
 
@@ -141,7 +141,7 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
         attributes.indexed_fields.insert(name.to_string(), json_payload(kind, value));
     }
     record::Visibility {
-        workflow_id: entity.workflow_id.clone(),
+        workflow_id: entity.encoded_id.clone(),
         run_id: definition.run_id.clone(),
         workflow_type: WORKFLOW_TYPE.to_string(),
         task_queue: TASK_QUEUE.to_string(),
@@ -150,7 +150,7 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
         execution_time: head.create_time,
         memo: Some(Memo { fields: memo.fields }),
         search_attributes: Some(SearchAttributes { indexed_fields: attributes.indexed_fields }),
-        root_workflow_id: entity.workflow_id.clone(),
+        root_workflow_id: entity.encoded_id.clone(),
         root_run_id: definition.run_id.clone(),
         ..record::Visibility::default()
     }

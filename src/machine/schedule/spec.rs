@@ -20,9 +20,9 @@ use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use super::calendar::{Calendar, Probe, Times, YEARS};
-use crate::context::{UnixNanos, duration_nanos, nanos};
 use crate::entity::ids;
 use crate::schedule::cron;
+use crate::time::{UnixNanos, duration_nanos, nanos};
 
 const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
@@ -469,7 +469,7 @@ mod tests {
 
     #[test]
     fn start_and_end_belong_to_the_range() {
-        let bound = |text| Some(crate::context::timestamp(at(text)));
+        let bound = |text| Some(crate::time::timestamp(at(text)));
         let spec = ScheduleSpec {
             start_time: bound("2026-01-02T00:00:00Z"),
             end_time: bound("2026-01-02T02:00:00Z"),

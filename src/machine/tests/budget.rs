@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
-use bristlecone_machine::context::{NamespaceLookup, duration, timestamp};
+use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::reply::code;
-use bristlecone_machine::schedule::ID_PREFIX;
+use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, check, step};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{CompleteWorkflowTask, EntityId, Poll, Rejection, StartWorkflowTask, Wake, reply};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
@@ -67,7 +68,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(workflow_id: &str) -> Self {
-        let id = EntityId { namespace_id: "n".into(), workflow_id: workflow_id.into(), namespace: "default".into() };
+        let id = EntityId { namespace_id: "n".into(), encoded_id: workflow_id.into(), namespace: "default".into() };
         Self {
             entity: Entity::new(id),
             now: START,
@@ -98,7 +99,7 @@ impl Fixture {
             initial_patch: Some(SchedulePatch { backfill_request, ..Default::default() }),
             ..Default::default()
         };
-        let mut fixture = Self::new(&format!("{ID_PREFIX}s"));
+        let mut fixture = Self::new(&EntityKind::Schedule.encode("s"));
         let step = fixture.send(Kind::CreateSchedule(request.into()));
         (fixture, step)
     }
@@ -107,7 +108,7 @@ impl Fixture {
         self.steps += 1;
         let search_attributes = ["A", "B"].map(|name| (name.to_string(), IndexedValueType::Keyword.into())).into();
         let namespace = Namespace { id: "n".into(), name: "default".into(), search_attributes, ..Default::default() };
-        let at = StepContext {
+        let ctx = StepContext {
             now: self.now,
             seed: self.steps,
             limits: &self.limits,
@@ -117,7 +118,7 @@ impl Fixture {
             schedule_starts_max: usize::MAX,
         };
         let (input, before) = (Input { kind: Some(kind), origin: None }, cpu_time());
-        let mut step = step(&self.entity, &input, &at);
+        let mut step = step(&self.entity, &input, &ctx);
         if let Some(next) = step.next.take() {
             self.entity = next;
             self.entity.settle();

@@ -17,7 +17,7 @@ impl NamespaceLookup for NoNamespaces {
 #[test]
 fn only_a_release_is_taken() {
     let (limits, namespace) = (Limits::default(), Namespace::default());
-    let at = StepContext {
+    let ctx = StepContext {
         now: 1,
         seed: 1,
         limits: &limits,
@@ -26,22 +26,22 @@ fn only_a_release_is_taken() {
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
     };
-    let mut entity = Entity::new(EntityId { workflow_id: "wf".into(), ..EntityId::default() });
+    let mut entity = Entity::new(EntityId { encoded_id: "wf".into(), ..EntityId::default() });
     entity.record = Some(record::Entity {
         current_run_id: "run".into(),
         quarantined: "event ids".into(),
         ..record::Entity::default()
     });
-    let refused = step(&entity, &of(input::Kind::Wake(Wake {})), &at);
+    let refused = step(&entity, &of(input::Kind::Wake(Wake {})), &ctx);
     let Some(reply::Kind::Rejected(rejection)) = refused.reply.kind else { panic!("it is refused") };
     assert_eq!((rejection.code, rejection.message.as_str()), (9, "the workflow is quarantined: event ids"));
     assert!(refused.next.is_none());
 
-    let released = step(&entity, &of(input::Kind::Release(Release {})), &at);
+    let released = step(&entity, &of(input::Kind::Release(Release {})), &ctx);
     let [Row::Entity(Some(record))] = released.rows.as_slice() else { panic!("one row: {:?}", released.rows) };
     assert_eq!(record.quarantined, "");
     let next = released.next.expect("the chain changed");
-    assert!(step(&next, &of(input::Kind::Release(Release {})), &at).next.is_none());
+    assert!(step(&next, &of(input::Kind::Release(Release {})), &ctx).next.is_none());
 }
 
 fn of(kind: input::Kind) -> Input {

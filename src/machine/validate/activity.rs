@@ -8,7 +8,8 @@ use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAt
 use prost_types::Duration;
 
 use super::{duration, internal_queue_access, priority, retry_policy, task_queue};
-use crate::context::{self, Limits};
+use crate::context::Limits;
+use crate::time;
 
 /// Validates the command, and returns it with all timeouts and the retry policy filled in.
 ///
@@ -55,16 +56,16 @@ pub(crate) fn complete(
         ));
     };
     // Always set all four timeouts, because some SDKs rely on them being present.
-    command.schedule_to_close_timeout = Some(context::duration(timeouts.schedule_to_close));
-    command.schedule_to_start_timeout = Some(context::duration(timeouts.schedule_to_start));
-    command.start_to_close_timeout = Some(context::duration(timeouts.start_to_close));
-    command.heartbeat_timeout = Some(context::duration(timeouts.heartbeat));
+    command.schedule_to_close_timeout = Some(time::duration(timeouts.schedule_to_close));
+    command.schedule_to_start_timeout = Some(time::duration(timeouts.schedule_to_start));
+    command.start_to_close_timeout = Some(time::duration(timeouts.start_to_close));
+    command.heartbeat_timeout = Some(time::duration(timeouts.heartbeat));
     Ok(command)
 }
 
 fn checked(timeout: Option<&Duration>, what: &str) -> Result<i64, String> {
     let timeout = duration(timeout).map_err(|error| format!("invalid {what}: {error}"))?;
-    Ok(context::duration_nanos(timeout.as_ref()))
+    Ok(time::duration_nanos(timeout.as_ref()))
 }
 
 /// An activity's timeouts in nanoseconds. Zero means unset.

@@ -7,7 +7,8 @@ use alloc::string::String;
 use bristlecone_proto::temporal::api::common::v1::RetryPolicy;
 
 use super::duration;
-use crate::context::{self, RetryDefaults};
+use crate::context::RetryDefaults;
+use crate::time;
 
 /// Prefix of the entries in `non_retryable_error_types` that name a timeout type.
 pub(crate) const TIMEOUT_PREFIX: &str = "TemporalTimeout:";
@@ -27,8 +28,8 @@ pub(crate) fn complete(policy: &RetryPolicy, defaults: &RetryDefaults) -> Result
     let maximum_interval = duration(policy.maximum_interval.as_ref())
         .map_err(|error| format!("invalid MaximumInterval set on retry policy: {error}"))?;
     let policy = RetryPolicy { initial_interval, maximum_interval, ..policy };
-    let maximum = context::duration_nanos(policy.maximum_interval.as_ref());
-    if maximum > 0 && maximum < context::duration_nanos(policy.initial_interval.as_ref()) {
+    let maximum = time::duration_nanos(policy.maximum_interval.as_ref());
+    if maximum > 0 && maximum < time::duration_nanos(policy.initial_interval.as_ref()) {
         return Err("MaximumInterval cannot be less than InitialInterval on retry policy.".to_owned());
     }
     if policy.maximum_attempts < 0 {
@@ -48,12 +49,12 @@ fn with_defaults(policy: &RetryPolicy, defaults: &RetryDefaults) -> RetryPolicy 
     if policy.maximum_attempts == 0 {
         policy.maximum_attempts = defaults.attempts_max;
     }
-    if context::duration_nanos(policy.initial_interval.as_ref()) == 0 {
-        policy.initial_interval = Some(context::duration(defaults.initial_interval_ms.saturating_mul(MILLISECOND)));
+    if time::duration_nanos(policy.initial_interval.as_ref()) == 0 {
+        policy.initial_interval = Some(time::duration(defaults.initial_interval_ms.saturating_mul(MILLISECOND)));
     }
-    if context::duration_nanos(policy.maximum_interval.as_ref()) == 0 {
-        let initial = context::duration_nanos(policy.initial_interval.as_ref());
-        policy.maximum_interval = Some(context::duration(initial.saturating_mul(defaults.intervals_max as i64)));
+    if time::duration_nanos(policy.maximum_interval.as_ref()) == 0 {
+        let initial = time::duration_nanos(policy.initial_interval.as_ref());
+        policy.maximum_interval = Some(time::duration(initial.saturating_mul(defaults.intervals_max as i64)));
     }
     if policy.backoff_coefficient == 0.0 {
         policy.backoff_coefficient = defaults.backoff_coefficient;

@@ -50,10 +50,10 @@ const INTERNAL: [&str; 6] = [
 ///
 /// SDKs pass all of a run's attributes on to the next run, and a worker cannot remove one from the history. Rejecting
 /// them would leave the workflow stuck.
-pub(crate) fn drop_unregistered(attributes: &mut SearchAttributes, inherited: &SearchAttributes, at: &StepContext<'_>) {
+pub(crate) fn drop_unregistered(attributes: &mut SearchAttributes, inherited: &SearchAttributes, ctx: &StepContext<'_>) {
     attributes.indexed_fields.retain(|name, payload| {
         let inherited = inherited.indexed_fields.get(name);
-        let keep = match type_of(name, at) {
+        let keep = match type_of(name, ctx) {
             _ if is_server_only(name) => true,
             None => inherited.is_none(),
             Some(value_type) => {
@@ -62,35 +62,35 @@ pub(crate) fn drop_unregistered(attributes: &mut SearchAttributes, inherited: &S
             }
         };
         if !keep {
-            at.namespaces.note_missing();
+            ctx.namespaces.note_missing();
         }
         keep
     });
 }
 
 /// Checks the names, number and types of the attributes. The caller must also call [`check_size`].
-pub(crate) fn check(attributes: Option<&SearchAttributes>, at: &StepContext<'_>) -> Result<(), String> {
+pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     // Temporal maps names to their stored form before it validates, so it reports an unknown name first.
     if let Some(name) =
-        attributes.indexed_fields.keys().find(|name| !is_server_only(name) && type_of(name, at).is_none())
+        attributes.indexed_fields.keys().find(|name| !is_server_only(name) && type_of(name, ctx).is_none())
     {
-        at.namespaces.note_missing();
-        let namespace = &at.namespace.name;
+        ctx.namespaces.note_missing();
+        let namespace = &ctx.namespace.name;
         return Err(format!("Namespace {namespace} has no mapping defined for search attribute {name}"));
     }
-    let (count, limit) = (attributes.indexed_fields.len(), at.limits.search_attributes_max);
+    let (count, limit) = (attributes.indexed_fields.len(), ctx.limits.search_attributes_max);
     if count > limit {
         return Err(format!("number of search attributes {count} exceeds limit {limit}"));
     }
     for (name, payload) in &attributes.indexed_fields {
-        let Some(value_type) = type_of(name, at).filter(|_| !is_server_only(name)) else {
+        let Some(value_type) = type_of(name, ctx).filter(|_| !is_server_only(name)) else {
             return Err(format!("{name} attribute can't be set in SearchAttributes"));
         };
-        let is_parsed = payload.data.len() <= at.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
+        let is_parsed = payload.data.len() <= ctx.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
         if is_parsed && !payload_has_type(payload, value_type) {
             // The cached namespace may be stale: the attribute may have been re-registered with another type.
-            at.namespaces.note_missing();
+            ctx.namespaces.note_missing();
             let type_name = type_name(value_type);
             let text = String::from_utf8_lossy(&payload.data);
             let value = json::parse(&text).map_or_else(|| text.to_string(), |value| value.to_string());
@@ -121,10 +121,10 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
 pub(crate) fn registered_types(
     attributes: Option<&SearchAttributes>,
     previous: &BTreeMap<String, i32>,
-    at: &StepContext<'_>,
+    ctx: &StepContext<'_>,
 ) -> BTreeMap<String, i32> {
     let entry = |(name, payload): (&String, &Payload)| {
-        let registered = match type_of(name, at) {
+        let registered = match type_of(name, ctx) {
             Some(kind) if payload.metadata.get("type").is_some_and(|sent| sent == type_name(kind)) => return None,
             Some(kind) => i32::from(kind),
             None => *previous.get(name)?,
@@ -167,7 +167,7 @@ fn is_server_only(name: &str) -> bool {
     SYSTEM.contains(&name) || INTERNAL.contains(&name)
 }
 
-fn type_of(name: &str, at: &StepContext<'_>) -> Option<IndexedValueType> {
+fn type_of(name: &str, ctx: &StepContext<'_>) -> Option<IndexedValueType> {
     use IndexedValueType as T;
     match name {
         "TemporalChangeVersion" | "BinaryChecksums" | "BuildIds" | "TemporalPauseInfo" | "TemporalReportedProblems" => {
@@ -176,7 +176,7 @@ fn type_of(name: &str, at: &StepContext<'_>) -> Option<IndexedValueType> {
         "BatcherNamespace" | "BatcherUser" | "TemporalScheduledById" | "TemporalNamespaceDivision" => Some(T::Keyword),
         "TemporalScheduledStartTime" => Some(T::Datetime),
         "TemporalSchedulePaused" => Some(T::Bool),
-        custom => at.namespace.search_attributes.get(custom).and_then(|number| T::try_from(*number).ok()),
+        custom => ctx.namespace.search_attributes.get(custom).and_then(|number| T::try_from(*number).ok()),
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
             search_attributes.into_iter().map(|(name, t)| (name.to_string(), t.into())).collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let at = StepContext {
+        let ctx = StepContext {
             now: 0,
             seed: 0,
             limits: &limits,
@@ -256,7 +256,7 @@ mod tests {
             schedule_starts_max: usize::MAX,
         };
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
-        check(Some(&SearchAttributes { indexed_fields }), &at)
+        check(Some(&SearchAttributes { indexed_fields }), &ctx)
     }
 
     #[test]
@@ -306,7 +306,7 @@ mod tests {
         let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let at = StepContext {
+        let ctx = StepContext {
             now: 0,
             seed: 0,
             limits: &limits,
@@ -318,7 +318,7 @@ mod tests {
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
         let is_kept = |now: &str, inherited: &str| {
             let mut attributes = with(now);
-            drop_unregistered(&mut attributes, &with(inherited), &at);
+            drop_unregistered(&mut attributes, &with(inherited), &ctx);
             !attributes.indexed_fields.is_empty()
         };
         assert!(!is_kept("\"5\"", "\"5\""));

@@ -102,7 +102,7 @@ fn create(
     new.attributes.parent_workflow_namespace = of.namespace;
     new.attributes.parent_workflow_namespace_id = of.namespace_id;
     new.attributes.parent_workflow_execution =
-        Some(WorkflowExecution { workflow_id: of.workflow_id, run_id: parent.run_id.clone() });
+        Some(WorkflowExecution { workflow_id: of.encoded_id, run_id: parent.run_id.clone() });
     new.attributes.parent_initiated_event_id = input.initiated_event_id;
     new.attributes.root_workflow_execution.clone_from(&input.root);
     draft.create_run(new);
@@ -171,7 +171,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                 draft.begin_transition(&run_id);
                 draft.schedule_workflow_task(&run_id);
             } else {
-                let workflow_id = parent.entity.as_ref().map(|entity| entity.workflow_id.clone()).unwrap_or_default();
+                let workflow_id = parent.entity.as_ref().map(|entity| entity.encoded_id.clone()).unwrap_or_default();
                 let sender = WorkflowExecution { workflow_id, run_id: parent.run_id.clone() };
                 let sender = Some((&sender, 0));
                 let cancel = Cancel { reason: "", identity: event::SERVER, request_id: "", links: &[], sender };
@@ -205,7 +205,7 @@ fn is_parent_after_reset(run: &Run, input: &ParentClosed) -> bool {
 fn is_child_of(run: &Run, sender: &RunRef) -> bool {
     let parent = run.started.parent_workflow_execution.as_ref();
     parent.zip(sender.entity.as_ref()).is_some_and(|(parent, entity)| {
-        entity.workflow_id == parent.workflow_id && entity.namespace_id == run.started.parent_workflow_namespace_id
+        entity.encoded_id == parent.workflow_id && entity.namespace_id == run.started.parent_workflow_namespace_id
     })
 }
 

@@ -50,7 +50,7 @@ fn follower(child: &record::Child) -> Option<(EntityId, String, ParentClosePolic
         ParentClosePolicy::Unspecified | ParentClosePolicy::Terminate | ParentClosePolicy::RequestCancel => {
             let target = EntityId {
                 namespace_id: child.namespace_id.clone(),
-                workflow_id: child.workflow_id.clone(),
+                encoded_id: child.workflow_id.clone(),
                 namespace: child.namespace.clone(),
             };
             Some((target, child.first_run_id.clone(), policy))
@@ -68,14 +68,14 @@ fn tell_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let message = ChildClosed {
         parent_run_id: parent.run_id.clone(),
         initiated_event_id: started.parent_initiated_event_id,
-        child: Some(WorkflowExecution { workflow_id: draft.id().workflow_id.clone(), run_id: run_id.into() }),
+        child: Some(WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() }),
         first_run_id: started.first_execution_run_id.clone(),
         workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
         close_event: draft.new_event(run_id, event_id).cloned().map(Into::into),
     };
     let target = EntityId {
         namespace_id: started.parent_workflow_namespace_id.clone(),
-        workflow_id: parent.workflow_id.clone(),
+        encoded_id: parent.workflow_id.clone(),
         namespace: started.parent_workflow_namespace.clone(),
     };
     draft.send(run_id, target, of(input::Kind::ChildClosed(message)));

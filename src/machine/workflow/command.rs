@@ -112,7 +112,7 @@ impl CommandFailure {
 pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &Command) -> Result<(), CommandFailure> {
     let attributes = command.attributes.as_ref().filter(|attributes| type_of(attributes) == command.command_type());
     let Some(attributes) = attributes else { return Err(without_attributes(command.command_type())) };
-    validate::user_metadata(command.user_metadata.as_ref(), draft.at().limits)
+    validate::user_metadata(command.user_metadata.as_ref(), draft.ctx().limits)
         .map_err(|text| CommandFailure::new(bad_attributes(command.command_type()), text))?;
     match attributes {
         A::ScheduleActivityTaskCommandAttributes(a) => schedule_activity::apply(draft, ctx, command, a),
@@ -204,17 +204,17 @@ fn resolve_target(
     workflow_id: &str,
     cause: Cause,
 ) -> Result<EntityId, CommandFailure> {
-    let (own, at) = (draft.id(), draft.at());
-    if namespace.is_empty() || namespace == own.namespace || namespace == at.namespace.name {
-        return Ok(EntityId { workflow_id: workflow_id.into(), ..own.clone() });
+    let (own, ctx) = (draft.id(), draft.ctx());
+    if namespace.is_empty() || namespace == own.namespace || namespace == ctx.namespace.name {
+        return Ok(EntityId { encoded_id: workflow_id.into(), ..own.clone() });
     }
-    let Some(namespace_id) = at.namespaces.id_of(namespace) else {
+    let Some(namespace_id) = ctx.namespaces.id_of(namespace) else {
         return Err(CommandFailure::refused(reply::namespace_not_found(namespace)));
     };
-    if !at.limits.cross_namespace_commands {
+    if !ctx.limits.cross_namespace_commands {
         return Err(CommandFailure::new(cause, "cross namespace commands are not allowed"));
     }
-    Ok(EntityId { namespace_id, workflow_id: workflow_id.into(), namespace: namespace.into() })
+    Ok(EntityId { namespace_id, encoded_id: workflow_id.into(), namespace: namespace.into() })
 }
 
 /// The id of a timer, or what is wrong with it.

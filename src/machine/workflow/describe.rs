@@ -23,10 +23,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost_types::{Duration, Timestamp};
 
 use crate::activity::rules::Rule;
-use crate::context::{StepContext, duration, duration_nanos, nanos, timestamp};
+use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
+use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{options, retry, successor};
 use crate::{Step, activity, reply};
 
@@ -40,20 +41,20 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&run_id);
-    let hardens = run.soft_start.is_some() && run.speculative.is_none();
-    if hardens {
+    let persists_start = run.soft_start.is_some() && run.speculative.is_none();
+    if persists_start {
         draft.begin_transition(&run_id);
     }
-    let response = response(draft.id(), draft.run(&run_id), draft.at());
+    let response = response(draft.id(), draft.run(&run_id), draft.ctx());
     let reply = reply::of(Kind::Describe(response.into()));
-    if hardens { draft.finish(reply) } else { draft.unchanged(reply) }
+    if persists_start { draft.finish(reply) } else { draft.unchanged(reply) }
 }
 
-fn response(entity: &EntityId, run: &Run, at: &StepContext<'_>) -> DescribeWorkflowExecutionResponse {
+fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWorkflowExecutionResponse {
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
         workflow_execution_info: Some(info(entity, run)),
-        pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(activity, at)).collect(),
+        pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(activity, ctx)).collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
         callbacks: callbacks(run),
@@ -77,7 +78,7 @@ fn config(run: &Run) -> WorkflowExecutionConfig {
 }
 
 fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
-    let this = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: run.id.clone() };
+    let this = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run.id.clone() };
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
@@ -164,10 +165,10 @@ fn pending_child(child: &record::Child) -> PendingChildExecutionInfo {
     }
 }
 
-fn pending_activity(pending: &record::Activity, at: &StepContext<'_>) -> PendingActivityInfo {
+fn pending_activity(pending: &record::Activity, ctx: &StepContext<'_>) -> PendingActivityInfo {
     let policy = pending.retry_policy.clone().unwrap_or_default();
     let started = activity::is_started(pending);
-    let waits = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > at.now) && !started;
+    let waits = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > ctx.now) && !started;
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
     let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };
@@ -190,7 +191,7 @@ fn pending_activity(pending: &record::Activity, at: &StepContext<'_>) -> Pending
         paused: pending.paused,
         last_deployment_version: pending.last_deployment_version.clone(),
         priority: pending.priority.clone(),
-        pause_info: pause(pending, &at.namespace.rules),
+        pause_info: pause(pending, &ctx.namespace.rules),
         activity_options: Some(options(pending, policy)),
         ..PendingActivityInfo::default()
     }

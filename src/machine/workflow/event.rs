@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use crate::context::{UnixNanos, timestamp};
+use crate::time::{UnixNanos, timestamp};
 
 /// The server's identity in events of its own making, as the original server names itself.
 pub const SERVER: &str = "history-service";

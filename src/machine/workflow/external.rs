@@ -106,10 +106,10 @@ fn target(
         return Err(reply::invalid_argument("Request is nil."));
     };
     if entity == draft.id() {
-        return Err(reply::workflow_not_found(&draft.id().workflow_id, run_id));
+        return Err(reply::workflow_not_found(&draft.id().encoded_id, run_id));
     }
     let run_id = draft.find_run(run_id)?;
-    let execution = WorkflowExecution { workflow_id: entity.workflow_id.clone(), run_id: sender.run_id.clone() };
+    let execution = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: sender.run_id.clone() };
     Ok((run_id, sender.clone(), execution))
 }
 

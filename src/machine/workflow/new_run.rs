@@ -8,8 +8,9 @@ use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEvent
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use prost_types::{Duration, Timestamp};
 
-use crate::context::{Limits, UnixNanos, duration, duration_nanos, timestamp};
+use crate::context::Limits;
 use crate::entity::draft::Draft;
+use crate::time::{UnixNanos, duration, duration_nanos, timestamp};
 use crate::workflow::fold;
 
 /// What [`Draft::create_run`] needs.

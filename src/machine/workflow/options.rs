@@ -73,10 +73,10 @@ pub(crate) fn apply(
     paths: &[String],
     identity: &str,
 ) -> Result<(WorkflowExecutionOptions, bool), Rejection> {
-    validate::versioning_override(wanted.versioning_override.as_ref(), draft.at().limits)
+    validate::versioning_override(wanted.versioning_override.as_ref(), draft.ctx().limits)
         .map_err(reply::invalid_argument)?;
     validate::priority(wanted.priority.as_ref()).map_err(reply::invalid_argument)?;
-    let workflow_id = draft.id().workflow_id.clone();
+    let workflow_id = draft.id().encoded_id.clone();
     let run = draft.run(run_id);
     pin_where_it_is(run, &workflow_id, &mut wanted)?;
     if let Some(versioning_override) = &wanted.versioning_override {

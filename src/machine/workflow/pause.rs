@@ -30,7 +30,7 @@ use crate::workflow::event;
 use crate::{Step, reply};
 
 pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionRequest) -> Step {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let fits = check_texts(&request.reason, &request.request_id, &request.identity, limits);
     let run_id = match fits.and_then(|()| find(&draft, &request.workflow_id, &request.run_id)) {
         Ok(run_id) => run_id,
@@ -56,7 +56,7 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionReques
 }
 
 pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRequest) -> Step {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let fits = check_texts(&request.reason, &request.request_id, &request.identity, limits);
     let run_id = match fits.and_then(|()| find(&draft, &request.workflow_id, &request.run_id)) {
         Ok(run_id) => run_id,

@@ -5,9 +5,10 @@ use bristlecone_proto::temporal::api::enums::v1::{QueryRejectCondition, Workflow
 use bristlecone_proto::temporal::api::query::v1::QueryRejected;
 use bristlecone_proto::temporal::api::workflowservice::v1::QueryWorkflowRequest;
 
-use crate::context::{StepContext, nanos};
+use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
+use crate::time::nanos;
 use crate::{Step, reply};
 
 pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
@@ -22,7 +23,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     }
     let routed = draft.find(request.execution.as_ref()).and_then(|run_id| {
         let run = draft.run(&run_id);
-        let route = route(run, request.query_reject_condition(), draft.at())?;
+        let route = route(run, request.query_reject_condition(), draft.ctx())?;
         Ok(QueryRoute { run_id: run.id.clone(), route: Some(route) })
     });
     match routed {
@@ -31,7 +32,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     }
 }
 
-fn route(run: &Run, condition: QueryRejectCondition, at: &StepContext<'_>) -> Result<Route, Rejection> {
+fn route(run: &Run, condition: QueryRejectCondition, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     const FAILING_ATTEMPT: i32 = 3;
     let status = run.head.status();
     let rejected = match condition {
@@ -49,7 +50,7 @@ fn route(run: &Run, condition: QueryRejectCondition, at: &StepContext<'_>) -> Re
         return Err(reply::workflow_not_ready(message));
     }
     if task.is_none() && !has_completed_task {
-        return not_ready_yet(run, at);
+        return not_ready_yet(run, ctx);
     }
     if task.map_or(run.head.next_workflow_task_attempt, |task| task.attempt) >= FAILING_ATTEMPT {
         let message = "Unable to query workflow due to Workflow Task in failed state.";
@@ -62,11 +63,11 @@ fn route(run: &Run, condition: QueryRejectCondition, at: &StepContext<'_>) -> Re
 }
 
 /// The first workflow task is still to come; a caller who will be gone by then hears it now.
-fn not_ready_yet(run: &Run, at: &StepContext<'_>) -> Result<Route, Rejection> {
+fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     const NANOS_PER_MS: u64 = 1_000_000;
-    let until = run.head.first_task_backoff_until.as_ref().map_or(at.now, nanos);
-    let patience = i64::try_from(at.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
-    if at.caller_timeout_ms > 0 && at.now.saturating_add(patience) < until {
+    let until = run.head.first_task_backoff_until.as_ref().map_or(ctx.now, nanos);
+    let patience = i64::try_from(ctx.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
+    if ctx.caller_timeout_ms > 0 && ctx.now.saturating_add(patience) < until {
         return Err(reply::workflow_not_ready("Workflow task is not scheduled yet."));
     }
     Ok(Route::NotReadyYet(true))

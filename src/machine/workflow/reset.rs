@@ -38,9 +38,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::Message;
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
-use crate::context::timestamp;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::timestamp;
 use crate::workflow::terminate::{self, Terminate};
 use crate::workflow::workflow_task::start::start_now;
 use crate::workflow::{child, event, fold, options, rebuild};
@@ -285,7 +285,7 @@ fn create(
     request_id: &str,
 ) -> Result<(), Rejection> {
     let now = draft.now();
-    let mut run = rebuild::rebuild(new_run_id, &before, &[], draft.at().limits)
+    let mut run = rebuild::rebuild(new_run_id, &before, &[], draft.ctx().limits)
         .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
     let mut request_ids: BTreeMap<String, record::RequestIdInfo> = draft.run(base_id).head.request_ids.clone();
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);

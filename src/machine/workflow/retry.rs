@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
-use crate::context::{UnixNanos, duration_nanos};
+use crate::time::{UnixNanos, duration_nanos};
 
 /// Nanoseconds until the next attempt, or why there is none. `expiration` is when it all has to be over;
 /// `delay_beats_maximum`: a delay that the failure asks for may be longer than the policy's intervals.
@@ -99,7 +99,7 @@ pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::duration;
+    use crate::time::duration;
     use bristlecone_proto::temporal::api::failure::v1::ApplicationFailureInfo;
 
     const SECOND: i64 = 1_000_000_000;

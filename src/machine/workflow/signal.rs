@@ -58,7 +58,7 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
 
 /// What can be said of a signal without looking at a run.
 pub(crate) fn check_texts(draft: &Draft<'_>, signal: &Signal<'_>) -> Result<(), Rejection> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     validate::required(signal.name, "SignalName", limits)
         .and_then(|()| validate::length(signal.request_id, "RequestId", limits))
         .and_then(|()| validate::links(signal.links, limits))
@@ -77,7 +77,7 @@ pub(crate) fn is_repeated(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) 
 
 /// Whether the run takes the signal.
 pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Result<(), Rejection> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let run = draft.run(run_id);
     if !run.is_running() {
         return Err(reply::workflow_completed());

@@ -27,9 +27,9 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 use prost::Message;
 
-use crate::context::{duration, duration_nanos};
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
+use crate::time::{duration, duration_nanos};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, terminate};
@@ -178,7 +178,7 @@ pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionR
 
 fn callbacks_fit(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
     let run = draft.run(run_id);
-    let most = draft.at().limits.callbacks_max;
+    let most = draft.ctx().limits.callbacks_max;
     let attached = run.started.completion_callbacks.len() + run.head.attached_callbacks.len();
     if attached + request.completion_callbacks.len() <= most {
         return Ok(());
@@ -192,7 +192,7 @@ fn callbacks_fit(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecuti
 fn head_has_room(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
     let callbacks: usize = request.completion_callbacks.iter().map(Message::encoded_len).sum();
     let bytes = draft.run(run_id).head.encoded_len() + request.request_id.len() + callbacks;
-    let limit = draft.at().limits.state_bytes_max;
+    let limit = draft.ctx().limits.state_bytes_max;
     if i64::try_from(bytes).is_ok_and(|bytes| bytes <= limit) {
         return Ok(());
     }

@@ -16,11 +16,11 @@ use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Overrid
 use bristlecone_proto::temporal::api::workflow::v1::{ResetPoints, VersioningOverride};
 use prost_types::Duration;
 
-use crate::context::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
+use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::retry;
 
@@ -146,7 +146,7 @@ fn create(
 fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutionStartedEventAttributes {
     let started = &run.started;
     WorkflowExecutionStartedEventAttributes {
-        workflow_id: draft.id().workflow_id.clone(),
+        workflow_id: draft.id().encoded_id.clone(),
         parent_workflow_namespace: started.parent_workflow_namespace.clone(),
         parent_workflow_namespace_id: started.parent_workflow_namespace_id.clone(),
         parent_workflow_execution: started.parent_workflow_execution.clone(),
@@ -167,7 +167,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
 /// its history does.
 fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
     let now = draft.now();
-    let retention = draft.at().namespace.retention;
+    let retention = draft.ctx().namespace.retention;
     let mut points = run.head.auto_reset_points.clone()?;
     points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
     if retention > 0 {
@@ -195,7 +195,7 @@ pub(crate) fn first_backoff(run: &Run) -> i64 {
 fn spaced(draft: &Draft<'_>, run: &Run, backoff: Option<Duration>) -> Option<Duration> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let lifetime = draft.now().saturating_sub(execution_time(run));
-    let least = draft.at().limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
+    let least = draft.ctx().limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
     if lifetime.saturating_add(duration_nanos(backoff.as_ref())) < least {
         Some(duration(least.saturating_sub(lifetime)))
     } else {

@@ -22,7 +22,7 @@ pub(crate) struct Terminate<'a> {
 }
 
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecutionRequest) -> Step {
-    if let Err(text) = validate::links(&request.links, draft.at().limits) {
+    if let Err(text) = validate::links(&request.links, draft.ctx().limits) {
         return draft.reject(reply::invalid_argument(text));
     }
     let run_id = match draft.find_of_entity(request.workflow_execution.as_ref(), &request.first_execution_run_id) {

@@ -42,7 +42,7 @@ use crate::entity::draft::Draft;
 use crate::{Step, reply};
 
 pub(crate) use admit::update;
-pub use news::{News, UpdateNews};
+pub use news::{UpdateEvent, UpdateStateChange};
 pub(crate) use with_start::update_with_start;
 
 /// Where an update stands that may be finished long since.

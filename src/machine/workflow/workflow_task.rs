@@ -28,4 +28,4 @@ mod undo;
 pub(crate) use complete::{complete_workflow_task, went_with_answer};
 pub(crate) use fail::fail_workflow_task;
 pub(crate) use start::start_workflow_task;
-pub(crate) use undo::{harden, reset_sticky, sticky_unavailable, undo_workflow_task_start};
+pub(crate) use undo::{persist_task_start, reset_sticky, sticky_unavailable, undo_workflow_task_start};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::context::{duration, timestamp};
+use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::node::{QueueDescription, QueueKey};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};

@@ -118,7 +118,7 @@ fn queue_bytes(key: &QueueKey) -> usize {
 }
 
 fn task_bytes(task: &OfferedTask) -> usize {
-    let entity = task.entity.as_ref().map_or(0, |entity| entity.namespace_id.len() + entity.workflow_id.len());
+    let entity = task.entity.as_ref().map_or(0, |entity| entity.namespace_id.len() + entity.encoded_id.len());
     TASK_BYTES + entity + task.run_id.len() + task.fairness_key.len()
 }
 

@@ -1,7 +1,7 @@
 //! Who gets what, and what becomes of matches that come to nothing.
 
 use super::*;
-use bristlecone_machine::context::timestamp;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::temporal::api::taskqueue::v1::RateLimit;
 
 fn key() -> QueueKey {

@@ -25,7 +25,7 @@ impl TaskDispatcher {
         deadline: Instant,
     ) -> Result<()> {
         let entity =
-            EntityId { namespace_id: token.namespace_id, workflow_id: token.workflow_id, namespace: String::new() };
+            EntityId { namespace_id: token.namespace_id, encoded_id: token.workflow_id, namespace: String::new() };
         let result = QueryAnswer { query_id: token.query_id, request: Some(request), entity: Some(entity) };
         let response = if token.node_id == self.router.node_id() {
             Some(self.serve_query_result(result).await)

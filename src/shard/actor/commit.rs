@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_proto::entity::{Harden, input};
+use bristlecone_proto::entity::{PersistTaskStart, input};
 use bristlecone_storage::runtime::Clock;
 
 use super::Actor;
@@ -102,13 +102,13 @@ impl Actor {
     }
 
     /// Persists soft starts, so that the next leader knows about them.
-    pub(super) fn harden_all(&mut self) {
+    pub(super) fn persist_all_task_starts(&mut self) {
         for (run_id, id) in self.entities.soft_starts() {
             // The remaining starts are recovered from their task tokens, as after a crash.
             if self.pending.bytes() >= self.proposer.limits().full {
                 break;
             }
-            self.decide(ShardMessage::one_way(id, input::Kind::Harden(Harden { run_id })));
+            self.decide(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
         }
     }
 }

@@ -160,7 +160,7 @@ impl Actor {
             }
         };
         self.settle_queries(key, &entity, &mut input, &reply, &outcome);
-        if let Some(input::Kind::Answer(answer)) = &input.kind {
+        if let Some(input::Kind::OutboxReply(answer)) = &input.kind {
             self.outbox.resend(key, answer.sequence);
         }
         if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
@@ -205,7 +205,7 @@ impl Actor {
                     let retry_at = self.now() + WAKE_RETRY_NANOS;
                     self.deadlines.retry_at(key, retry_at);
                 }
-                Some(input::Kind::Answer(answer)) => self.outbox.resend(key, answer.sequence),
+                Some(input::Kind::OutboxReply(answer)) => self.outbox.resend(key, answer.sequence),
                 _ => {}
             }
         }
@@ -300,10 +300,10 @@ impl Actor {
         if outcome.history_grew {
             self.pending.history_grew(key);
         }
-        if !step.news.is_empty()
+        if !step.update_changes.is_empty()
             && let Some(cached) = self.entities.loaded(key)
         {
-            updates::settle(cached, &mut self.pending, &mut self.ready, id, step.news);
+            updates::settle(cached, &mut self.pending, &mut self.ready, id, step.update_changes);
         }
         tracing::trace!(workflow = key.workflow_id(), bytes = self.pending.bytes() - before, "step");
         Ok((step.reply, outcome))
@@ -426,8 +426,10 @@ fn is_another_run(before: &Entity, now: &Entity) -> bool {
 fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
     // under which they were written.
-    let is_internal =
-        || input.origin.is_some() || matches!(input.kind, Some(input::Kind::Forget(_) | input::Kind::Harden(_)));
+    let is_internal = || {
+        input.origin.is_some()
+            || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))
+    };
     if is_renamed(namespace, id) && !is_internal() {
         return false;
     }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use bristlecone_machine::context::UnixNanos;
+use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 

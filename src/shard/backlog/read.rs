@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
-use bristlecone_machine::context::UnixNanos;
+use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record::Task;
 use bristlecone_storage::state::keys::{self, Key, Slot};

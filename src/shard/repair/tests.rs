@@ -18,7 +18,7 @@ use crate::shard::rows;
 use crate::visibility::audit::{Audit, audit, entity_id, expected, record};
 use crate::visibility::{index, repair};
 use bristlecone_machine::Row;
-use bristlecone_machine::context::timestamp;
+use bristlecone_machine::time::timestamp;
 
 const NAMESPACE: &str = "32049b68-7872-4094-8e63-d0dd59896a83";
 const OTHER: &str = "0192f1a0-0000-7000-8000-000000000001";

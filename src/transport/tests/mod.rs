@@ -142,7 +142,7 @@ async fn pair(net: &Net) -> (Node, Node) {
 
 /// Builds a request that [`TestHandler`] echoes with `padding` extra bytes.
 pub(super) fn read(text: &str, padding: u64) -> Request {
-    let entity = EntityId { workflow_id: text.into(), ..EntityId::default() };
+    let entity = EntityId { encoded_id: text.into(), ..EntityId::default() };
     let call = EntityCall { entity: Some(entity), generation: padding, ..EntityCall::default() };
     Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) }
 }
@@ -233,7 +233,7 @@ impl Handler for TestHandler {
         self.timeouts_ms.lock().push(request.timeout_ms);
         let node_id = self.node_id;
         let (text, padding) = match request.kind {
-            Some(request::Kind::Entity(call)) => (call.entity.expect("words").workflow_id, call.generation as usize),
+            Some(request::Kind::Entity(call)) => (call.entity.expect("words").encoded_id, call.generation as usize),
             _ => (String::new(), 0),
         };
         let answer = self.answer(text);

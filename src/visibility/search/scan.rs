@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use bristlecone_machine::context::nanos;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::{ListPage, ListShards, Scan, ScanPosition, list_page};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::context::timestamp;
+use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{Scan, ScanPosition};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore};
 use proptest::prelude::*;

@@ -52,10 +52,10 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
             (slot, Key::Entity { namespace, workflow, row: EntityRow::Record }) => {
                 let id = EntityId {
                     namespace_id: namespace.to_string(),
-                    workflow_id: workflow.into(),
+                    encoded_id: workflow.into(),
                     ..EntityId::default()
                 };
-                wanted.extend(demanded(store, slot, &id).context(id.workflow_id)?);
+                wanted.extend(demanded(store, slot, &id).context(id.encoded_id)?);
             }
             _ => {}
         }
@@ -77,7 +77,7 @@ fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec
     // Among others: no timer or timeout is due before the deadline row, and children and signals are in the outbox.
     bristlecone_machine::check(&entity).map_err(|violation| anyhow!(violation.0))?;
     if record.deadline_row != 0 {
-        wakes.push(Wake::Deadline { workflow_id: id.workflow_id.clone(), due: record.deadline_row });
+        wakes.push(Wake::Deadline { workflow_id: id.encoded_id.clone(), due: record.deadline_row });
     }
     Ok(wakes)
 }

@@ -27,7 +27,7 @@ fn hello() -> Hello {
 fn request() -> Request {
     let start = StartWorkflowExecutionRequest { workflow_id: "order".into(), ..Default::default() };
     let call = EntityCall {
-        entity: Some(EntityId { namespace_id: "n".into(), workflow_id: "order".into(), namespace: "default".into() }),
+        entity: Some(EntityId { namespace_id: "n".into(), encoded_id: "order".into(), namespace: "default".into() }),
         input: Some(Input { kind: Some(input::Kind::Start(start.into())), origin: None }),
         group_id: 2,
         generation: 1,

@@ -27,7 +27,7 @@ const SLOT: Slot = 7;
 fn id() -> EntityId {
     EntityId {
         namespace_id: "32049b68-7872-4094-8e63-d0dd59896a83".into(),
-        workflow_id: "order-1".into(),
+        encoded_id: "order-1".into(),
         namespace: String::new(),
     }
 }

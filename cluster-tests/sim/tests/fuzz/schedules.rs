@@ -3,8 +3,8 @@
 #![allow(deprecated, reason = "clients still send what the API has given up")]
 
 use bristlecone_machine::context::NamespaceLookup;
-use bristlecone_machine::schedule::ID_PREFIX;
 use bristlecone_machine::{Entity, Limits, Namespace, StepContext, deadline, step};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, input, reply};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::schedule::v1::{
@@ -52,7 +52,7 @@ fn sent(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rej
 }
 
 fn entity(workflow_id: String) -> Entity {
-    Entity::new(EntityId { namespace_id: "n".into(), workflow_id, namespace: "default".into() })
+    Entity::new(EntityId { namespace_id: "n".into(), encoded_id: workflow_id, namespace: "default".into() })
 }
 
 fn queue() -> Option<TaskQueue> {
@@ -116,7 +116,7 @@ fn times(spec: ScheduleSpec) -> Answer {
         schedule: Some(Schedule { spec: Some(spec), action: Some(ScheduleAction { action }), ..Schedule::default() }),
         ..CreateScheduleRequest::default()
     };
-    let created = sent(&entity(format!("{ID_PREFIX}nightly")), input::Kind::CreateSchedule(create.into()));
+    let created = sent(&entity(EntityKind::Schedule.encode("nightly")), input::Kind::CreateSchedule(create.into()));
     let created = match created {
         Ok((created, _)) => created,
         Err(rejection) => return Answer::Refused(rejection.message),

@@ -14,9 +14,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost_types::Timestamp;
 
 use super::{SCHEDULED_EVENT_ID, attach, find, type_of};
-use crate::context::{duration, duration_nanos, nanos, timestamp};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::describe::activity_state;
 use crate::{Step, activity, reply};
 
@@ -64,7 +64,7 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         None => PendingActivityState::Unspecified,
     };
     ActivityExecutionInfo {
-        activity_id: super::activity_id(&entity.workflow_id).unwrap_or_default().into(),
+        activity_id: entity.business_id().into(),
         run_id: run.id.clone(),
         activity_type: Some(type_of(run)),
         status: status(run.head.status()).into(),

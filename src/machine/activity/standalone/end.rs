@@ -23,7 +23,7 @@ use crate::{Step, payload, reply, validate};
 
 /// An attempt in a worker's hands hears of it with its next heartbeat; one that nobody has is canceled at once.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
-    let (reason, limits) = (&request.reason, draft.at().limits);
+    let (reason, limits) = (&request.reason, draft.ctx().limits);
     let run_id = match checked(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
         texts(&request.request_id, &request.identity, reason, limits)
     }) {
@@ -64,7 +64,7 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
 }
 
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecutionRequest) -> Step {
-    let (reason, limits) = (&request.reason, draft.at().limits);
+    let (reason, limits) = (&request.reason, draft.ctx().limits);
     let run_id = match checked(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
         texts(&request.request_id, &request.identity, reason, limits)
     }) {

@@ -11,8 +11,8 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use super::SCHEDULED_EVENT_ID;
-use crate::context::timestamp;
 use crate::entity::draft::Draft;
+use crate::time::timestamp;
 use crate::workflow::fold;
 
 /// What an attempt, or the whole of it, came to.

@@ -22,7 +22,7 @@ use crate::workflow::fold;
 impl Draft<'_> {
     /// Folds the event and puts it at the end of the buffer.
     pub(super) fn buffer(&mut self, run_id: &str, event: HistoryEvent) {
-        let limits = self.at.limits;
+        let limits = self.ctx.limits;
         let (run, writing) = self.parts(run_id);
         fold::apply(run, &event, 0, limits, &mut writing.deferred);
         let arrival = run.head.next_arrival;
@@ -100,7 +100,7 @@ impl Draft<'_> {
 
     /// A buffer that grew too large ends the workflow task that it waits for.
     fn relieve_buffer(&mut self, run_id: &str) {
-        let limits = self.at.limits;
+        let limits = self.ctx.limits;
         let run = self.run(run_id);
         let too_large =
             run.head.buffered_count > limits.buffered_events_max || run.head.buffered_bytes > limits.buffered_bytes_max;

@@ -11,10 +11,10 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 
 use super::{Draft, Writing};
-use crate::context::nanos;
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::entity::{deadline, tasks, visibility};
+use crate::time::nanos;
 use crate::{activity, schedule};
 
 impl Draft<'_> {
@@ -54,7 +54,7 @@ impl Draft<'_> {
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
         }
-        record.current_start_time = Some(crate::context::timestamp(run.start_time));
+        record.current_start_time = Some(crate::time::timestamp(run.start_time));
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);
         }
@@ -130,7 +130,7 @@ impl Draft<'_> {
     }
 
     fn task_rows(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        let workflow_id = &self.entity.id.workflow_id;
+        let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
         // Pausing, going on and another priority change every activity that is offered, so these are all that may differ.
@@ -158,7 +158,7 @@ impl Draft<'_> {
 
     fn purge_rows(&self, run_id: String, rows: &mut Vec<Row>) {
         if let Some(run) = self.before.runs.get(&run_id) {
-            let workflow_id = &self.entity.id.workflow_id;
+            let workflow_id = &self.entity.id.encoded_id;
             tasks::change(tasks::of_workflow(workflow_id, run), None, rows);
             for (_, activity) in run.activities.iter() {
                 tasks::change(tasks::of_activity(workflow_id, run, activity), None, rows);
@@ -222,7 +222,7 @@ impl Draft<'_> {
             return;
         }
         let row = record.deadline_row;
-        let now = self.at.now;
+        let now = self.ctx.now;
         let due = match earliest {
             None => 0,
             Some(due) if row == 0 || due < row || row <= now || self.rewrite_deadline => due,

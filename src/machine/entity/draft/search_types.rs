@@ -18,7 +18,7 @@ impl Draft<'_> {
             if self.before.runs.get(run_id).is_some_and(|before| Arc::ptr_eq(&before.fields, &run.fields)) {
                 continue;
             }
-            let types = registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types, self.at);
+            let types = registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types, self.ctx);
             if types != run.fields.registered_types {
                 Arc::make_mut(&mut Arc::make_mut(run).fields).registered_types = types;
             }
@@ -28,7 +28,7 @@ impl Draft<'_> {
         if self.before.schedule.as_ref().is_some_and(|before| Arc::ptr_eq(&before.definition, definition)) {
             return;
         }
-        let types = registered_types(definition.search_attributes.as_ref(), &definition.registered_types, self.at);
+        let types = registered_types(definition.search_attributes.as_ref(), &definition.registered_types, self.ctx);
         if types != definition.registered_types {
             Arc::make_mut(definition).registered_types = types;
         }

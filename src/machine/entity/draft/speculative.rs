@@ -21,7 +21,7 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
 use super::Draft;
 use super::task::{current_queue, start_to_close_timeout};
-use crate::context::{duration, timestamp};
+use crate::time::{duration, timestamp};
 use crate::workflow::workflow_task::answer;
 
 impl Draft<'_> {
@@ -42,7 +42,7 @@ impl Draft<'_> {
     fn schedule_speculative_task(&mut self, run_id: &str) {
         const NANOS_PER_MS: i64 = 1_000_000;
         let now = timestamp(self.now());
-        let limits = self.at().limits;
+        let limits = self.ctx().limits;
         let run = self.run(run_id);
         let queue = current_queue(run);
         let sticky = run.head.sticky.as_ref().filter(|_| queue.kind() == TaskQueueKind::Sticky);

@@ -3,6 +3,7 @@
 
 use alloc::string::ToString;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
@@ -14,16 +15,17 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::{Duration, Timestamp};
 
 use super::Draft;
-use crate::activity::standalone;
-use crate::context::{Limits, duration, duration_nanos, timestamp};
+use crate::context::Limits;
 use crate::entity::{Run, SoftStart};
+use crate::time::{duration, duration_nanos, timestamp};
 use crate::workflow::{event, fold};
 
 impl Draft<'_> {
     /// Schedules a workflow task, unless one is pending or the run is closed, paused, or no workflow.
     pub fn schedule_workflow_task(&mut self, run_id: &str) {
-        if standalone::is_standalone(self.id()) {
-            return;
+        match self.id().kind() {
+            EntityKind::Workflow | EntityKind::Schedule => {}
+            EntityKind::Activity => return,
         }
         let run = self.run(run_id);
         if run.is_running() && !run.is_paused() && run.head.workflow_task.is_none() {
@@ -36,7 +38,7 @@ impl Draft<'_> {
     pub fn schedule_workflow_task_of(&mut self, run_id: &str, original: Option<Timestamp>) {
         self.flush_buffer_for_task(run_id);
         let now = self.now();
-        let limits = self.at().limits;
+        let limits = self.ctx().limits;
         let run = self.run(run_id);
         let attempt = run.head.next_workflow_task_attempt.max(1);
         let queue = current_queue(run);
@@ -76,16 +78,16 @@ impl Draft<'_> {
     }
 
     /// Makes a soft start durable, if there is one.
-    pub(super) fn harden(&mut self, run_id: &str) {
+    pub(super) fn persist_task_start(&mut self, run_id: &str) {
         if let Some(soft) = self.run_mut(run_id).soft_start.take() {
-            self.harden_with(run_id, soft);
+            self.persist_task_start_with(run_id, soft);
         }
     }
 
     /// Makes this start of the pending workflow task durable: its started event is written byte for byte
     /// as the worker saw it, at the end of a batch. A repeated attempt is marked as started and gets its
     /// events at completion.
-    pub fn harden_with(&mut self, run_id: &str, soft: SoftStart) {
+    pub fn persist_task_start_with(&mut self, run_id: &str, soft: SoftStart) {
         let run = self.run_mut(run_id);
         let Some(task) = &mut run.head.workflow_task else { return };
         if task.attempt > 1 {
@@ -121,7 +123,7 @@ impl Draft<'_> {
     ) {
         let Some(task) = &self.run(run_id).head.workflow_task else { return };
         if task.attempt > 1 {
-            let limits = self.at.limits;
+            let limits = self.ctx.limits;
             fold::workflow_task::failed(self.run_mut(run_id), cause, limits);
             return;
         }

@@ -93,7 +93,8 @@ fn a_completion_with_the_most_messages() {
         ..Default::default()
     });
     fixture.report("update messages");
-    let order: Vec<usize> = step.news.iter().map(|news| news.update_id.parse().expect("a number")).collect();
+    let order: Vec<usize> =
+        step.update_changes.iter().map(|change| change.update_id.parse().expect("a number")).collect();
     assert_eq!(order, (20..MESSAGES_MAX).rev().chain(0..20).collect::<Vec<_>>());
 }
 

@@ -6,12 +6,12 @@
 //! | `wake`, `failover`, `limit name=value` | wakes the chain; forgets what is in memory only; changes a limit |
 //! | `start`, `signal-with-start`, `signal`, `cancel`, `terminate`, `delete`, `purge` | clients |
 //! | `task-ids r1` | prints the task ids of the events of a run |
-//! | `raze` | the chain's namespace is gone |
+//! | `purge_entity` | the chain's namespace is gone |
 //! | `update u1 [wait=accepted]`, `poll-update u1`, `update-with-start u1` | clients; the script sees the first answer, and later what the step tells of updates |
 //! | `reset event=4 [exclude=signal,update]` | a client |
 //! | `create-schedule s`, `update-schedule s`, `patch-schedule s`, `describe-schedule s`, `matching-times s`, `delete-schedule s` | clients, of the schedule `s` (`schedules.rs`) |
 //! | `describe`, `history`, `query`, `reset-sticky` | clients |
-//! | `take q as=p1 [sticky]`, `undo p1`, `harden`, `sticky-unavailable` | a poll takes the workflow task of a queue (`poll=`: polling another) |
+//! | `take q as=p1 [sticky]`, `undo p1`, `persist_task_start`, `sticky-unavailable` | a poll takes the workflow task of a queue (`poll=`: polling another) |
 //! | `complete p1`, `fail p1` | the worker answers; indented lines are its commands (`worker.rs`) |
 //! | `take-activity q as=a1`, `undo-activity a1` | a poll takes the activity task of a queue |
 //! | `activity-complete a1`, `activity-fail a1`, `activity-cancel a1`, `heartbeat a1` | the worker answers; `activity=` instead of the poll: by id |
@@ -35,8 +35,9 @@ use std::collections::BTreeMap;
 use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{
-    ActivityStarted, Answer, Forget, Harden, Input, Origin, Poll, Purge, Raze, StartActivity, StartWorkflowTask,
-    StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted, WorkflowTaskToken, input, reply,
+    ActivityStarted, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun,
+    StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted,
+    WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution};
@@ -61,7 +62,7 @@ pub struct Commands {
     activities: BTreeMap<String, ActivityStarted>,
     requests: u32,
     /// The last message that was delivered by itself: sender, target, answer.
-    delivered: Option<(String, String, Answer)>,
+    delivered: Option<(String, String, OutboxReply)>,
 }
 
 impl Commands {
@@ -100,13 +101,13 @@ impl Commands {
             "deliver-only" => self.deliver_only(line),
             "answer-only" => {
                 let (sender, _, answer) = self.delivered.clone().expect("a message was delivered");
-                let outcome = self.shell.send(&sender, of(input::Kind::Answer(answer)));
+                let outcome = self.shell.send(&sender, of(input::Kind::OutboxReply(answer)));
                 print::outcome(&outcome, &mut self.names)
             }
             "forget" => {
                 let (sender, target, answer) = self.delivered.clone().expect("a message was delivered");
-                let forget = Forget { sender: Some(entity_id(&sender)), sequence: answer.sequence };
-                let outcome = self.shell.send(&target, of(input::Kind::Forget(forget)));
+                let forget = DropReceipt { sender: Some(entity_id(&sender)), sequence: answer.sequence };
+                let outcome = self.shell.send(&target, of(input::Kind::DropReceipt(forget)));
                 print::outcome(&outcome, &mut self.names)
             }
             _ => {
@@ -129,9 +130,9 @@ impl Commands {
         }
         Some(match line.name() {
             "wake" => input::Kind::Wake(bristlecone_proto::entity::Wake {}),
-            "harden" => input::Kind::Harden(Harden { run_id: self.names.id(&line.or("run", "")) }),
-            "purge" => input::Kind::Purge(Purge { run_id: self.names.id(&line.or("run", "")) }),
-            "raze" => input::Kind::Raze(Raze {}),
+            "harden" => input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) }),
+            "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
+            "raze" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
             "undo" => {
                 let token = self.tasks.get(line.what()).expect("a poll of that name").clone();
@@ -284,7 +285,7 @@ impl Commands {
         let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let (target, outcome) = self.shell.deliver(&sender, sequence);
         let reply = Some(outcome.reply.clone().into());
-        let answer = Answer { sequence, run_id: run_id.unwrap_or_default(), reply };
+        let answer = OutboxReply { sequence, run_id: run_id.unwrap_or_default(), reply };
         let printed = format!("{sender} ⇒ {target}\n{}", print::outcome(&outcome, &mut self.names));
         self.delivered = Some((sender, target, answer));
         printed

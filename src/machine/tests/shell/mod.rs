@@ -19,8 +19,12 @@ use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::entity::load::{Loader, runs_needed};
 use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::schedule::Missed;
-use bristlecone_machine::{Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateNews, check, deadline, step};
-use bristlecone_proto::entity::{Answer, EntityId, Forget, Input, Origin, Reply, RunHistory, Wake, input, reply};
+use bristlecone_machine::{
+    Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateStateChange, check, deadline, step,
+};
+use bristlecone_proto::entity::{
+    DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, Wake, input, reply,
+};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -73,7 +77,7 @@ pub struct Outcome {
     pub rows: Vec<Row>,
     pub reply: Reply,
     pub offers: Vec<(TaskKey, Option<record::Task>)>,
-    pub news: Vec<UpdateNews>,
+    pub update_changes: Vec<UpdateStateChange>,
     pub missed: Vec<Missed>,
     pub changed: bool,
     pub deadlines: Deadlines,
@@ -112,7 +116,7 @@ impl Shell {
         let needed = runs_needed(&input, held.entity.record.as_ref());
         held.load(&needed);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
-        let at = StepContext {
+        let ctx = StepContext {
             now: self.now,
             seed: self.inputs,
             limits: &self.limits,
@@ -121,7 +125,7 @@ impl Shell {
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
         };
-        let step = step(&held.entity, &input, &at);
+        let step = step(&held.entity, &input, &ctx);
         let changed = step.next.is_some();
         for (key, task) in &step.offers {
             match task {
@@ -143,7 +147,7 @@ impl Shell {
             rows: step.rows,
             reply: step.reply,
             offers: step.offers,
-            news: step.news,
+            update_changes: step.update_changes,
             missed: step.missed,
             changed,
             deadlines: deadline(&held.entity),
@@ -202,11 +206,11 @@ impl Shell {
     pub fn answer(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
         let run_id =
             self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
-        let answer = Answer { sequence, run_id, reply: Some(reply.into()) };
-        let outcome = self.send(sender, of(input::Kind::Answer(answer)));
+        let answer = OutboxReply { sequence, run_id, reply: Some(reply.into()) };
+        let outcome = self.send(sender, of(input::Kind::OutboxReply(answer)));
         if self.entities[sender].entity.sends.get(&sequence).is_none() {
-            let forget = Forget { sender: Some(entity_id(sender)), sequence };
-            self.send(target, of(input::Kind::Forget(forget)));
+            let forget = DropReceipt { sender: Some(entity_id(sender)), sequence };
+            self.send(target, of(input::Kind::DropReceipt(forget)));
         }
         outcome
     }
@@ -228,7 +232,7 @@ impl Shell {
 
     /// Whether the chain has taken this outbox row of another one.
     pub fn has_receipt(&self, workflow_id: &str, sender: &str, sequence: u64) -> bool {
-        let EntityId { namespace_id, workflow_id: sender, .. } = entity_id(sender);
+        let EntityId { namespace_id, encoded_id: sender, .. } = entity_id(sender);
         let key = ReceiptKey { namespace_id, workflow_id: sender, sequence };
         self.entity(workflow_id).is_some_and(|entity| entity.receipts.contains(&key))
     }
@@ -305,15 +309,15 @@ impl Held {
 /// The inverse of [`entity_id`].
 fn name_of(entity: &EntityId) -> String {
     let prefix = if entity.namespace_id == "other-namespace-id" { OTHER } else { "" };
-    format!("{prefix}{}", entity.workflow_id)
+    format!("{prefix}{}", entity.encoded_id)
 }
 
 pub fn entity_id(workflow_id: &str) -> EntityId {
     if let Some(workflow_id) = workflow_id.strip_prefix(OTHER) {
         let (namespace_id, namespace) = ("other-namespace-id".into(), "other".into());
-        return EntityId { namespace_id, workflow_id: workflow_id.into(), namespace };
+        return EntityId { namespace_id, encoded_id: workflow_id.into(), namespace };
     }
-    EntityId { namespace_id: "namespace-id".into(), workflow_id: workflow_id.into(), namespace: "default".into() }
+    EntityId { namespace_id: "namespace-id".into(), encoded_id: workflow_id.into(), namespace: "default".into() }
 }
 
 pub fn of(kind: input::Kind) -> Input {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use bristlecone_machine::entity::row::TaskKind;
-use bristlecone_machine::{News, Row, UpdateNews};
+use bristlecone_machine::{Row, UpdateEvent, UpdateStateChange};
 use bristlecone_proto::entity::{Reply, reply};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -82,14 +82,14 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
     for alike in outcome.missed.chunk_by(PartialEq::eq) {
         lines.extend(alike.first().map(|why| format!("missed {} {why:?}", alike.len())));
     }
-    for UpdateNews { update_id, news, .. } in &outcome.news {
-        lines.push(match news {
-            News::Accepted => format!("update {update_id} accepted"),
-            News::Completed(outcome) => format!("update {update_id} completed {}", compact(outcome)),
-            News::Aborted(rejection) => {
+    for UpdateStateChange { update_id, event, .. } in &outcome.update_changes {
+        lines.push(match event {
+            UpdateEvent::Accepted => format!("update {update_id} accepted"),
+            UpdateEvent::Completed(outcome) => format!("update {update_id} completed {}", compact(outcome)),
+            UpdateEvent::Aborted(rejection) => {
                 format!("update {update_id} aborted {} {:?}", rejection.code, rejection.message)
             }
-            News::Continuing => format!("update {update_id} goes to the next run"),
+            UpdateEvent::Continuing => format!("update {update_id} goes to the next run"),
         });
     }
     let relative = |at: Option<i64>| at.map_or("none".into(), time);
@@ -214,7 +214,7 @@ fn row_lines(row: &Row) -> Vec<String> {
         Row::Deadline { due, armed } => vec![format!("{}deadline row {}", sign(*armed), time(*due))],
         Row::Send { sequence, send } => match send {
             Some(send) => {
-                let target = send.target.as_ref().map(|target| target.workflow_id.as_str()).unwrap_or_default();
+                let target = send.target.as_ref().map(|target| target.encoded_id.as_str()).unwrap_or_default();
                 let kind = send.input.as_ref().and_then(|input| input.kind.as_ref()).map(compact).unwrap_or_default();
                 vec![format!("+send {} to {target}: {kind}", sequence_text(*sequence))]
             }

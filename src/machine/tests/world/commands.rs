@@ -1,7 +1,7 @@
 //! Requests and commands as workers and clients send them.
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Is, Rule};
-use bristlecone_machine::context::duration;
+use bristlecone_machine::time::duration;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{

@@ -1,6 +1,6 @@
 //! What holds between any two operations, over all chains: whatever waits has something that will wake it.
 
-use bristlecone_machine::context::{duration_nanos, nanos};
+use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_machine::{Entity, Run, deadline};
 use bristlecone_proto::entity::{Send, input};
 use bristlecone_proto::record;
@@ -37,7 +37,7 @@ fn by_time(shell: &Shell, workflow_id: &str, entity: &Entity, run: &Run) {
     let Some(task) = run.pending_task() else { return };
     assert!(run.speculative.is_none() || deadlines.soft.is_some(), "a speculative task waits for ever");
     if let Some(soft) = &run.soft_start {
-        assert!(deadlines.soft.is_some_and(|at| at <= soft.harden_by), "a soft start stays soft for ever");
+        assert!(deadlines.soft.is_some_and(|at| at <= soft.persist_by), "a soft start stays soft for ever");
     } else if let Some(started) = task.started_time.as_ref().filter(|_| task.started_event_id != 0) {
         let by = nanos(started) + duration_nanos(task.start_to_close_timeout.as_ref());
         assert!(deadline <= by, "the workflow task times out at {by}, the chain wakes at {deadline}");
@@ -93,7 +93,7 @@ fn first_task(shell: &Shell, workflow_id: &str, run: &Run) {
     let parent = run.started.parent_workflow_execution.as_ref().expect("only a child waits for its parent");
     let Some(entity) = shell.entity(&parent.workflow_id) else { panic!("the parent is nowhere") };
     let told = sends(entity).any(|(send, kind)| {
-        let here = send.target.as_ref().is_some_and(|target| target.workflow_id == workflow_id);
+        let here = send.target.as_ref().is_some_and(|target| target.encoded_id == workflow_id);
         let initiated = run.started.parent_initiated_event_id;
         // By whatever run: the parent may have begun anew since.
         here && match kind {

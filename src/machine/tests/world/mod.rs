@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::{
-    ActivityRef, ActivityTaskToken, Answer, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity,
-    FailWorkflowTask, Harden, HeartbeatActivity, Poll, Purge, Reply, StartActivity, StartWorkflowTask,
-    StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskToken, input, reply,
+    ActivityRef, ActivityTaskToken, CancelActivity, CompleteActivity, CompleteWorkflowTask, FailActivity,
+    FailWorkflowTask, HeartbeatActivity, OutboxReply, PersistTaskStart, Poll, PurgeRun, Reply, StartActivity,
+    StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -47,7 +47,7 @@ pub struct World {
     activity_tokens: Vec<ActivityTaskToken>,
     /// Replies on their way back to the senders of outbox rows: sender, sequence, target.
     replies: Vec<(String, u64, String, Reply)>,
-    old_replies: Vec<(String, Answer)>,
+    old_replies: Vec<(String, OutboxReply)>,
     polls: u64,
     ended: BTreeSet<Attempt>,
     closed: BTreeMap<(String, String), Closed>,
@@ -157,8 +157,8 @@ impl World {
             Op::UndoActivity { which } => self.undo_activity(*which),
             Op::UndoWorkflow { workflow } => self.undo_workflow(&name(*workflow)),
             Op::StickyUnavailable { workflow } => self.sticky_unavailable(&name(*workflow)),
-            Op::Harden { workflow } => {
-                self.send(&name(*workflow), input::Kind::Harden(Harden::default()));
+            Op::PersistTaskStart { workflow } => {
+                self.send(&name(*workflow), input::Kind::PersistTaskStart(PersistTaskStart::default()));
             }
             Op::Pass { ms } => self.pass(i64::from(*ms) * 1_000_000),
             Op::NextDeadline => self.next_deadline(),
@@ -174,7 +174,7 @@ impl World {
             }
             Op::RepeatAnswer { which } => {
                 if let Some((sender, answer)) = pick(&self.old_replies, *which).cloned() {
-                    self.send(&sender, input::Kind::Answer(answer));
+                    self.send(&sender, input::Kind::OutboxReply(answer));
                 }
             }
             Op::Exchange => {
@@ -183,7 +183,7 @@ impl World {
                 }
             }
             Op::FailOver => self.shell.fail_over(),
-            Op::Purge { workflow } => self.purge(&name(*workflow)),
+            Op::PurgeRun { workflow } => self.purge(&name(*workflow)),
             Op::Nonsense { workflow, kind, about_current } => {
                 let run_id = self.current(&name(*workflow)).map(|run| run.id.clone());
                 let run_id = run_id.filter(|_| *about_current).unwrap_or_default();
@@ -290,7 +290,7 @@ impl World {
     fn purge(&mut self, workflow_id: &str) {
         let closed = self.closed.keys().find(|(workflow, _)| workflow == workflow_id);
         if let Some((_, run_id)) = closed.cloned() {
-            self.send(workflow_id, input::Kind::Purge(Purge { run_id }));
+            self.send(workflow_id, input::Kind::PurgeRun(PurgeRun { run_id }));
         }
     }
 
@@ -509,7 +509,7 @@ impl World {
             return;
         }
         let (sender, sequence, target, reply) = self.replies.remove(usize::from(which) % self.replies.len());
-        let answer = Answer { sequence, reply: Some(reply.clone().into()), ..Answer::default() };
+        let answer = OutboxReply { sequence, reply: Some(reply.clone().into()), ..OutboxReply::default() };
         let outcome = self.shell.answer(&sender, sequence, &target, reply);
         self.observe(&sender, &outcome);
         self.old_replies.push((sender, answer));
@@ -645,14 +645,14 @@ fn pending(run: &Run) -> Vec<i64> {
 fn sticky_attributes() -> StickyExecutionAttributes {
     StickyExecutionAttributes {
         worker_task_queue: Some(TaskQueue { name: STICKY.into(), ..TaskQueue::default() }),
-        schedule_to_start_timeout: Some(bristlecone_machine::context::duration(3 * SECOND)),
+        schedule_to_start_timeout: Some(bristlecone_machine::time::duration(3 * SECOND)),
     }
 }
 
 fn failure(retryable: bool, delay_s: i64) -> Failure {
     let info = ApplicationFailureInfo {
         non_retryable: !retryable,
-        next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::context::duration(delay_s * SECOND)),
+        next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::time::duration(delay_s * SECOND)),
         ..ApplicationFailureInfo::default()
     };
     Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }

@@ -2,10 +2,10 @@
 
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
-    ActivityRef, Answer, AwaitChild, CancelActivity, CancelExternal, ChildClosed, CompleteActivity,
-    CompleteWorkflowTask, FailActivity, FailWorkflowTask, Forget, Harden, HeartbeatActivity, HistoryHead, ParentClosed,
-    ParentRecorded, Poll, RunRef, SignalExternal, StartActivity, StartChild, StartWorkflowTask, StickyUnavailable,
-    UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskToken,
+    ActivityRef, AwaitChild, CancelActivity, CancelExternal, ChildClosed, CompleteActivity, CompleteWorkflowTask,
+    DropReceipt, FailActivity, FailWorkflowTask, HeartbeatActivity, HistoryHead, OutboxReply, ParentClosed,
+    ParentRecorded, PersistTaskStart, Poll, RunRef, SignalExternal, StartActivity, StartChild, StartWorkflowTask,
+    StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskToken,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -70,9 +70,9 @@ pub fn input(kind: u8, run_id: &str) -> Kind {
         44 => Kind::AwaitChild(AwaitChild { parent: sender(), ..Default::default() }),
         31 => Kind::SignalExternal(SignalExternal { sender: sender(), run_id: run(), ..Default::default() }),
         32 => Kind::CancelExternal(CancelExternal { sender: sender(), run_id: run(), ..Default::default() }),
-        33 => Kind::Answer(Answer { sequence: 1, run_id: run(), reply: None }),
-        34 => Kind::Forget(Forget::default()),
-        35 => Kind::Harden(Harden { run_id: "no uuid".into() }),
+        33 => Kind::OutboxReply(OutboxReply { sequence: 1, run_id: run(), reply: None }),
+        34 => Kind::DropReceipt(DropReceipt::default()),
+        35 => Kind::PersistTaskStart(PersistTaskStart { run_id: "no uuid".into() }),
         36 => Kind::Release(Default::default()),
         37 => Kind::Delete(Default::default()),
         38 => Kind::PauseActivity(PauseActivityRequest { execution: execution(), ..Default::default() }),

@@ -87,7 +87,7 @@ pub enum Op {
     StickyUnavailable {
         workflow: u8,
     },
-    Harden {
+    PersistTaskStart {
         workflow: u8,
     },
     PollActivity {
@@ -133,7 +133,7 @@ pub enum Op {
     /// Delivers every row that may be, and hands the replies to their senders.
     Exchange,
     FailOver,
-    Purge {
+    PurgeRun {
         workflow: u8,
     },
     Nonsense {
@@ -210,7 +210,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => any::<u8>().prop_map(|which| Op::FailWorkflow { which }),
         1 => id().prop_map(|workflow| Op::UndoWorkflow { workflow }),
         1 => id().prop_map(|workflow| Op::StickyUnavailable { workflow }),
-        1 => id().prop_map(|workflow| Op::Harden { workflow }),
+        1 => id().prop_map(|workflow| Op::PersistTaskStart { workflow }),
         8 => (any::<u8>(), prop::bool::weighted(0.1)).prop_map(|(which, again)| Op::PollActivity { which, again }),
         1 => any::<u8>().prop_map(|which| Op::UndoActivity { which }),
         9 => (any::<u8>(), end(), prop::bool::weighted(0.2))
@@ -224,7 +224,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => any::<u8>().prop_map(|which| Op::RepeatAnswer { which }),
         6 => Just(Op::Exchange),
         2 => Just(Op::FailOver),
-        1 => id().prop_map(|workflow| Op::Purge { workflow }),
+        1 => id().prop_map(|workflow| Op::PurgeRun { workflow }),
         2 => (id(), 0..50_u8, any::<bool>())
             .prop_map(|(workflow, kind, about_current)| Op::Nonsense { workflow, kind, about_current }),
     ]

@@ -98,7 +98,7 @@ pub(crate) fn awaited(
 fn ask(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let target =
-        EntityId { namespace_id: child.namespace_id, workflow_id: child.workflow_id, namespace: child.namespace };
+        EntityId { namespace_id: child.namespace_id, encoded_id: child.workflow_id, namespace: child.namespace };
     let message = AwaitChild {
         parent: Some(parent),
         initiated_event_id: child.initiated_event_id,

@@ -18,7 +18,7 @@ pub(super) fn apply(
     attributes: &CancelTimerCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadCancelTimerAttributes;
-    let id = timer_id(&attributes.timer_id, "CancelTimerCommand", CAUSE, draft.at().limits)?;
+    let id = timer_id(&attributes.timer_id, "CancelTimerCommand", CAUSE, draft.ctx().limits)?;
     let pending = draft.run(&ctx.run_id).timer_ids.get(&attributes.timer_id).copied();
     let started_event_id = pending.or_else(|| take_fired(draft, &ctx.run_id, id)).ok_or_else(|| {
         let message = format!("invalid history builder state for action: add-timer-canceled-event, TimerID: {id}");

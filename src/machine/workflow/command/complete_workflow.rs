@@ -17,7 +17,7 @@ pub(super) fn apply(
     attributes: &CompleteWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     nothing_buffered(ctx)?;
-    if !validate::payloads_fit(attributes.result.as_ref(), draft.at().limits) {
+    if !validate::payloads_fit(attributes.result.as_ref(), draft.ctx().limits) {
         // The original server names this cause here, and dashboards know it.
         let message = "CompleteWorkflowExecutionCommandAttributes.Result exceeds size limit.";
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));

@@ -14,9 +14,10 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, close, nothing_buffered};
-use crate::context::{StepContext, duration_nanos};
+use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
+use crate::time::duration_nanos;
 use crate::validate::{self, search_attributes};
 use crate::workflow::{new_run, successor};
 
@@ -29,8 +30,8 @@ pub(super) fn apply(
     attributes: &ContinueAsNewWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     nothing_buffered(ctx)?;
-    let completed = completed(draft.run(&ctx.run_id), attributes, draft.at())?;
-    check_sizes(&completed, draft.at())?;
+    let completed = completed(draft.run(&ctx.run_id), attributes, draft.ctx())?;
+    check_sizes(&completed, draft.ctx())?;
     let new_run_id = draft.new_run_id();
     let event = WorkflowExecutionContinuedAsNewEventAttributes {
         new_execution_run_id: new_run_id.clone(),
@@ -59,7 +60,7 @@ pub(super) fn apply(
 fn completed(
     run: &Run,
     attributes: &ContinueAsNewWorkflowExecutionCommandAttributes,
-    at: &StepContext<'_>,
+    ctx: &StepContext<'_>,
 ) -> Result<ContinueAsNewWorkflowExecutionCommandAttributes, CommandFailure> {
     let mut command = attributes.clone();
     let started = &run.started;
@@ -67,7 +68,7 @@ fn completed(
         command.workflow_type.clone_from(&started.workflow_type);
     }
     let name = command.workflow_type.as_ref().map(|t: &WorkflowType| t.name.clone()).unwrap_or_default();
-    let (length, limit) = (name.len(), at.limits.id_bytes_max);
+    let (length, limit) = (name.len(), ctx.limits.id_bytes_max);
     if length > limit {
         return Err(bad(format!(
             "WorkflowType on ContinueAsNewWorkflowExecutionCommand exceeds length limit. \
@@ -76,7 +77,7 @@ fn completed(
     }
     let normal = TaskQueue { kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() };
     let queue = command.task_queue.take().unwrap_or(normal);
-    let queue = validate::inherited_queue(Some(&queue), normal_queue(run), at.limits).map_err(|error| {
+    let queue = validate::inherited_queue(Some(&queue), normal_queue(run), ctx.limits).map_err(|error| {
         bad(format!(
             "error validating ContinueAsNewWorkflowExecutionCommand TaskQueue: {error}. \
              WorkflowType={name} TaskQueue={}",
@@ -91,18 +92,18 @@ fn completed(
     let task_timeout = or(task_timeout, started.workflow_task_timeout);
     let execution = started.workflow_execution_timeout.as_ref();
     let run_timeout = new_run::run_timeout(run_timeout.as_ref(), execution).unwrap_or_default();
-    command.workflow_task_timeout = new_run::task_timeout(task_timeout.as_ref(), Some(&run_timeout), at.limits);
+    command.workflow_task_timeout = new_run::task_timeout(task_timeout.as_ref(), Some(&run_timeout), ctx.limits);
     command.workflow_run_timeout = Some(run_timeout);
     if let Some(policy) = &command.retry_policy {
-        let policy = validate::retry_policy::complete(policy, &at.limits.workflow_retries).map_err(|error| {
+        let policy = validate::retry_policy::complete(policy, &ctx.limits.workflow_retries).map_err(|error| {
             bad(within.text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
         })?;
         command.retry_policy = Some(policy);
     }
     if let (Some(attributes), Some(had)) = (&mut command.search_attributes, &run.fields.search_attributes) {
-        search_attributes::drop_unregistered(attributes, had, at);
+        search_attributes::drop_unregistered(attributes, had, ctx);
     }
-    search_attributes::check(command.search_attributes.as_ref(), at).map_err(|error| {
+    search_attributes::check(command.search_attributes.as_ref(), ctx).map_err(|error| {
         let text = format!("invalid SearchAttributes on ContinueAsNewWorkflowExecutionCommand: {error}");
         CommandFailure::new(Cause::BadSearchAttributes, within.text(&text))
     })?;
@@ -118,16 +119,16 @@ fn completed(
 
 fn check_sizes(
     command: &ContinueAsNewWorkflowExecutionCommandAttributes,
-    at: &StepContext<'_>,
+    ctx: &StepContext<'_>,
 ) -> Result<(), CommandFailure> {
     let fatal = |text: &str| CommandFailure::fatal(CAUSE, text);
-    if !validate::payloads_fit(command.input.as_ref(), at.limits) {
+    if !validate::payloads_fit(command.input.as_ref(), ctx.limits) {
         return Err(fatal("ContinueAsNewWorkflowExecutionCommandAttributes. Input exceeds size limit."));
     }
-    if !validate::memo_fits(command.memo.as_ref(), at.limits) {
+    if !validate::memo_fits(command.memo.as_ref(), ctx.limits) {
         return Err(fatal("ContinueAsNewWorkflowExecutionCommandAttributes. Memo exceeds size limit."));
     }
-    search_attributes::check_size(command.search_attributes.as_ref(), at.limits).map_err(|error| fatal(&error))
+    search_attributes::check_size(command.search_attributes.as_ref(), ctx.limits).map_err(|error| fatal(&error))
 }
 
 fn bad(message: String) -> CommandFailure {

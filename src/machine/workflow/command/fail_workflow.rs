@@ -21,7 +21,7 @@ pub(super) fn apply(
     let Some(failure) = &attributes.failure else {
         return Err(CommandFailure::new(CAUSE, "Failure is not set on FailWorkflowExecutionCommand."));
     };
-    if !validate::blob_fits(validate::encoded_len(Some(failure)), draft.at().limits) {
+    if !validate::blob_fits(validate::encoded_len(Some(failure)), draft.ctx().limits) {
         let message = "FailWorkflowExecutionCommandAttributes.Failure exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));
     }

@@ -16,7 +16,7 @@ pub(super) fn apply(
     attributes: &ModifyWorkflowPropertiesCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadModifyWorkflowPropertiesAttributes;
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let Some(upserted) = &attributes.upserted_memo else {
         return Err(CommandFailure::new(CAUSE, "UpsertedMemo is not set on ModifyWorkflowPropertiesCommand."));
     };

@@ -18,7 +18,7 @@ pub(super) fn apply(
     attributes: &RecordMarkerCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadRecordMarkerAttributes;
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let name = &attributes.marker_name;
     if name.is_empty() {
         return Err(CommandFailure::new(CAUSE, "MarkerName is not set on RecordMarkerCommand."));

@@ -22,7 +22,7 @@ pub(crate) fn apply(
     command: &Command,
     attributes: &RequestCancelExternalWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let entity = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
     check(attributes, ctx, limits.id_bytes_max).map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_cancels.len();

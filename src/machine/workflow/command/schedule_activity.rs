@@ -8,8 +8,8 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::{CommandContext, CommandFailure, pending_limit};
-use crate::context::duration_nanos;
 use crate::entity::draft::Draft;
+use crate::time::duration_nanos;
 use crate::validate;
 
 pub(crate) fn apply(
@@ -18,7 +18,7 @@ pub(crate) fn apply(
     command: &Command,
     attributes: &ScheduleActivityTaskCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let run = draft.run(&ctx.run_id);
     let bad = |message| CommandFailure::new(Cause::BadScheduleActivityAttributes, message);
     let run_timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());

@@ -22,7 +22,7 @@ pub(crate) fn apply(
     command: &Command,
     attributes: &SignalExternalWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let Some(target) = &attributes.execution else {
         let message = "Execution is not set on SignalExternalWorkflowExecutionCommand.";
         return Err(CommandFailure::new(CAUSE, message));

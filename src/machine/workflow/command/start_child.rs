@@ -34,7 +34,7 @@ pub(crate) fn apply(
     let mut attributes = attributes.clone();
     let target = resolve_target(draft, &attributes.namespace, &attributes.workflow_id, CAUSE)?;
     check(draft, &mut attributes, ctx, &target)?;
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     check_sizes(draft, &attributes)?;
     let pending = draft.run(&ctx.run_id).children.len();
     let cause = Cause::PendingChildWorkflowsLimitExceeded;
@@ -57,10 +57,10 @@ pub(crate) fn send(
     user_metadata: Option<UserMetadata>,
 ) {
     let run = draft.run(run_id);
-    let itself = WorkflowExecution { workflow_id: draft.id().workflow_id.clone(), run_id: run_id.into() };
+    let itself = WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() };
     let target = EntityId {
         namespace_id: initiated.namespace_id.clone(),
-        workflow_id: initiated.workflow_id.clone(),
+        encoded_id: initiated.workflow_id.clone(),
         namespace: initiated.namespace.clone(),
     };
     let message = StartChild {
@@ -121,13 +121,13 @@ fn check(
     ctx: &CommandContext,
     target: &EntityId,
 ) -> Result<(), CommandFailure> {
-    let at = draft.at();
+    let step_ctx = draft.ctx();
     let namespace = &target.namespace;
     let workflow_id = command.workflow_id.clone();
     let workflow_type = command.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
     let named = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
-    check_ids(&workflow_id, &workflow_type, namespace, at.limits.id_bytes_max).map_err(bad)?;
+    check_ids(&workflow_id, &workflow_type, namespace, step_ctx.limits.id_bytes_max).map_err(bad)?;
 
     let timeout = |value: Option<Duration>, what: &str| {
         validate::duration(value.as_ref())
@@ -139,22 +139,22 @@ fn check(
     let invalid =
         |what: &str, error: String| format!("invalid {what} on StartChildWorkflowExecutionCommand: {error}. {named}");
     if let Some(policy) = &command.retry_policy {
-        let policy = validate::retry_policy::complete(policy, &at.limits.workflow_retries);
+        let policy = validate::retry_policy::complete(policy, &step_ctx.limits.workflow_retries);
         command.retry_policy = Some(policy.map_err(|error| bad(invalid("WorkflowRetryPolicy", error)))?);
     }
-    cron::validate(&command.cron_schedule, at.now)
+    cron::validate(&command.cron_schedule, step_ctx.now)
         .map_err(|error| bad(invalid("CronSchedule", error.text().to_owned())))?;
     check_search_attributes(draft, command, target).map_err(|error| {
         let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {named}");
         CommandFailure::new(Cause::BadSearchAttributes, message)
     })?;
-    validate::versioning_override(command.versioning_override.as_ref(), at.limits).map_err(bad)?;
+    validate::versioning_override(command.versioning_override.as_ref(), step_ctx.limits).map_err(bad)?;
     validate::priority(command.priority.as_ref()).map_err(|error| bad(error.into()))?;
 
     let run = draft.run(&ctx.run_id);
     let own_queue = run.started.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
     let asked = command.task_queue.clone().unwrap_or_default();
-    let queue = validate::inherited_queue(Some(&asked), own_queue, at.limits)
+    let queue = validate::inherited_queue(Some(&asked), own_queue, step_ctx.limits)
         .map_err(|error| bad(format!("{} TaskQueue={}", invalid("TaskQueue", error), asked.name)))?;
     if command.inherit_build_id && queue.name != own_queue {
         let message = "StartChildWorkflowExecution with UseCompatibleVersion cannot run on different task queue.";
@@ -165,7 +165,7 @@ fn check(
     let run_timeout = new_run::run_timeout(command.workflow_run_timeout.as_ref(), execution);
     command.workflow_run_timeout = Some(run_timeout.unwrap_or_default());
     let run = command.workflow_run_timeout.as_ref();
-    command.workflow_task_timeout = new_run::task_timeout(command.workflow_task_timeout.as_ref(), run, at.limits);
+    command.workflow_task_timeout = new_run::task_timeout(command.workflow_task_timeout.as_ref(), run, step_ctx.limits);
     Ok(())
 }
 
@@ -175,13 +175,13 @@ fn check_search_attributes(
     command: &StartChildWorkflowExecutionCommandAttributes,
     target: &EntityId,
 ) -> Result<(), String> {
-    let (at, attributes) = (draft.at(), command.search_attributes.as_ref());
+    let (ctx, attributes) = (draft.ctx(), command.search_attributes.as_ref());
     if target.namespace_id == draft.id().namespace_id {
-        return validate::search_attributes::check(attributes, at);
+        return validate::search_attributes::check(attributes, ctx);
     }
     let bare = Namespace { name: target.namespace.clone(), ..Namespace::default() };
-    let namespace = at.namespaces.by_id(&target.namespace_id).unwrap_or(&bare);
-    validate::search_attributes::check(attributes, &StepContext { namespace, ..at.clone() })
+    let namespace = ctx.namespaces.by_id(&target.namespace_id).unwrap_or(&bare);
+    validate::search_attributes::check(attributes, &StepContext { namespace, ..ctx.clone() })
 }
 
 fn check_ids(workflow_id: &str, workflow_type: &str, namespace: &str, limit: usize) -> Result<(), String> {
@@ -218,7 +218,7 @@ fn check_sizes(
     draft: &Draft<'_>,
     command: &StartChildWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     if !validate::payloads_fit(command.input.as_ref(), limits) {
         let message = "StartChildWorkflowExecutionCommandAttributes. Input exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));

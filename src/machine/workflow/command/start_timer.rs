@@ -18,7 +18,7 @@ pub(super) fn apply(
     attributes: &StartTimerCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadStartTimerAttributes;
-    let id = timer_id(&attributes.timer_id, "StartTimerCommand", CAUSE, draft.at().limits)?;
+    let id = timer_id(&attributes.timer_id, "StartTimerCommand", CAUSE, draft.ctx().limits)?;
     let start_to_fire_timeout = validate::duration(attributes.start_to_fire_timeout.as_ref()).map_err(|error| {
         let message = format!("An invalid StartToFireTimeout is set on StartTimerCommand: {error}. TimerId={id}");
         CommandFailure::new(CAUSE, message)

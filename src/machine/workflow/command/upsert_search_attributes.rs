@@ -21,7 +21,7 @@ pub(super) fn apply(
     attributes: &UpsertWorkflowSearchAttributesCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadSearchAttributes;
-    let at = draft.at();
+    let step_ctx = draft.ctx();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
     let Some(upserted) = &attributes.search_attributes else {
         return Err(bad("SearchAttributes is not set on UpsertWorkflowSearchAttributesCommand.".into()));
@@ -29,13 +29,13 @@ pub(super) fn apply(
     if upserted.indexed_fields.is_empty() {
         return Err(bad("IndexedFields is not set on UpsertWorkflowSearchAttributesCommand.".into()));
     }
-    search_attributes::check(Some(upserted), at).map_err(bad)?;
-    if !validate::blob_fits(map_bytes(&upserted.indexed_fields), at.limits) {
+    search_attributes::check(Some(upserted), step_ctx).map_err(bad)?;
+    if !validate::blob_fits(map_bytes(&upserted.indexed_fields), step_ctx.limits) {
         let message = "UpsertWorkflowSearchAttributesCommandAttributes exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let known = draft.run(&ctx.run_id).fields.search_attributes.as_ref();
-    check_merged(known, upserted, &mut ctx.cache.search_attributes_bytes, at.limits)
+    check_merged(known, upserted, &mut ctx.cache.search_attributes_bytes, step_ctx.limits)
         .map_err(|text| CommandFailure::fatal(CAUSE, text))?;
     let event = UpsertWorkflowSearchAttributesEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,

@@ -11,8 +11,8 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionSignaledEventAttributes, WorkflowPropertiesModifiedEventAttributes,
 };
 
-use crate::context::{duration_nanos, nanos, timestamp};
 use crate::entity::Run;
+use crate::time::{duration_nanos, nanos, timestamp};
 
 pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes) {
     let started = event.event_time.as_ref().map_or(0, nanos);

@@ -11,10 +11,11 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 
 use super::builds::Builds;
-use crate::context::{Limits, duration_nanos, nanos, timestamp};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::rows::{Rows, Shared};
 use crate::entity::tasks;
+use crate::time::{duration_nanos, nanos, timestamp};
 use crate::workflow::event;
 
 /// The run that a first event opens. The event is not counted yet: `next_event_id` is 1. `None` when it

@@ -10,21 +10,22 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
-use crate::context::{StepContext, nanos};
+use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::nanos;
 
 impl Draft<'_> {
     pub(crate) fn reset_from_bad_binary(&mut self, run_id: &str) {
         // Not while there are children: the transition that ends the last of them asks again.
-        if self.at().namespace.bad_binaries.is_empty()
+        if self.ctx().namespace.bad_binaries.is_empty()
             || !self.run(run_id).children.is_empty()
             || self.is_reset_under_way(run_id)
         {
             return;
         }
-        let Some((point, reason)) = bad_point(self.run(run_id), self.at()) else { return };
-        let execution = WorkflowExecution { workflow_id: self.id().workflow_id.clone(), run_id: point.run_id.clone() };
+        let Some((point, reason)) = bad_point(self.run(run_id), self.ctx()) else { return };
+        let execution = WorkflowExecution { workflow_id: self.id().encoded_id.clone(), run_id: point.run_id.clone() };
         let request = ResetWorkflowExecutionRequest {
             namespace: self.id().namespace.clone(),
             workflow_execution: Some(execution),
@@ -47,11 +48,11 @@ impl Draft<'_> {
 }
 
 /// The first point of a bad binary, and why it is bad. The history behind one that has expired may be gone.
-fn bad_point<'a>(run: &Run, at: &StepContext<'a>) -> Option<(ResetPointInfo, &'a str)> {
+fn bad_point<'a>(run: &Run, ctx: &StepContext<'a>) -> Option<(ResetPointInfo, &'a str)> {
     let points = &run.head.auto_reset_points.as_ref()?.points;
     points.iter().find_map(|point| {
-        let reason = at.namespace.bad_binaries.get(&point.binary_checksum)?;
-        let expired = point.expire_time.as_ref().is_some_and(|expiry| nanos(expiry) < at.now);
+        let reason = ctx.namespace.bad_binaries.get(&point.binary_checksum)?;
+        let expired = point.expire_time.as_ref().is_some_and(|expiry| nanos(expiry) < ctx.now);
         (point.resettable && !expired).then(|| (point.clone(), reason.as_str()))
     })
 }

@@ -45,7 +45,7 @@ pub(super) fn reapply(
     if excluded.everything {
         return Ok(());
     }
-    let (mut count, limit) = (0, draft.at().limits.history_events_max);
+    let (mut count, limit) = (0, draft.ctx().limits.history_events_max);
     // The runs that followed count their events anew: the children that they speak of are others.
     let mut is_of_base = true;
     for event in after {

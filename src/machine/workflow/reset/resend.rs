@@ -60,7 +60,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
 /// The target that an initiated event names. The event leaves the name of the run's own namespace empty.
 fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
     let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
-    EntityId { namespace_id: namespace_id.into(), workflow_id, namespace: namespace.into() }
+    EntityId { namespace_id: namespace_id.into(), encoded_id: workflow_id, namespace: namespace.into() }
 }
 
 fn send(draft: &mut Draft<'_>, run_id: &str, target: EntityId, kind: input::Kind) {

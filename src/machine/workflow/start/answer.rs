@@ -104,8 +104,8 @@ fn to_first_event(draft: &Draft<'_>, run_id: &str) -> Link {
 
 fn to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link {
     let event = link::WorkflowEvent {
-        namespace: draft.at().namespace.name.clone(),
-        workflow_id: draft.id().workflow_id.clone(),
+        namespace: draft.ctx().namespace.name.clone(),
+        workflow_id: draft.id().encoded_id.clone(),
         run_id: run_id.to_string(),
         reference: Some(reference),
     };
@@ -129,7 +129,7 @@ fn eager_task(draft: &Draft<'_>, run: &Run, events: Vec<HistoryEvent>) -> Option
     let id = draft.id();
     Some(PollWorkflowTaskQueueResponse {
         task_token: started.token?.encode_to_vec().into(),
-        workflow_execution: Some(WorkflowExecution { workflow_id: id.workflow_id.clone(), run_id: run.id.clone() }),
+        workflow_execution: Some(WorkflowExecution { workflow_id: id.encoded_id.clone(), run_id: run.id.clone() }),
         workflow_type: run.started.workflow_type.clone(),
         started_event_id: started.started_event_id,
         attempt: started.attempt,

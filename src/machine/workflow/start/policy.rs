@@ -10,9 +10,9 @@ use bristlecone_proto::temporal::api::enums::v1::{
     EventType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
 
-use crate::context::nanos;
 use crate::entity::draft::Draft;
 use crate::reply;
+use crate::time::nanos;
 
 /// What a start comes to. The run ids are those of the open run.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,7 +31,7 @@ pub(crate) fn decide(
     let Some(record) = draft.record().filter(|record| !record.current_run_id.is_empty()) else {
         return Ok(Decision::Create);
     };
-    let workflow_id = &draft.id().workflow_id;
+    let workflow_id = &draft.id().encoded_id;
     let run_id = record.current_run_id.clone();
     let open = matches!(record.current_status(), Status::Running | Status::Paused);
     if open {
@@ -80,13 +80,13 @@ pub(crate) fn decide(
 /// Whether a start may follow that of the current run so soon.
 fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Result<(), Rejection> {
     const NANOS_PER_MS: i64 = 1_000_000;
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let least = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
     let passed = draft.now().saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
     if !limits.starts_are_spaced || least == 0 || least < passed {
         return Ok(());
     }
-    let (workflow_id, passed) = (&draft.id().workflow_id, passed / NANOS_PER_MS);
+    let (workflow_id, passed) = (&draft.id().encoded_id, passed / NANOS_PER_MS);
     Err(reply::busy_workflow(format!("Too many {what} for workflow {workflow_id}. Time since last start: {passed} ms")))
 }
 

@@ -13,7 +13,7 @@ use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::workflow::new_run;
-use crate::{reply, schedule, validate};
+use crate::{reply, validate};
 
 /// The request with its defaults filled in, or why it is refused. The request id may be empty: then it
 /// gets one.
@@ -22,7 +22,7 @@ pub(crate) fn checked(
     request: &StartWorkflowExecutionRequest,
     default_conflict: WorkflowIdConflictPolicy,
 ) -> Result<StartWorkflowExecutionRequest, Rejection> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let mut request = request.clone();
     complete_policies(&mut request, default_conflict);
     check_texts(&mut request, draft)?;
@@ -50,13 +50,10 @@ fn complete_policies(request: &mut StartWorkflowExecutionRequest, default_confli
 }
 
 fn check_texts(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let invalid = |text: String| reply::invalid_argument(text);
     validate::required(&request.workflow_id, "WorkflowId", limits).map_err(invalid)?;
-    if request.workflow_id.starts_with(schedule::ID_PREFIX) {
-        let message = format!("workflow ID cannot start with reserved prefix {}", schedule::ID_PREFIX);
-        return Err(reply::invalid_argument(message));
-    }
+    validate::unreserved_workflow_id(&request.workflow_id).map_err(invalid)?;
     if let Some(policy) = &request.retry_policy {
         request.retry_policy =
             Some(validate::retry_policy::complete(policy, &limits.workflow_retries).map_err(invalid)?);
@@ -115,21 +112,21 @@ fn check_policies(request: &StartWorkflowExecutionRequest) -> Result<(), Rejecti
 
 /// Search attributes, priority, user metadata, callbacks and links.
 fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
-    let at = draft.at();
+    let ctx = draft.ctx();
     let invalid = |text: String| reply::invalid_argument(text);
-    validate::search_attributes::check(request.search_attributes.as_ref(), at).map_err(invalid)?;
-    validate::search_attributes::check_size(request.search_attributes.as_ref(), at.limits).map_err(invalid)?;
+    validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
+    validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
-    validate::versioning_override(request.versioning_override.as_ref(), at.limits).map_err(invalid)?;
-    validate::user_metadata(request.user_metadata.as_ref(), at.limits).map_err(invalid)?;
-    check_callbacks(&mut request.completion_callbacks, at.limits)?;
+    validate::versioning_override(request.versioning_override.as_ref(), ctx.limits).map_err(invalid)?;
+    validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
+    check_callbacks(&mut request.completion_callbacks, ctx.limits)?;
     let from_callbacks = request.completion_callbacks.iter().flat_map(|callback| &callback.links);
     // Each link is compared with those of all callbacks, so too many of these are rejected without that.
-    if from_callbacks.clone().count() <= at.limits.links_max {
+    if from_callbacks.clone().count() <= ctx.limits.links_max {
         request.links = distinct_links(&request.links, &request.completion_callbacks);
     }
     let all: Vec<Link> = request.links.iter().chain(from_callbacks).cloned().collect();
-    validate::links(&all, at.limits).map_err(invalid)
+    validate::links(&all, ctx.limits).map_err(invalid)
 }
 
 fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Rejection> {

@@ -37,7 +37,7 @@ pub(super) fn admit(
     request: &UpdateWorkflowExecutionRequest,
 ) -> Result<UpdateStatus, Rejection> {
     const FAILING_ATTEMPT: i32 = 3;
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let request = validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
     let id = request.meta.as_ref().map_or("", |meta| &meta.update_id);
     let run = draft.run(run_id);

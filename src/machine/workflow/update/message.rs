@@ -20,7 +20,7 @@ use prost::{Message, Name};
 use prost_types::Any;
 
 use super::admit::check_total;
-use super::{News, aborted_by_closing, failed, outgoing_id};
+use super::{UpdateEvent, aborted_by_closing, failed, outgoing_id};
 use crate::entity::Admitted;
 use crate::entity::draft::Draft;
 use crate::workflow::command::{CommandContext, CommandFailure};
@@ -60,7 +60,7 @@ pub(crate) fn apply(draft: &mut Draft<'_>, run_id: &str, message: &ProtocolMessa
         // The run closed by a command of the same answer: an update that the worker has seen does not go on to
         // the next run.
         if forget(draft, run_id, id).is_some() {
-            draft.tell(run_id, id, News::Aborted(aborted_by_closing()));
+            draft.tell(run_id, id, UpdateEvent::Aborted(aborted_by_closing()));
         }
         return Ok(());
     }
@@ -89,7 +89,7 @@ fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFai
     let Some((protocol, message_type)) = name.rsplit_once('.') else {
         return Err(unidentified(&format!("failed to extract protocol type: no . found in {name:?}")));
     };
-    if !validate::blob_fits(body.encoded_len(), draft.at().limits) {
+    if !validate::blob_fits(body.encoded_len(), draft.ctx().limits) {
         return Err(CommandFailure::fatal(CAUSE, format!("Message type {name} exceeds size limit.")));
     }
     if protocol != PROTOCOL {
@@ -150,8 +150,8 @@ fn resurrect(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Resu
         )));
     };
     // The id becomes part of a key, and this request has not been through admission.
-    validate::length(id, "UpdateId", draft.at().limits).map_err(bad)?;
-    check_total(draft.run(run_id), draft.at().limits).map_err(CommandFailure::refused)?;
+    validate::length(id, "UpdateId", draft.ctx().limits).map_err(bad)?;
+    check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::refused)?;
     draft.soft_mut(run_id).admitted.push(Admitted { id: id.into(), request: Arc::new(request), sent: true });
     Ok(())
 }
@@ -179,7 +179,7 @@ fn accept(
         accepted_request: forget(draft, run_id, id),
     };
     draft.add(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes));
-    draft.tell(run_id, id, News::Accepted);
+    draft.tell(run_id, id, UpdateEvent::Accepted);
     Ok(())
 }
 
@@ -198,7 +198,7 @@ fn reject(
         draft.begin_transition(run_id);
         draft.run_mut(run_id).updates.remove(&id.to_string());
     }
-    draft.tell(run_id, id, News::Completed(failed(rejection.failure.unwrap_or_default()).into()));
+    draft.tell(run_id, id, UpdateEvent::Completed(failed(rejection.failure.unwrap_or_default()).into()));
     Ok(())
 }
 
@@ -227,7 +227,7 @@ fn complete(
         outcome: Some(outcome.clone()),
     };
     draft.add(run_id, Attributes::WorkflowExecutionUpdateCompletedEventAttributes(attributes));
-    draft.tell(run_id, id, News::Completed(outcome.into()));
+    draft.tell(run_id, id, UpdateEvent::Completed(outcome.into()));
     Ok(())
 }
 

@@ -13,14 +13,14 @@ use crate::reply;
 
 /// Something happened to an update.
 #[derive(Debug, Clone, PartialEq)]
-pub struct UpdateNews {
+pub struct UpdateStateChange {
     pub run_id: String,
     pub update_id: String,
-    pub news: News,
+    pub event: UpdateEvent,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum News {
+pub enum UpdateEvent {
     Accepted,
     Completed(Box<Outcome>),
     /// It is gone, and nothing came of it.
@@ -30,8 +30,12 @@ pub enum News {
 }
 
 impl Draft<'_> {
-    pub(super) fn tell(&mut self, run_id: &str, update_id: &str, news: News) {
-        self.news.push(UpdateNews { run_id: run_id.to_string(), update_id: update_id.to_string(), news });
+    pub(super) fn tell(&mut self, run_id: &str, update_id: &str, event: UpdateEvent) {
+        self.update_changes.push(UpdateStateChange {
+            run_id: run_id.to_string(),
+            update_id: update_id.to_string(),
+            event,
+        });
     }
 
     /// The run has ended in this step: so have its updates.
@@ -44,15 +48,15 @@ impl Draft<'_> {
         let accepted = run.updates.iter().filter(|(_, u)| u.accepted_event_id != 0 && u.completed_event_id == 0);
         let accepted: Vec<String> = accepted.map(|(id, _)| id.clone()).collect();
         for id in accepted {
-            self.tell(run_id, &id, News::Completed(failed(run_closed()).into()));
+            self.tell(run_id, &id, UpdateEvent::Completed(failed(run_closed()).into()));
         }
         let run = self.run(run_id);
         // History knows those that came with a reset.
         let waiting = run.updates.iter().filter(|(_, update)| update.accepted_event_id == 0).map(|(id, _)| id);
         let waiting: Vec<String> = waiting.chain(run.admitted.iter().map(|update| &update.id)).cloned().collect();
         for id in waiting {
-            let news = if continues { News::Continuing } else { News::Aborted(aborted_by_closing()) };
-            self.tell(run_id, &id, news);
+            let event = if continues { UpdateEvent::Continuing } else { UpdateEvent::Aborted(aborted_by_closing()) };
+            self.tell(run_id, &id, event);
         }
         if !self.run(run_id).admitted.is_empty() {
             self.soft_mut(run_id).admitted.clear();
@@ -65,7 +69,7 @@ impl Draft<'_> {
             let rejection = reply::workflow_not_ready(
                 "Unable to perform workflow execution update due to unexpected workflow task failure.",
             );
-            self.tell(run_id, &id, News::Aborted(rejection));
+            self.tell(run_id, &id, UpdateEvent::Aborted(rejection));
         }
     }
 
@@ -79,7 +83,7 @@ impl Draft<'_> {
             self.run_mut(run_id).updates.remove(id);
         }
         for id in self.take_sent_updates(run_id).into_iter().chain(told) {
-            self.tell(run_id, &id, News::Completed(failed(unprocessed()).into()));
+            self.tell(run_id, &id, UpdateEvent::Completed(failed(unprocessed()).into()));
         }
     }
 

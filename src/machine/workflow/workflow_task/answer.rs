@@ -9,9 +9,9 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskScheduledEventAttributes};
 
-use crate::context::nanos;
 use crate::entity::draft::normal_queue;
 use crate::entity::{Run, SoftStart};
+use crate::time::nanos;
 use crate::workflow::event;
 
 /// Of a start that is in memory only.
@@ -37,7 +37,7 @@ fn of(
     let is_sticky = run.head.sticky.is_some() && (run.speculative.is_none() || is_sticky(task));
     let token = WorkflowTaskToken {
         namespace_id: entity.namespace_id.clone(),
-        workflow_id: entity.workflow_id.clone(),
+        workflow_id: entity.encoded_id.clone(),
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
         attempt: task.attempt,

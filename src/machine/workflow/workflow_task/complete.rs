@@ -26,9 +26,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCo
 use prost_types::Timestamp;
 
 use super::{answer, start, timeout, token};
-use crate::context::{Limits, nanos};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
+use crate::time::nanos;
 use crate::validate::{self, failure};
 use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{terminate, update};
@@ -124,7 +125,7 @@ fn admit(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) ->
     if used_versions && !uses_versions && !is_versioned && !behaves {
         return Err(reply::invalid_argument("Workflow using versioning must continue to use versioning."));
     }
-    check_build_names(request, draft.at().limits).map_err(reply::invalid_argument)?;
+    check_build_names(request, draft.ctx().limits).map_err(reply::invalid_argument)?;
     command::check_sequence(&request.commands).map_err(reply::invalid_argument)
 }
 
@@ -142,7 +143,7 @@ fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
 /// A worker may keep a workflow task alive for so long and no longer.
 fn is_overdue(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
     const NANOS_PER_MS: i64 = 1_000_000;
-    let most = draft.at().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
+    let most = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
     let original = task.original_scheduled_time.as_ref().map_or(0, nanos);
     original > 0 && draft.now() > original.saturating_add(most)
 }
@@ -173,7 +174,7 @@ fn carry_out(
     let attributes = completed_attributes(request, scheduled_event_id, started_event_id);
     let completed_event_id = draft.add(run_id, Attributes::WorkflowTaskCompletedEventAttributes(attributes));
     set_sticky(draft, run_id, request.sticky_attributes.as_ref());
-    if draft.at().namespace.bad_binaries.contains_key(&request.binary_checksum) {
+    if draft.ctx().namespace.bad_binaries.contains_key(&request.binary_checksum) {
         let message = format!("binary {} is marked as bad deployment", request.binary_checksum);
         return Err(CommandFailure::new(Cause::BadBinary, message));
     }
@@ -213,7 +214,7 @@ fn leaves_no_trace(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Reque
     const WORKFLOW_TASK_EVENTS: i64 = 2;
     let Some(run) = draft.get(&token.run_id).filter(|run| token::names_speculative(run, token)) else { return false };
     let forgets_events = request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
-    let most = if forgets_events { draft.at().limits.speculative_events_max } else { 0 };
+    let most = if forgets_events { draft.ctx().limits.speculative_events_max } else { 0 };
     request.commands.is_empty()
         && !request.force_create_new_workflow_task
         && run.head.next_event_id <= run.head.previous_started_event_id + WORKFLOW_TASK_EVENTS + most
@@ -408,7 +409,7 @@ fn fail(
     let text = refused.text();
     if task.attempt > 1 && refused.cause != Cause::UnhandledCommand {
         draft.abort_sent_updates(run_id);
-        if draft.news.is_empty() {
+        if draft.update_changes.is_empty() {
             return draft.reject(reply::invalid_argument(text));
         }
         return draft.finish(reply::rejected(reply::invalid_argument(text)));

@@ -23,7 +23,7 @@ pub(crate) fn fail_workflow_task(mut draft: Draft<'_>, input: &FailWorkflowTask)
         terminate::by_server(&mut draft, run_id, "GrpcMessageTooLarge");
         return draft.finish(reply::done());
     }
-    let limits = draft.at().limits;
+    let limits = draft.ctx().limits;
     let failure = request.failure.as_ref();
     let failure = failure.and_then(|f| validate::failure::truncate_for_history(f, limits)).or_else(|| failure.cloned());
     draft.fail_workflow_task(run_id, request.cause(), failure, &request.identity, &request.binary_checksum);

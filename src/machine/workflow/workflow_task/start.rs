@@ -14,9 +14,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
 use super::answer::{of_hard_start, of_soft_start};
-use crate::context::{StepContext, duration_nanos};
+use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
+use crate::time::duration_nanos;
 use crate::workflow::{event, update};
 use crate::{Step, reply};
 
@@ -52,7 +53,7 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
 /// The pending task, if it is the one that is claimed.
 fn waiting<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&'a record::WorkflowTask, Rejection> {
     let Some(run) = draft.get(&input.run_id) else {
-        return Err(reply::workflow_not_found(&draft.id().workflow_id, &input.run_id));
+        return Err(reply::workflow_not_found(&draft.id().encoded_id, &input.run_id));
     };
     if !run.is_running() {
         return Err(reply::workflow_completed());
@@ -96,15 +97,15 @@ pub(crate) fn start_softly(
     // A speculative task is written only when it has to be: its worker's silence ends it.
     let soft_for = match &run.speculative {
         Some(task) => duration_nanos(task.start_to_close_timeout.as_ref()),
-        None => draft.at().limits.soft_start_ms_max.saturating_mul(NANOS_PER_MS),
+        None => draft.ctx().limits.soft_start_ms_max.saturating_mul(NANOS_PER_MS),
     };
-    let harden_by = now.saturating_add(soft_for);
+    let persist_by = now.saturating_add(soft_for);
     let soft = SoftStart {
-        started_event: started_event(draft.at(), run, request_id, identity, version),
+        started_event: started_event(draft.ctx(), run, request_id, identity, version),
         request_id: request_id.to_string(),
         identity: identity.to_string(),
         at: now,
-        harden_by,
+        persist_by,
         transitions: run.head.transitions,
     };
     let mut started = of_soft_start(draft.id(), run, &soft)?;
@@ -156,25 +157,25 @@ pub(crate) fn start_now(
     identity: &str,
     version: Option<WorkerVersionStamp>,
 ) {
-    let at = draft.at();
+    let ctx = draft.ctx();
     let run = draft.run(run_id);
     if run.head.workflow_task.is_none() {
         return;
     }
     let soft = SoftStart {
-        started_event: started_event(at, run, request_id, identity, version),
+        started_event: started_event(ctx, run, request_id, identity, version),
         request_id: request_id.to_string(),
         identity: identity.to_string(),
-        at: at.now,
-        harden_by: at.now,
+        at: ctx.now,
+        persist_by: ctx.now,
         transitions: run.head.transitions,
     };
-    draft.harden_with(run_id, soft);
+    draft.persist_task_start_with(run_id, soft);
 }
 
 /// The started event of the pending workflow task, with the id that it has or will have.
 fn started_event(
-    at: &StepContext<'_>,
+    ctx: &StepContext<'_>,
     run: &Run,
     request_id: &str,
     identity: &str,
@@ -185,13 +186,13 @@ fn started_event(
     let is_virtual = run.speculative.is_some() || task.is_some_and(|task| task.attempt > 1);
     let event_id = if is_virtual { scheduled_event_id + 1 } else { run.head.next_event_id };
     let mut reasons = alloc::vec::Vec::new();
-    if run.head.history_size >= at.limits.history_bytes_suggest {
+    if run.head.history_size >= ctx.limits.history_bytes_suggest {
         reasons.push(SuggestContinueAsNewReason::HistorySizeTooLarge.into());
     }
-    if run.head.next_event_id >= at.limits.history_events_suggest {
+    if run.head.next_event_id >= ctx.limits.history_events_suggest {
         reasons.push(SuggestContinueAsNewReason::TooManyHistoryEvents.into());
     }
-    let most = (at.limits.updates_max * at.limits.updates_suggest as usize).div_ceil(1_000);
+    let most = (ctx.limits.updates_max * ctx.limits.updates_suggest as usize).div_ceil(1_000);
     if most > 0 && run.admitted.len() + run.updates.len() >= most {
         reasons.push(SuggestContinueAsNewReason::TooManyUpdates.into());
     }
@@ -208,7 +209,7 @@ fn started_event(
     HistoryEvent {
         event_id,
         task_id: run.task_id(event_id),
-        ..event::new(at.now, Attributes::WorkflowTaskStartedEventAttributes(attributes))
+        ..event::new(ctx.now, Attributes::WorkflowTaskStartedEventAttributes(attributes))
     }
 }
 

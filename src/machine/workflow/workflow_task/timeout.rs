@@ -29,7 +29,7 @@ pub(crate) fn start_to_close(draft: &mut Draft<'_>, run_id: &str) {
         return;
     }
     if task.attempt > 1 {
-        let limits = draft.at().limits;
+        let limits = draft.ctx().limits;
         fold::workflow_task::not_completed(draft.run_mut(run_id), true, limits);
         return;
     }

@@ -3,16 +3,16 @@
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use crate::context::nanos;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
 use crate::reply;
+use crate::time::nanos;
 
 /// Accepts the token: afterwards the start that it names is durable. Nothing is changed otherwise.
 pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result<(), Rejection> {
     let run_id = &token.run_id;
     let Some(run) = draft.get(run_id) else {
-        return Err(reply::workflow_not_found(&draft.id().workflow_id, run_id));
+        return Err(reply::workflow_not_found(&draft.id().encoded_id, run_id));
     };
     if !run.is_running() {
         return Err(reply::workflow_task_not_found());
@@ -68,7 +68,7 @@ fn soft_start_of(run: &Run, token: &WorkflowTaskToken) -> Option<SoftStart> {
         request_id: attributes.request_id.clone(),
         identity: attributes.identity.clone(),
         at: event.event_time.as_ref().map_or(0, nanos),
-        harden_by: 0,
+        persist_by: 0,
         transitions: token.transitions,
     })
 }

@@ -1,13 +1,13 @@
 //! A start is taken back, made durable, or moved to the normal queue.
 
-use bristlecone_proto::entity::{Harden, StickyUnavailable, UndoWorkflowTaskStart};
+use bristlecone_proto::entity::{PersistTaskStart, StickyUnavailable, UndoWorkflowTaskStart};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;
 
 use super::answer;
-use crate::context::duration;
 use crate::entity::draft::{Draft, current_queue, normal_queue};
+use crate::time::duration;
 use crate::{Step, reply};
 
 /// The poll is gone. A soft start is forgotten; a repeated attempt that is only marked as started is
@@ -40,7 +40,7 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
 }
 
 /// Makes a soft start durable.
-pub(crate) fn harden(mut draft: Draft<'_>, input: &Harden) -> Step {
+pub(crate) fn persist_task_start(mut draft: Draft<'_>, input: &PersistTaskStart) -> Step {
     let Ok(run_id) = draft.find_run(&input.run_id) else { return draft.unchanged(reply::done()) };
     let run = draft.run(&run_id);
     if run.soft_start.is_none() || run.speculative.is_some() {
@@ -75,7 +75,7 @@ pub(crate) fn sticky_unavailable(mut draft: Draft<'_>, input: &StickyUnavailable
 /// In memory, as the task itself: the run keeps its sticky queue.
 fn offer_speculative_on_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
     const NANOS_PER_MS: i64 = 1_000_000;
-    let wait = draft.at().limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS);
+    let wait = draft.ctx().limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS);
     let name = normal_queue(draft.run(run_id)).into();
     if let Some(task) = &mut draft.soft_mut(run_id).speculative {
         task.queue = Some(TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() });

@@ -1,7 +1,7 @@
 //! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
 
-use bristlecone_machine::context::nanos;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::node::WorkflowDelivery;
@@ -58,7 +58,7 @@ impl Claim {
     /// Reconstructs the claimed task's row.
     fn task_row(&self, entity: &EntityId) -> record::Task {
         let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
-        let (workflow_id, fairness_key) = (entity.workflow_id.clone(), self.task.fairness_key.clone());
+        let (workflow_id, fairness_key) = (entity.encoded_id.clone(), self.task.fairness_key.clone());
         record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
     }
 

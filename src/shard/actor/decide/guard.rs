@@ -126,10 +126,10 @@ fn cannot_be_rejected(kind: &Kind) -> bool {
         || matches!(
             kind,
             Kind::Wake(_)
-                | Kind::Harden(_)
-                | Kind::Purge(_)
-                | Kind::Answer(_)
-                | Kind::Forget(_)
+                | Kind::PersistTaskStart(_)
+                | Kind::PurgeRun(_)
+                | Kind::OutboxReply(_)
+                | Kind::DropReceipt(_)
                 | Kind::StartWorkflowTask(_)
                 | Kind::StartActivity(_)
                 | Kind::UndoWorkflowTaskStart(_)

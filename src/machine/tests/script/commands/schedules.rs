@@ -1,6 +1,6 @@
 //! What clients ask of schedules: the word after the command is the schedule's id.
 
-use bristlecone_machine::schedule::ID_PREFIX;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{ScheduleOverlapPolicy, WorkflowIdReusePolicy};
@@ -24,7 +24,7 @@ use crate::shell::{SECOND, START};
 /// The chain that the command is for, if it is about a schedule.
 pub fn entity_of(line: &Line) -> Option<String> {
     let is_schedules = line.name().ends_with("-schedule") || line.name() == "matching-times";
-    is_schedules.then(|| format!("{ID_PREFIX}{}", line.what()))
+    is_schedules.then(|| EntityKind::Schedule.encode(line.what()))
 }
 
 impl Commands {

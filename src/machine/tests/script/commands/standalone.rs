@@ -1,7 +1,7 @@
 //! Standalone activities: what clients send. `standalone=a` names the activity, also in workers' and operators'
 //! commands.
 
-use bristlecone_machine::activity::standalone;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptions, Priority};
 use bristlecone_proto::temporal::api::enums::v1::{ActivityIdConflictPolicy, ActivityIdReusePolicy};
@@ -16,7 +16,7 @@ use super::{Commands, Line, duration, payloads};
 
 /// The chain that a command is about.
 pub fn entity_of(line: &Line) -> String {
-    line.value("standalone").map_or_else(|| line.or("id", "wf"), standalone::entity_workflow_id)
+    line.value("standalone").map_or_else(|| line.or("id", "wf"), |id| EntityKind::Activity.encode(id))
 }
 
 impl Commands {

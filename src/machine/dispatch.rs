@@ -1,0 +1,178 @@
+//! Routes an input to its handler, first by the entity's kind and then by the input's type.
+//!
+//! # Contract
+//! | entity kind | handles | other inputs |
+//! |---|---|---|
+//! | workflow | workflow inputs, common inputs | schedule inputs: as a schedule; standalone inputs: `NOT_FOUND` |
+//! | standalone activity | standalone inputs, common inputs | `NOT_FOUND` |
+//! | schedule | schedule inputs, common inputs | as a workflow that has no runs |
+//!
+//! `decide_workflow` matches every input type, so the compiler points there when one is added.
+
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::input::Kind;
+
+use crate::activity::standalone;
+use crate::entity::draft::Draft;
+use crate::entity::{delete, outbox, tasks, wake};
+use crate::workflow::{
+    cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
+    terminate, update, workflow_task,
+};
+use crate::{Row, Step, activity, reply, schedule};
+
+/// Applies an input to the draft's entity.
+pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
+    match draft.id().kind() {
+        EntityKind::Workflow => decide_workflow(draft, input),
+        EntityKind::Activity => decide_activity(draft, input),
+        EntityKind::Schedule => decide_schedule(draft, input),
+    }
+}
+
+fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
+    match input {
+        Kind::Start(input) => start::start(draft, input),
+        Kind::SignalWithStart(input) => signal_with_start::signal_with_start(draft, input),
+        Kind::Signal(input) => signal::signal(draft, input),
+        Kind::RequestCancel(input) => cancel::request_cancel(draft, input),
+        Kind::Terminate(input) => terminate::terminate(draft, input),
+        Kind::Describe(input) => describe::describe(draft, input),
+        Kind::ResetSticky(input) => workflow_task::reset_sticky(draft, input),
+        Kind::Query(input) => query::query(draft, input),
+        Kind::Update(input) => update::update(draft, input),
+        Kind::PollUpdate(input) => update::poll(draft, input),
+        Kind::UpdateWithStart(input) => update::update_with_start(draft, input),
+        Kind::Reset(input) => reset::reset(draft, input),
+        Kind::PauseWorkflow(input) => pause::pause(draft, input),
+        Kind::UnpauseWorkflow(input) => pause::unpause(draft, input),
+        Kind::UpdateWorkflowOptions(input) => options::update_workflow_options(draft, input),
+
+        Kind::StartWorkflowTask(input) => workflow_task::start_workflow_task(draft, input),
+        Kind::UndoWorkflowTaskStart(input) => workflow_task::undo_workflow_task_start(draft, input),
+        Kind::StickyUnavailable(input) => workflow_task::sticky_unavailable(draft, input),
+        Kind::PersistTaskStart(input) => workflow_task::persist_task_start(draft, input),
+        Kind::CompleteWorkflowTask(input) => workflow_task::complete_workflow_task(draft, input),
+        Kind::FailWorkflowTask(input) => workflow_task::fail_workflow_task(draft, input),
+
+        Kind::StartChild(input) => child::start_child(draft, input),
+        Kind::ParentRecorded(input) => child::parent_recorded(draft, input),
+        Kind::ChildClosed(input) => child::child_closed(draft, input),
+        Kind::ParentClosed(input) => child::parent_closed(draft, input),
+        Kind::AwaitChild(input) => child::await_child(draft, input),
+        Kind::SignalExternal(input) => external::signal_external(draft, input),
+        Kind::CancelExternal(input) => external::cancel_external(draft, input),
+        Kind::ScheduledStart(input) => schedule::start(draft, input),
+        Kind::ScheduledWatch(input) => schedule::watch(draft, input),
+
+        Kind::Quarantine(_) => draft.reject(reply::invalid_argument("only the shard quarantines a workflow")),
+        Kind::Fence(_) => draft.reject(reply::invalid_argument("only the shard handles a fence")),
+
+        // The frontend sends these only to schedule ids, so the handlers do not check the kind again.
+        Kind::CreateSchedule(_)
+        | Kind::DescribeSchedule(_)
+        | Kind::UpdateSchedule(_)
+        | Kind::PatchSchedule(_)
+        | Kind::ScheduleMatchingTimes(_)
+        | Kind::DeleteSchedule(_)
+        | Kind::ScheduledClosed(_) => decide_schedule(draft, input),
+
+        Kind::StartActivity(_)
+        | Kind::UndoActivityStart(_)
+        | Kind::CompleteActivity(_)
+        | Kind::FailActivity(_)
+        | Kind::CancelActivity(_)
+        | Kind::HeartbeatActivity(_)
+        | Kind::PauseActivity(_)
+        | Kind::UnpauseActivity(_)
+        | Kind::ResetActivity(_)
+        | Kind::UpdateActivityOptions(_)
+        | Kind::OutboxReply(_)
+        | Kind::DropReceipt(_)
+        | Kind::HistoryHead(_)
+        | Kind::Wake(_)
+        | Kind::Release(_)
+        | Kind::PurgeRun(_)
+        | Kind::Delete(_)
+        | Kind::PurgeEntity(_) => decide_common(draft, input),
+
+        Kind::StartStandalone(_)
+        | Kind::DescribeStandalone(_)
+        | Kind::CancelStandalone(_)
+        | Kind::TerminateStandalone(_)
+        | Kind::DeleteStandalone(_) => reject_wrong_kind(draft),
+    }
+}
+
+fn decide_activity(draft: Draft<'_>, input: &Kind) -> Step {
+    match input {
+        Kind::StartStandalone(input) => standalone::start(draft, input),
+        Kind::DescribeStandalone(input) => standalone::describe(draft, input),
+        Kind::CancelStandalone(input) => standalone::request_cancel(draft, input),
+        Kind::TerminateStandalone(input) => standalone::terminate(draft, input),
+        Kind::DeleteStandalone(input) => standalone::delete(draft, input),
+        _ => decide_common(draft, input),
+    }
+}
+
+fn decide_schedule(draft: Draft<'_>, input: &Kind) -> Step {
+    match input {
+        Kind::CreateSchedule(input) => schedule::create(draft, input),
+        Kind::DescribeSchedule(_) => schedule::describe(draft),
+        Kind::UpdateSchedule(input) => schedule::update(draft, input),
+        Kind::PatchSchedule(input) => schedule::patch(draft, input),
+        Kind::ScheduleMatchingTimes(input) => schedule::matching_times(draft, input),
+        Kind::DeleteSchedule(_) => schedule::delete(draft),
+        Kind::ScheduledClosed(input) => schedule::closed(draft, input),
+        // A client can pass a schedule's encoded id to any workflow RPC. The workflow handlers validate the request as
+        // usual and then find no run, or reject the reserved prefix.
+        _ => decide_workflow(draft, input),
+    }
+}
+
+/// Handles the inputs that every kind accepts, and rejects all others.
+fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
+    match input {
+        Kind::StartActivity(input) => activity::start_activity(draft, input),
+        Kind::UndoActivityStart(input) => activity::undo_activity_start(draft, input),
+        Kind::CompleteActivity(input) => activity::complete_activity(draft, input),
+        Kind::FailActivity(input) => activity::fail_activity(draft, input),
+        Kind::CancelActivity(input) => activity::cancel_activity(draft, input),
+        Kind::HeartbeatActivity(input) => activity::heartbeat_activity(draft, input),
+        Kind::PauseActivity(input) => activity::pause_activity(draft, input),
+        Kind::UnpauseActivity(input) => activity::unpause_activity(draft, input),
+        Kind::ResetActivity(input) => activity::reset_activity(draft, input),
+        Kind::UpdateActivityOptions(input) => activity::update_activity_options(draft, input),
+
+        Kind::OutboxReply(input) => outbox::answer(draft, input),
+        Kind::DropReceipt(input) => outbox::forget(draft, input),
+
+        Kind::HistoryHead(input) => history_head::history_head(draft, input),
+        Kind::Wake(input) => wake::wake(draft, input),
+        Kind::Release(_) => release(draft),
+        Kind::PurgeRun(input) => delete::purge(draft, input),
+        // Namespace deletion sends these two to entities of every kind.
+        Kind::Delete(input) => delete::delete(draft, input),
+        Kind::PurgeEntity(_) => delete::purge_entity(draft),
+        _ => reject_wrong_kind(draft),
+    }
+}
+
+fn reject_wrong_kind(draft: Draft<'_>) -> Step {
+    let rejection = reply::workflow_not_found(&draft.id().encoded_id, "");
+    draft.reject(rejection)
+}
+
+/// Releases an entity from quarantine at an operator's request.
+fn release(mut draft: Draft<'_>) -> Step {
+    let Some(record) = draft.record() else { return draft.reject(reply::not_found("there is no such workflow")) };
+    if record.quarantined.is_empty() {
+        return draft.unchanged(reply::done());
+    }
+    draft.record_mut().quarantined.clear();
+    // The shard removes the task rows of a quarantined entity, so that they do not block their queues.
+    let tasks = tasks::waiting(draft.entity());
+    let mut step = draft.finish(reply::done());
+    step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }));
+    step
+}
