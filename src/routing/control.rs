@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::time::duration;
 use bristlecone_machine::reply;
+use bristlecone_machine::time::duration;
 use bristlecone_proto::node::{
     Done, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response, shard_control,
 };

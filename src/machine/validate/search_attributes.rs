@@ -50,7 +50,11 @@ const INTERNAL: [&str; 6] = [
 ///
 /// SDKs pass all of a run's attributes on to the next run, and a worker cannot remove one from the history. Rejecting
 /// them would leave the workflow stuck.
-pub(crate) fn drop_unregistered(attributes: &mut SearchAttributes, inherited: &SearchAttributes, ctx: &StepContext<'_>) {
+pub(crate) fn drop_unregistered(
+    attributes: &mut SearchAttributes,
+    inherited: &SearchAttributes,
+    ctx: &StepContext<'_>,
+) {
     attributes.indexed_fields.retain(|name, payload| {
         let inherited = inherited.indexed_fields.get(name);
         let keep = match type_of(name, ctx) {
