@@ -1,4 +1,4 @@
-//! What comes in from outside with each input: time, randomness, limits, the namespace's settings.
+//! The external inputs to a step: time, randomness, limits and namespace settings.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -7,191 +7,220 @@ use alloc::vec::Vec;
 use crate::activity::rules::Rule;
 use crate::time::UnixNanos;
 
-/// The outside world at the moment of a decision.
+/// Everything that a step reads besides the entity and the input.
 #[derive(Debug, Clone)]
 pub struct StepContext<'a> {
+    /// The shard's current time, which never moves backwards.
     pub now: UnixNanos,
-    /// Fresh random bits for this input; all ids that the step invents derive from them.
+    /// Fresh random bits for this input. Every id that the step generates is derived from them.
     pub seed: u128,
+    /// The limits that apply to the entity's namespace.
     pub limits: &'a Limits,
+    /// The entity's namespace.
     pub namespace: &'a Namespace,
-    /// The namespaces that exist, by name, for commands that name another one: name to id.
+    /// Resolves other namespaces, for cross-namespace commands.
     pub namespaces: &'a dyn NamespaceLookup,
-    /// Milliseconds until the caller gives up (0: unknown).
+    /// Milliseconds until the caller's deadline, or 0 if unknown.
     pub caller_timeout_ms: u64,
-    /// Workflow starts that a schedule may send in this step, by the memory that the node has for them. The others
-    /// stay buffered.
+    /// Maximum number of workflow starts that a schedule may send in this step, based on the node's available memory.
+    /// Further starts stay buffered.
     pub schedule_starts_max: usize,
 }
 
-/// Finds namespaces by name.
+/// Looks up namespaces in the shard's copy of the cluster metadata.
 pub trait NamespaceLookup: core::fmt::Debug {
-    /// Id of a namespace that exists and is not deleted.
+    /// Returns the id of the named namespace, or `None` if it does not exist or is deleted.
     fn id_of(&self, name: &str) -> Option<String>;
 
     /// Called when the step rejects or drops something because the namespace does not define it. The shard keeps
     /// such a step only if its metadata is known to be current.
     fn note_missing(&self) {}
 
-    /// The namespace with this id, against which a child in it is validated. `None` means no custom search attributes.
+    /// Returns the namespace with this id, for validating a child workflow that starts in it. `None` is treated as a
+    /// namespace without custom search attributes.
     fn by_id(&self, _id: &str) -> Option<&Namespace> {
         None
     }
 }
 
-/// What a step has to know of its chain's namespace.
+/// The namespace settings that a step needs.
 #[derive(Debug, Clone, Default)]
 pub struct Namespace {
+    /// The namespace's id.
     pub id: String,
+    /// The namespace's name.
     pub name: String,
-    /// Checksums of binaries that may not complete workflow tasks, and why.
+    /// Binaries that may not complete workflow tasks: the reason, by checksum.
     pub bad_binaries: BTreeMap<String, String>,
-    /// Name to `IndexedValueType` of the custom search attributes.
+    /// The `IndexedValueType` of each custom search attribute, by name.
     pub search_attributes: BTreeMap<String, i32>,
-    /// How long closed runs are kept, nanoseconds; 0: unknown.
+    /// Retention period of closed runs in nanoseconds, or 0 if unknown.
     pub retention: i64,
-    /// Workflow rules, in the order in which they are tried.
+    /// Workflow rules, in evaluation order.
     pub rules: Vec<Rule>,
 }
 
-/// Priority levels of one task queue, for each type of task; 0 means 5.
+/// The number of priority levels of one task queue. 0 selects the default of 5.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueLevels {
+    /// Levels for workflow tasks.
     pub workflow: u8,
+    /// Levels for activity tasks.
     pub activity: u8,
 }
 
-/// Limits and constants of behaviour, with the defaults of the API's original server
-/// (its dynamic configuration keys stand beside each).
+/// Limits and behaviour settings. Defaults follow Temporal's server, and each field names its dynamic config key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Limits {
-    /// Bytes of one id, name or type (`limit.maxIDLength`).
+    /// Maximum length of an id, name or type, in bytes (`limit.maxIDLength`).
     pub id_bytes_max: usize,
-    /// Bytes of one payload (`limit.blobSize.error`).
+    /// Maximum size of a payload, in bytes (`limit.blobSize.error`).
+    /// Maximum size of a memo, in bytes (`limit.memoSize.error`).
     pub blob_bytes_max: usize,
     /// Bytes of a memo (`limit.memoSize.error`).
     pub memo_bytes_max: usize,
-    /// Bytes of a run's history (`limit.historySize.error`).
+    /// Maximum size of a run's history, in bytes (`limit.historySize.error`).
     pub history_bytes_max: i64,
-    /// Events of a run's history (`limit.historyCount.error`).
+    /// Maximum number of events in a run's history (`limit.historyCount.error`).
     pub history_events_max: i64,
-    /// Bytes of what a run waits for, memo and search attributes included (`limit.mutableStateSize.error`).
+    /// Maximum size of a run's mutable state, including memo and search attributes, in bytes
+    /// (`limit.mutableStateSize.error`).
     pub state_bytes_max: i64,
-    /// Bytes of one batch of events (`system.transactionSizeLimit`).
+    /// Maximum size of one event batch, in bytes (`system.transactionSizeLimit`).
     pub transaction_bytes_max: i64,
-    /// From here on continue-as-new is suggested (`limit.historySize.suggestContinueAsNew`).
+    /// History size in bytes at which continue-as-new is suggested (`limit.historySize.suggestContinueAsNew`).
     pub history_bytes_suggest: i64,
-    /// Likewise (`limit.historyCount.suggestContinueAsNew`).
+    /// Event count at which continue-as-new is suggested (`limit.historyCount.suggestContinueAsNew`).
     pub history_events_suggest: i64,
-    /// Pending activities, children, external signals and external cancellations of a run
-    /// (`limit.numPending….error`).
+    /// Maximum number of pending activities per run (`limit.numPendingActivities.error`).
     pub pending_activities_max: usize,
+    /// Maximum number of pending child workflows per run (`limit.numPendingChildExecutions.error`).
     pub pending_children_max: usize,
+    /// Maximum number of pending external signals per run (`limit.numPendingSignals.error`).
     pub pending_signals_max: usize,
+    /// Maximum number of pending external cancellations per run (`limit.numPendingCancelRequests.error`).
     pub pending_cancels_max: usize,
-    /// Levels of priority for the tasks of runs that begin; 0 means 5 (`matching.priorityLevels`).
+    /// Number of task priority levels for newly started runs. 0 selects the default of 5 (`matching.priorityLevels`).
     pub priority_levels: u8,
-    /// The same for task queues that have their own setting, by name.
+    /// Overrides of `priority_levels`, by task queue name.
     pub queue_priority_levels: BTreeMap<String, QueueLevels>,
-    /// Signals that a run takes in its life (`history.maximumSignalsPerExecution`).
+    /// Maximum number of signals over a run's lifetime (`history.maximumSignalsPerExecution`).
     pub signals_max: i64,
-    /// Buffered events, and their bytes (`history.maximumBufferedEventsBatch`, `…SizeInBytes`).
+    /// Maximum number of buffered events (`history.maximumBufferedEventsBatch`).
     pub buffered_events_max: i64,
+    /// Maximum total size of buffered events, in bytes (`history.maximumBufferedEventsSizeInBytes`).
     pub buffered_bytes_max: i64,
-    /// Bytes of a failure that is kept with a pending activity (`limit.mutableStateActivityFailureSize.error`).
+    /// Maximum size of the failure stored with a pending activity, in bytes
+    /// (`limit.mutableStateActivityFailureSize.error`).
     pub activity_failure_bytes_max: usize,
-    /// Search attributes: how many, bytes of one value, bytes in all (`frontend.searchAttributes…`).
+    /// Maximum number of search attributes (`frontend.searchAttributesNumberOfKeysLimit`).
     pub search_attributes_max: usize,
+    /// Maximum size of one search attribute value, in bytes (`frontend.searchAttributesSizeOfValueLimit`).
     pub search_attribute_bytes_max: usize,
+    /// Maximum total size of the search attributes, in bytes (`frontend.searchAttributesTotalSizeLimit`).
     pub search_attributes_bytes_max: usize,
-    /// Default and greatest start-to-close timeout of a workflow task, milliseconds.
+    /// Default start-to-close timeout of a workflow task, in milliseconds.
     pub workflow_task_timeout_ms_default: i64,
+    /// Maximum start-to-close timeout of a workflow task, in milliseconds.
     pub workflow_task_timeout_ms_max: i64,
-    /// Greatest backoff added to a workflow task's timeout, milliseconds (`history.workflowTaskRetryMaxInterval`).
+    /// Maximum backoff added to the timeout of a retried workflow task, in milliseconds
+    /// (`history.workflowTaskRetryMaxInterval`).
     pub workflow_task_retry_ms_max: i64,
-    /// How long a worker may heartbeat with one workflow task, milliseconds (`history.workflowTaskHeartbeatTimeout`).
+    /// How long a worker may extend a workflow task by heartbeating, in milliseconds
+    /// (`history.workflowTaskHeartbeatTimeout`).
     pub workflow_task_heartbeat_ms_max: i64,
-    /// So many failures and timeouts of workflow tasks in a row show in listings; 0: none do
+    /// Number of consecutive workflow task failures or timeouts after which a search attribute reports them. 0 disables it
     /// (`system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute`).
     pub problems_reported_from: i32,
-    /// Age at which a soft start is made durable, milliseconds.
+    /// Age at which a soft start is persisted, in milliseconds.
     pub soft_start_ms_max: i64,
-    /// Buffered queries of a run (`history.MaxBufferedQueryCount`).
+    /// Maximum number of buffered queries per run (`history.MaxBufferedQueryCount`).
     pub buffered_queries_max: usize,
-    /// Updates of a run that are not completed, and the bytes of their requests (`history.maxInFlightUpdates`,
-    /// `history.maxInFlightUpdatePayloads`); 0: no limit.
+    /// Maximum number of in-flight updates per run, or 0 for no limit (`history.maxInFlightUpdates`).
     pub updates_in_flight_max: usize,
+    /// Maximum total size of a run's in-flight update requests in bytes, or 0 for no limit
+    /// (`history.maxInFlightUpdatePayloads`).
     pub updates_in_flight_bytes_max: usize,
-    /// Updates of a run in its life (`history.maxTotalUpdates`), 0: no limit; and from how many thousandths of it
-    /// on continue-as-new is suggested (`history.maxTotalUpdates.suggestContinueAsNewThreshold`).
+    /// Maximum number of updates over a run's lifetime, or 0 for no limit (`history.maxTotalUpdates`).
     pub updates_max: usize,
+    /// Share of `updates_max`, in thousandths, at which continue-as-new is suggested
+    /// (`history.maxTotalUpdates.suggestContinueAsNewThreshold`).
     pub updates_suggest: u32,
-    /// How long a workflow task that is in memory only waits on a normal queue, milliseconds.
+    /// Schedule-to-start timeout of a speculative workflow task on a normal queue, in milliseconds.
     pub speculative_wait_ms_max: i64,
-    /// Events since the last workflow task with which one that only rejected updates still leaves no trace
+    /// Maximum number of events since the last workflow task for which a speculative task that only rejected updates
+    /// can still be discarded
     /// (`history.discardSpeculativeWorkflowTaskMaximumEventsCount`).
     pub speculative_events_max: i64,
-    /// Auto reset points that are kept (`history.historyMaxAutoResetPoints`).
+    /// Maximum number of auto-reset points kept (`history.historyMaxAutoResetPoints`).
     pub reset_points_max: usize,
-    /// Links of one request, and bytes of one (`frontend.maxlinksPerRequest`, `frontend.linkMaxSize`).
+    /// Maximum number of links per request (`frontend.maxlinksPerRequest`).
     pub links_max: usize,
+    /// Maximum size of one link, in bytes (`frontend.linkMaxSize`).
     pub link_bytes_max: usize,
-    /// Completion callbacks of a run (`system.maxCallbacksPerWorkflow`).
+    /// Maximum number of completion callbacks per run (`system.maxCallbacksPerWorkflow`).
     pub callbacks_max: usize,
-    /// What retry policies leave unset, of activities and of workflows (`history.defaultActivityRetryPolicy`,
-    /// `history.defaultWorkflowRetryPolicy`).
+    /// Defaults for the unset fields of an activity retry policy (`history.defaultActivityRetryPolicy`).
     pub activity_retries: RetryDefaults,
+    /// Defaults for the unset fields of a workflow retry policy (`history.defaultWorkflowRetryPolicy`).
     pub workflow_retries: RetryDefaults,
-    /// Bytes of a callback's address and of its headers (`frontend.callbackURLMaxLength`,
-    /// `frontend.callbackHeaderMaxLength`).
+    /// Maximum length of a callback URL, in bytes (`frontend.callbackURLMaxLength`).
     pub callback_url_bytes_max: usize,
+    /// Maximum total size of a callback's headers, in bytes (`frontend.callbackHeaderMaxLength`).
     pub callback_header_bytes_max: usize,
-    /// Hosts that callbacks may name; the first that matches counts (`component.callbacks.allowedAddresses`).
+    /// Allow-list of callback hosts. The first match applies (`component.callbacks.allowedAddresses`).
     pub callback_addresses: Vec<CallbackAddress>,
-    /// Bytes of the summary and the details for user interfaces (`limit.userMetadataSummarySize`, `…DetailsSize`).
-    /// Unlimited unless set: the original server names 400 and 20,000, but takes more, and workflows rely on that.
+    /// Maximum size of the user metadata summary, in bytes (`limit.userMetadataSummarySize`). Unlimited by default:
+    /// Temporal's nominal limit is 400, but it accepts more and workflows rely on that.
     pub summary_bytes_max: usize,
+    /// Maximum size of the user metadata details, in bytes (`limit.userMetadataDetailsSize`). Unlimited by default for
+    /// the same reason; Temporal's nominal limit is 20,000.
     pub details_bytes_max: usize,
-    /// Eager dispatch of activities (`system.enableActivityEagerExecution`).
+    /// Whether activities may be dispatched eagerly (`system.enableActivityEagerExecution`).
     pub eager_activities: bool,
-    /// Batch operations: whether there are any (`frontend.enableBatcher`), jobs of a namespace that run at once
-    /// (`frontend.MaxConcurrentBatchOperationPerNamespace`), operations per second of a job and how many at once
-    /// (`worker.batcherRPS`, `worker.batcherConcurrency`).
+    /// Whether batch operations are enabled (`frontend.enableBatcher`).
     pub batch_enabled: bool,
+    /// Maximum number of concurrent batch jobs per namespace (`frontend.MaxConcurrentBatchOperationPerNamespace`).
     pub batch_jobs_max: i64,
+    /// Maximum operations per second of one batch job (`worker.batcherRPS`).
     pub batch_rps: u32,
+    /// Maximum number of concurrent operations of one batch job (`worker.batcherConcurrency`).
     pub batch_concurrency: u32,
     /// Whether workflows may be paused (`frontend.WorkflowPauseEnabled`).
     pub pause_enabled: bool,
     /// Whether commands may signal, cancel and start workflows in other namespaces
     /// (`system.enableCrossNamespaceCommands`).
     pub cross_namespace_commands: bool,
-    /// Least spacing of runs of one chain, milliseconds (`history.workflowIdReuseMinimalInterval`), and whether
-    /// starts that reuse a workflow id keep to it (`history.enableWorkflowIdReuseStartTimeValidation`).
+    /// Minimum interval between the starts of consecutive runs of a workflow id, in milliseconds
+    /// (`history.workflowIdReuseMinimalInterval`).
     pub successor_spacing_ms_min: i64,
+    /// Whether `successor_spacing_ms_min` also applies to start requests that reuse a workflow id
+    /// (`history.enableWorkflowIdReuseStartTimeValidation`).
     pub starts_are_spaced: bool,
-    /// Workflows per second that the schedules of a namespace start in the whole cluster; 0: no limit
+    /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit
     /// (`worker.schedulerNamespaceStartWorkflowRPS`).
     pub schedule_starts_per_second: f64,
 }
 
-/// Hosts that callbacks may name.
+/// An entry in the allow-list of callback hosts.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct CallbackAddress {
-    /// The host, with the port if URLs have one; `*` stands for any text.
+    /// The host, including the port if the URL has one. `*` matches any text.
     pub pattern: String,
-    /// Whether `http` will do.
+    /// Whether plain `http` is allowed.
     pub insecure: bool,
 }
 
-/// What a retry policy gets where it says nothing.
+/// Default values for the unset fields of a retry policy.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RetryDefaults {
+    /// Delay before the first retry, in milliseconds.
     pub initial_interval_ms: i64,
-    /// The greatest interval, in initial intervals; only whole ones count.
+    /// The maximum interval as a multiple of the initial interval. The fractional part is ignored.
     pub intervals_max: f64,
+    /// Factor by which the interval grows with each attempt.
     pub backoff_coefficient: f64,
-    /// 0: no limit.
+    /// Maximum number of attempts, or 0 for no limit.
     pub attempts_max: i32,
 }
 

@@ -144,8 +144,8 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::ResetActivity(input) => activity::reset_activity(draft, input),
         Kind::UpdateActivityOptions(input) => activity::update_activity_options(draft, input),
 
-        Kind::OutboxReply(input) => outbox::answer(draft, input),
-        Kind::DropReceipt(input) => outbox::forget(draft, input),
+        Kind::OutboxReply(input) => outbox::apply_reply(draft, input),
+        Kind::DropReceipt(input) => outbox::drop_receipt(draft, input),
 
         Kind::HistoryHead(input) => history_head::history_head(draft, input),
         Kind::Wake(input) => wake::wake(draft, input),

@@ -1,4 +1,7 @@
-//! The state that decisions are taken on: a workflow id with the runs that are loaded.
+//! The in-memory state of an entity, and the logic that all entity kinds share.
+//!
+//! A standalone activity is stored as a [`Run`] with a single activity, so that it shares the retry, timeout and
+//! dispatch code with a workflow's activities. A schedule has a [`Schedule`] and no runs.
 
 pub(crate) mod batch;
 pub(crate) mod check;
@@ -33,115 +36,133 @@ use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
 use crate::time::UnixNanos;
 
-/// A workflow id and whatever of it is loaded.
+/// A workflow, standalone activity or schedule, with the runs that are currently loaded.
 ///
 /// `clone` is cheap: runs and their collections are shared until they change.
 #[derive(Debug, Clone)]
 pub struct Entity {
+    /// The entity's id, which also determines its kind.
     pub id: EntityId,
-    /// `None`: no run of this id is known (none ever started, or all were removed).
+    /// The entity record. `None` if the entity was never created or has been purged.
     pub record: Option<record::Entity>,
     /// Loaded runs by run id; see [`crate::entity::load::runs_needed`].
     pub runs: BTreeMap<String, Arc<Run>>,
-    /// Outbox rows that wait for their answer, by sequence.
+    /// Outbox messages that are waiting for a reply, by sequence number.
     pub sends: Rows<u64, Send>,
+    /// Stored replies to messages from other entities, used to deduplicate redeliveries.
     pub receipts: Rows<ReceiptKey, record::Receipt>,
-    /// Set when the chain is a schedule's: then it has no runs.
+    /// The schedule, if this entity is a schedule that currently exists.
     pub schedule: Option<Schedule>,
 }
 
-/// A schedule, as its three rows tell it.
+/// The state of a schedule, stored in three rows.
 #[derive(Debug, Clone)]
 pub struct Schedule {
+    /// The user-supplied definition.
     pub definition: Arc<record::Schedule>,
+    /// The schedule's progress, including its next wake time.
     pub head: Shared<record::ScheduleHead>,
+    /// The last completion result and failure of the schedule's workflows.
     pub result: Shared<record::ScheduleResult>,
-    /// Derived from the definition. An error: it names no times, and why.
+    /// The spec compiled from the definition, or the reason why it cannot be compiled. In that case it matches no times.
     pub spec: Result<Arc<Spec>, String>,
 }
 
-/// The sending chain and the sequence of its outbox row.
+/// Identifies a received message by its sender and its sequence number in the sender's outbox.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReceiptKey {
+    /// The sender's namespace id.
     pub namespace_id: String,
+    /// The sender's encoded id.
     pub workflow_id: String,
+    /// The message's sequence number.
     pub sequence: u64,
 }
 
-/// One run: what never changes (its first event), its scalars, and a row for each thing that it waits for.
+/// One run: its immutable start event, its scalar state, and one row per pending operation.
 #[derive(Debug, Clone)]
 pub struct Run {
+    /// The run id.
     pub id: String,
+    /// Attributes of the first event.
     pub started: Arc<WorkflowExecutionStartedEventAttributes>,
-    /// When it was started, or came into being by a reset.
+    /// When the run was started, or created by a reset.
     pub start_time: UnixNanos,
-    /// Earlier than `start_time` after a reset.
+    /// Time of the first event. After a reset, this is earlier than `start_time`.
     pub first_event_time: UnixNanos,
     /// Links of the first event.
     pub links: Arc<[Link]>,
     /// User metadata of the first event.
     pub user_metadata: Option<Arc<UserMetadata>>,
+    /// The run's scalar state, such as its status, next event id and pending workflow task.
     pub head: Shared<record::Head>,
-    /// Memo and search attributes; loaded and written whole.
+    /// Memo and search attributes, which are loaded and written as one row.
     pub fields: Arc<record::Fields>,
-    /// By scheduled event id.
+    /// Pending activities, by scheduled event id.
     pub activities: Rows<i64, record::Activity>,
-    /// By started event id.
+    /// Pending timers, by started event id.
     pub timers: Rows<i64, record::Timer>,
-    /// By initiated event id.
+    /// Pending child workflows, by initiated event id.
     pub children: Rows<i64, record::Child>,
+    /// Pending signals to other workflows, by initiated event id.
     pub external_signals: Rows<i64, record::External>,
+    /// Pending cancellation requests to other workflows, by initiated event id.
     pub external_cancels: Rows<i64, record::External>,
-    /// Events without an id yet, by arrival number.
+    /// Buffered events, by arrival number. They have no event id yet.
     pub buffered: Rows<i64, HistoryEvent>,
-    /// Request ids of the signals that this run took.
+    /// Request ids of the signals that this run accepted, for deduplication.
     pub signal_requests: Rows<String, ()>,
-    /// Updates that history tells of, by update id.
+    /// Updates that are recorded in the history, by update id.
     pub updates: Rows<String, record::Update>,
     /// Scheduled event ids of the pending activities by activity id; derived from `activities`.
     pub activity_ids: Rows<String, i64>,
     /// Started event ids of the pending timers by timer id; derived from `timers`.
     pub timer_ids: Rows<String, i64>,
-    /// When the pending activities and timers are due; derived from them, up to date between steps.
+    /// Index of when the pending activities and timers are due. It is brought up to date at the end of each step.
     pub due: Rows<Due, ()>,
-    /// In memory only: a workflow task is in a worker's hands and nothing depends on it yet.
+    /// In memory only: the start of the current workflow task, if it has not been persisted yet.
     pub soft_start: Option<SoftStart>,
-    /// In memory only: updates that no worker has accepted yet, in the order of their arrival.
+    /// In memory only: updates that no worker has accepted yet, in arrival order.
     pub admitted: Vec<Admitted>,
-    /// In memory only: the workflow task that was scheduled for updates alone (`draft/speculative.rs`).
+    /// In memory only: a workflow task that was scheduled only to deliver updates (`draft/speculative.rs`).
     pub speculative: Option<Box<record::WorkflowTask>>,
 }
 
-/// When a pending activity or timer needs a [`wake`](crate::Input): the earliest is the first.
+/// An entry in a run's index of due times. Entries sort earliest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Due {
+    /// When the timer or activity needs a wake.
     pub at: UnixNanos,
+    /// Whether the entry is for a timer or an activity.
     pub kind: DueKind,
-    /// Scheduled event id of the activity, started event id of the timer.
+    /// The activity's scheduled event id, or the timer's started event id.
     pub event_id: i64,
 }
 
+/// The subject of a [`Due`] entry. At equal times, timers sort first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DueKind {
+    /// A timer fires.
     Timer,
+    /// An activity times out, or its next attempt becomes ready for dispatch.
     Activity,
 }
 
 impl Entity {
-    /// A chain of which nothing is stored.
+    /// Creates an entity that has no stored state.
     pub fn new(id: EntityId) -> Self {
         let runs = BTreeMap::new();
         Self { id, record: None, runs, sends: Rows::default(), receipts: Rows::default(), schedule: None }
     }
 
-    /// The current run, when it is loaded.
+    /// Returns the current run, if it is loaded.
     pub fn current(&self) -> Option<&Run> {
         let record = self.record.as_ref()?;
         self.runs.get(&record.current_run_id).map(|run| &**run)
     }
 
-    /// Makes the changes of a step part of the settled rows: to be called on [`crate::Step::next`] once
-    /// the previous chain is dropped (then nothing is copied).
+    /// Merges a step's changes into the settled rows. Call it on [`crate::Step::next`] after dropping the previous
+    /// version of the entity, so that nothing has to be copied.
     pub fn settle(&mut self) {
         self.sends.settle();
         self.receipts.settle();
@@ -154,42 +175,43 @@ impl Entity {
 }
 
 impl Run {
-    /// Whether the run's pause keeps this activity from being dispatched.
+    /// Returns whether the activity must not be dispatched because the run is paused.
     pub fn holds_back(&self, activity: &record::Activity) -> bool {
         self.is_paused() && !activity.exempt_from_workflow_pause
     }
 
-    /// The task id of the event that this run writes with this event id.
+    /// Returns the task id that this run assigns to the given event.
     pub fn task_id(&self, event_id: i64) -> i64 {
         self.head.task_id_base.saturating_add(event_id)
     }
 
-    /// The task id of the last event written so far.
+    /// Returns the task id of the last event written so far.
     pub fn last_task_id(&self) -> i64 {
         self.task_id(self.head.next_event_id - 1)
     }
 
-    /// Whether the run is open.
+    /// Returns whether the run is open. A paused run is open.
     pub fn is_running(&self) -> bool {
         use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
         matches!(self.head.status(), Status::Running | Status::Paused)
     }
 
+    /// Returns whether the run is paused.
     pub fn is_paused(&self) -> bool {
         self.head.status == bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Paused as i32
     }
 
-    /// Whether the first workflow task waits for a start delay, a cron start or a retry.
+    /// Returns whether the first workflow task is waiting for a start delay, cron time or retry backoff.
     pub fn is_backing_off(&self) -> bool {
         self.head.first_task_backoff_until.is_some()
     }
 
-    /// Whether a workflow task is durably in a worker's hands: then other events wait in the buffer.
+    /// Returns whether a workflow task has a persisted start. While it does, new events are buffered.
     pub fn has_started_task(&self) -> bool {
         self.head.workflow_task.as_ref().is_some_and(|task| task.started_event_id != 0)
     }
 
-    /// The workflow task that waits for a worker or is with one, durable or speculative.
+    /// Returns the scheduled or started workflow task, whether persisted or speculative.
     pub fn pending_task(&self) -> Option<&record::WorkflowTask> {
         self.head.workflow_task.as_ref().or(self.speculative.as_deref())
     }
@@ -223,24 +245,29 @@ impl Run {
     }
 }
 
-/// An update that waits for a worker's verdict.
+/// An update that has been admitted, but not yet accepted or rejected by a worker.
 #[derive(Debug, Clone)]
 pub struct Admitted {
+    /// The update id.
     pub id: String,
+    /// The client's request.
     pub request: Arc<update::Request>,
-    /// A worker has it, with a workflow task.
+    /// Whether the update has been sent to a worker with a workflow task.
     pub sent: bool,
 }
 
-/// A workflow task's start that is not written yet (the rules stand in `workflow_task/start.rs`).
+/// A workflow task start that has not been persisted yet. `workflow_task/start.rs` describes the rules.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SoftStart {
-    /// What the worker was told, byte for byte. Its id is virtual when the attempt is a repeated one.
+    /// The started event exactly as the worker received it. Its id is virtual if the attempt is a retry.
     pub started_event: HistoryEvent,
+    /// Request id of the poll that received the task.
     pub request_id: String,
+    /// The worker's identity.
     pub identity: String,
+    /// When the task was started.
     pub at: UnixNanos,
-    /// When it has to be written at the latest.
+    /// The deadline for persisting the start.
     pub persist_by: UnixNanos,
     /// Transition count of the run when the task was started.
     pub transitions: i64,

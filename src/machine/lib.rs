@@ -1,31 +1,24 @@
-//! What is decided: the workflow state machine, pure.
+//! The deterministic state machine for workflows, standalone activities and schedules.
 //!
 //! # Contract
 //! ```text
-//! step(&Chain, &Input, &Stamp) -> Step     decides; never fails, never blocks, never looks at a clock
-//! deadline(&Chain) -> Deadlines            the one timer that the shell keeps per chain
-//! check(&Chain) -> Result<(), Violation>   invariants that hold between any two steps
+//! step(&Entity, &Input, &StepContext) -> Step   applies an input; never fails, blocks or reads a clock
+//! deadline(&Entity) -> Deadlines                when the shard must next wake the entity
+//! check(&Entity) -> Result<(), Violation>       invariants that hold between any two steps
 //! ```
-//! A *chain* is everything that one workflow id owns: all its runs, the outbox rows that it has sent
-//! and the receipts of those that it has received. An [`Input`] touches one chain. Whatever must
-//! reach another chain is an outbox row ([`Row::Send`]) written in the same step.
+//! An *entity* is one workflow id with all its runs, one standalone activity id, or one schedule. It also owns an
+//! outbox and the receipts of the messages that it has received. An [`Input`] affects exactly one entity. An effect on
+//! another entity is an outbox row ([`Row::Send`]) written in the same step.
 //!
-//! A step works on a copy of the chain (cheap: collections are shared until they change) and returns
-//! the copy as [`Step::next`] together with the [`Row`]s in which it differs; dropping the step is the
-//! rollback. A user's mistake is a reply ([`Reply`] `rejected`), never an error: the core cannot fail.
+//! A step modifies a copy-on-write clone of the entity and returns it as [`Step::next`], together with the [`Row`]s
+//! that changed. Dropping the step rolls it back. An invalid request produces a rejection in the [`Reply`], never an
+//! error.
 //!
-//! # Depends on
-//! The generated messages only. `#![no_std]`: no clock, file, thread, randomness or hash order.
-//!
-//! # Used by
-//! The shard actor (`src/shard`), the simulation, and the scripts in `src/machine/testdata`.
+//! The crate is `no_std`, so it has no access to clocks, files, threads, randomness or hash ordering.
 
 #![no_std]
 #![forbid(unsafe_code)]
-#![allow(
-    deprecated,
-    reason = "the API keeps deprecated fields alive, and so have we: old workers send them and old tools show them"
-)]
+#![allow(deprecated, reason = "old workers still send the API's deprecated fields, and old tools still display them")]
 
 extern crate alloc;
 
@@ -52,7 +45,7 @@ pub use bristlecone_proto::entity::{Input, Reply};
 pub use context::{Limits, Namespace, StepContext};
 pub use entity::check::{Violation, check};
 pub use entity::deadline::{Deadlines, deadline};
-pub use entity::outbox::is_for_later;
+pub use entity::outbox::needs_redelivery;
 pub use entity::row::Row;
 pub use entity::tasks::waiting as waiting_tasks;
 pub use entity::visibility::of as run_visibility;
@@ -65,22 +58,22 @@ use dispatch::decide;
 use entity::draft::Draft;
 use entity::{batch, outbox, row};
 
-/// What a decision comes to.
+/// The result of applying an input to an entity.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// The chain from now on ([`Entity::settle`] it); `None`: nothing changed at all.
+    /// The entity's new state, or `None` if nothing changed. The caller must [`Entity::settle`] it.
     pub next: Option<Entity>,
-    /// To be written as one atomic batch. Empty when only what is in memory changed.
+    /// Row changes to write as one atomic batch. Empty if only in-memory state changed.
     pub rows: Vec<Row>,
-    /// To be sent when the rows are applied.
+    /// The reply to send once the rows are applied.
     pub reply: Reply,
-    /// Tasks that are offered to workers, or no longer, without rows; to be noted before the rows.
+    /// Tasks without a backlog row to offer to workers, or to withdraw (`None`). Process these before `rows`.
     pub offers: Vec<(row::TaskKey, Option<record::Task>)>,
-    /// What became of updates, for those who wait: the last word of each counts.
+    /// State changes of updates, for the callers that wait on them. The last entry for an update takes precedence.
     pub update_changes: Vec<UpdateStateChange>,
-    /// Actions that a schedule left out, for metrics: the schedule itself may go in the same step.
+    /// Actions that a schedule skipped, for metrics. Reported here because the same step may delete the schedule.
     pub missed: Vec<schedule::Missed>,
-    /// Work units spent on events, rows and searches (see [`budget`]), also when the input was rejected.
+    /// Work units spent on events, rows and searches (see [`budget`]), even if the input was rejected.
     pub work: usize,
 }
 
@@ -98,7 +91,7 @@ impl Step {
     }
 }
 
-/// Decides what an input does to the chain. The runs named by [`load::runs_needed`] must be loaded.
+/// Applies an input to an entity. The runs that [`entity::load::runs_needed`] returns must be loaded.
 pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     let Some(kind) = &input.kind else {
         return Step::unchanged(reply::rejected(reply::invalid_argument("Request is nil.")));
@@ -112,7 +105,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     if origin.batch_job != 0 {
         return batch::once(Draft::new(entity, ctx), origin.batch_job, kind);
     }
-    match outbox::answered_before(entity, origin) {
+    match outbox::stored_reply(entity, origin) {
         Some(answer) => Step::unchanged(answer),
         None => outbox::with_receipt(entity, origin, decide(Draft::new(entity, ctx), kind)),
     }
@@ -128,7 +121,7 @@ pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
     }
 }
 
-/// Whether a quarantined entity takes the input: it can only be released or deleted.
+/// Returns whether a quarantined entity accepts the input. It can only be released or deleted.
 pub fn ends_quarantine(kind: &Kind) -> bool {
     matches!(
         kind,

@@ -1,4 +1,4 @@
-//! Payloads that the server itself makes, encoded as the SDKs' default converters do it.
+//! Server-generated payloads, encoded the way the SDKs' default data converters encode them.
 
 use alloc::format;
 use alloc::string::String;
@@ -10,31 +10,31 @@ use bytes::Bytes;
 
 use crate::validate::json::{Value, parse};
 
-/// A text, in JSON.
+/// Encodes a string as a JSON payload.
 pub(crate) fn text(text: &str) -> Payload {
     json(quoted(text))
 }
 
-/// A single text, in JSON.
+/// Encodes a string as a list of one JSON payload.
 pub(crate) fn texts(single: &str) -> Payloads {
     Payloads { payloads: vec![text(single)] }
 }
 
-/// A word as a search attribute.
+/// Encodes a `Keyword` search attribute.
 pub(crate) fn keyword(word: &str) -> Payload {
     let mut payload = text(word);
     payload.metadata.insert("type".into(), Bytes::from_static(b"Keyword"));
     payload
 }
 
-/// A whole number as a search attribute.
+/// Encodes an `Int` search attribute.
 pub(crate) fn int(number: i64) -> Payload {
     let mut payload = json(format!("{number}"));
     payload.metadata.insert("type".into(), Bytes::from_static(b"Int"));
     payload
 }
 
-/// A list of words as a search attribute.
+/// Encodes a `KeywordList` search attribute.
 pub(crate) fn keyword_list(words: &[&str]) -> Payload {
     let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
     let mut payload = json(format!("[{}]", words.join(",")));
@@ -42,12 +42,12 @@ pub(crate) fn keyword_list(words: &[&str]) -> Payload {
     payload
 }
 
-/// Bytes that a word takes in the JSON of a [`keyword_list`], with the comma or bracket after it.
+/// Returns the encoded size in bytes of one [`keyword_list`] entry, including the comma or bracket after it.
 pub(crate) fn list_entry_len(word: &str) -> usize {
     quoted(word).len() + 1
 }
 
-/// The words of a search attribute; none where it has another type.
+/// Decodes a `Keyword` or `KeywordList` search attribute. Values that are not strings are skipped.
 pub(crate) fn words(payload: &Payload) -> Vec<String> {
     let word = |value| if let Value::String(word) = value { Some(word) } else { None };
     match core::str::from_utf8(&payload.data).ok().and_then(parse) {
@@ -70,7 +70,7 @@ fn quoted(text: &str) -> String {
             '\n' => json.push_str("\\n"),
             '\r' => json.push_str("\\r"),
             '\t' => json.push_str("\\t"),
-            // As Go's encoder has it, so that the text may stand in HTML.
+            // Go's encoder escapes these, so that its output can be embedded in HTML.
             '<' | '>' | '&' => json.push_str(&format!("\\u{:04x}", u32::from(c))),
             c if u32::from(c) < 0x20 => json.push_str(&format!("\\u{:04x}", u32::from(c))),
             c => json.push(c),

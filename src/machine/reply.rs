@@ -1,5 +1,7 @@
-//! Answers, and the rejections among them: a gRPC status code, a message, and the typed detail that
-//! SDKs look for (`temporal.api.errordetails.v1`).
+//! Constructors for replies and rejections.
+//!
+//! A rejection has a gRPC status code, a message, and optionally the typed detail that SDKs use to choose an error type
+//! (`temporal.api.errordetails.v1`).
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -13,60 +15,80 @@ use prost_types::Any;
 
 /// gRPC status codes that rejections use.
 pub mod code {
+    /// The request is invalid regardless of the server's state.
     pub const INVALID_ARGUMENT: i32 = 3;
+    /// The deadline passed. The operation may still have taken effect.
     pub const DEADLINE_EXCEEDED: i32 = 4;
+    /// The target does not exist.
     pub const NOT_FOUND: i32 = 5;
+    /// The object to be created exists already.
     pub const ALREADY_EXISTS: i32 = 6;
+    /// The operation is not allowed.
     pub const PERMISSION_DENIED: i32 = 7;
+    /// A quota or capacity limit was reached.
     pub const RESOURCE_EXHAUSTED: i32 = 8;
+    /// The target's current state does not allow the operation.
     pub const FAILED_PRECONDITION: i32 = 9;
+    /// The operation was aborted, for example because a related one failed.
     pub const ABORTED: i32 = 10;
+    /// The server does not support the operation.
     pub const UNIMPLEMENTED: i32 = 12;
+    /// An internal invariant was violated.
     pub const INTERNAL: i32 = 13;
+    /// The service is temporarily unavailable.
     pub const UNAVAILABLE: i32 = 14;
+    /// Stored data is missing or corrupt.
     pub const DATA_LOSS: i32 = 15;
 }
 
+/// Returns a successful reply that carries no data.
 pub fn done() -> Reply {
     of(reply::Kind::Done(Done {}))
 }
 
+/// Wraps a reply variant in a [`Reply`].
 pub fn of(kind: reply::Kind) -> Reply {
     Reply { kind: Some(kind) }
 }
 
+/// Wraps a rejection in a [`Reply`].
 pub fn rejected(rejection: Rejection) -> Reply {
     of(reply::Kind::Rejected(rejection))
 }
 
+/// Returns a rejection without a typed detail.
 pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
     Rejection { code, message: message.into(), detail: None }
 }
 
+/// Returns a rejection with a typed detail.
 pub fn with_detail<M: Message + Name>(code: i32, message: impl Into<String>, detail: &M) -> Rejection {
     let value = detail.encode_to_vec();
     let type_url = format!("type.googleapis.com/{}", M::full_name());
     Rejection { code, message: message.into(), detail: Some(Any { type_url, value }) }
 }
 
+/// Returns an `INVALID_ARGUMENT` rejection.
 pub fn invalid_argument(message: impl Into<String>) -> Rejection {
     plain(code::INVALID_ARGUMENT, message)
 }
 
+/// Returns a `FAILED_PRECONDITION` rejection.
 pub fn failed_precondition(message: impl Into<String>) -> Rejection {
     plain(code::FAILED_PRECONDITION, message)
 }
 
-/// For features that operators switch off.
+/// Returns a `PERMISSION_DENIED` rejection, for features that an operator has disabled.
 pub fn permission_denied(message: impl Into<String>) -> Rejection {
     with_detail(code::PERMISSION_DENIED, message, &errordetails::PermissionDeniedFailure::default())
 }
 
+/// Returns a `NOT_FOUND` rejection.
 pub fn not_found(message: impl Into<String>) -> Rejection {
     with_detail(code::NOT_FOUND, message, &errordetails::NotFoundFailure::default())
 }
 
-/// No run of this workflow id (or not this run).
+/// Returns `NOT_FOUND` for a run, or for the workflow id as a whole if `run_id` is empty.
 pub fn workflow_not_found(workflow_id: &str, run_id: &str) -> Rejection {
     if run_id.is_empty() {
         not_found(format!("workflow not found for ID: {workflow_id}"))
@@ -75,28 +97,33 @@ pub fn workflow_not_found(workflow_id: &str, run_id: &str) -> Rejection {
     }
 }
 
-/// `name`: what the caller called it, a name or an id.
+/// Returns `NOT_FOUND` for a namespace. `name` is the name or id that the caller supplied.
 pub fn namespace_not_found(name: &str) -> Rejection {
     let detail = errordetails::NamespaceNotFoundFailure { namespace: name.to_string() };
     with_detail(code::NOT_FOUND, format!("Namespace {name} is not found."), &detail)
 }
 
+/// Returns `NOT_FOUND` for a request that needs an open run but found a closed one.
 pub fn workflow_completed() -> Rejection {
     not_found("workflow execution already completed")
 }
 
+/// Returns `NOT_FOUND` for a workflow task that is no longer pending.
 pub fn workflow_task_not_found() -> Rejection {
     not_found("Workflow task not found.")
 }
 
+/// Returns `NOT_FOUND` for an activity that is unknown or no longer pending.
 pub fn activity_not_found() -> Rejection {
     not_found("invalid activityID or activity already timed out or invoking workflow is completed")
 }
 
+/// Returns `FAILED_PRECONDITION` for a workflow that cannot handle the request yet.
 pub fn workflow_not_ready(message: impl Into<String>) -> Rejection {
     with_detail(code::FAILED_PRECONDITION, message, &errordetails::WorkflowNotReadyFailure::default())
 }
 
+/// Returns `ALREADY_EXISTS` for a start that conflicts with an existing run. The ids describe that run.
 pub fn already_started(
     message: impl Into<String>,
     start_request_id: &str,
@@ -111,12 +138,13 @@ pub fn already_started(
     with_detail(code::ALREADY_EXISTS, message, &detail)
 }
 
-/// What an operation is told that was not carried out because another one failed.
+/// Returns `ABORTED` for an operation that was skipped because another in the same request failed.
 pub fn operation_aborted() -> Rejection {
     with_detail(code::ABORTED, "Operation was aborted.", &MultiOperationExecutionAborted {})
 }
 
-/// The failure of several operations that go together; `None`: this one was carried out.
+/// Combines the outcomes of an update-with-start's two operations, where `None` means success. The status code is the
+/// first one that is not `ABORTED`.
 pub fn multi_operation(operations: [Option<Rejection>; 2]) -> Rejection {
     let fails = |code: &i32| *code != code::ABORTED;
     let code = operations.iter().flatten().map(|rejection| rejection.code).find(fails).unwrap_or(code::ABORTED);
@@ -130,7 +158,7 @@ pub fn multi_operation(operations: [Option<Rejection>; 2]) -> Rejection {
     with_detail(code, "Update-with-Start could not be executed.", &detail)
 }
 
-/// The workflow is closing, or holds too many waiting queries: the caller should try again soon.
+/// Returns a retryable `RESOURCE_EXHAUSTED` for a workflow that is closing or has too many buffered queries.
 pub fn busy_workflow(message: impl Into<String>) -> Rejection {
     use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
     let detail = errordetails::ResourceExhaustedFailure {

@@ -445,7 +445,7 @@ fn seed(draft: &Draft<'_>, schedule: &Schedule) -> String {
 
 /// Charges the looks of a search to the step.
 fn spend(draft: &Draft<'_>, looks: usize) {
-    draft.spend(looks.div_ceil(budget::LOOKS_PER_WORK));
+    draft.spend(looks.div_ceil(budget::PROBES_PER_WORK));
 }
 
 fn not_found() -> Rejection {

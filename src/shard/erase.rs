@@ -206,7 +206,7 @@ impl ErasurePlan {
             }
         })?;
         if !keeps_messages {
-            rows::write(slot, id, &Row::ForgetCounts, &mut self.rows);
+            rows::write(slot, id, &Row::DropRunCounts, &mut self.rows);
         }
         self.left = Some(left.finish());
         Ok(())

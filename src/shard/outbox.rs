@@ -213,7 +213,7 @@ async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Opti
             origin.valid_until = valid_until;
         }
         if let Ok(reply) = from.ctx.cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT_TIMEOUT).await
-            && !bristlecone_machine::is_for_later(&reply)
+            && !bristlecone_machine::needs_redelivery(&reply)
         {
             return Some(reply);
         }

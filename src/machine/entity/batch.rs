@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A job retries its unfinished operations after a failover. By then the workflow may have continued as new or been
-//! reset, and the request ids of a run do not carry over; most operations have none at all. So the workflow's own record
-//! lists the jobs that changed it, written in the same step as the change.
+//! reset, and the request ids of a run do not carry over; most operations have none at all. So the entity record lists
+//! the jobs that changed the workflow, and is written in the same step as the change.
 
 use bristlecone_proto::entity::input::Kind;
 
@@ -11,7 +11,7 @@ use crate::dispatch::decide;
 use crate::entity::draft::Draft;
 use crate::{Step, reply};
 
-/// Jobs that a workflow remembers. An entry is needed only until its job has recorded its progress.
+/// Maximum number of jobs that a workflow remembers. An entry is needed only until its job has recorded its progress.
 const JOBS_MAX: usize = 16;
 
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.

@@ -1,24 +1,28 @@
 //! Invariants that hold between any two steps.
 //!
 //! # Contract
-//! A violation is a bug, never a user's doing: the shell quarantines the chain. Cost is proportional to
-//! what is pending, so production checks after suspicious steps only; tests check after every step.
+//! A violation is always a bug, never a user error, and the shard quarantines the entity. The cost is proportional to
+//! the number of pending operations, so production checks only after suspicious steps. Tests check after every step.
 
 use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::record;
 
-use crate::entity::draft::weight;
+use crate::entity::draft::state_size;
 use crate::entity::outbox;
 use crate::entity::{Due, DueKind, Entity, Run};
 use crate::time::nanos;
 use crate::{activity, schedule};
 
-/// What is wrong with a chain.
+/// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation(pub String);
 
+/// Checks the invariants of an entity and its loaded runs.
+///
+/// # Errors
+/// Returns the first violation found.
 pub fn check(entity: &Entity) -> Result<(), Violation> {
     let current = entity.record.as_ref().map_or("", |record| &record.current_run_id);
     for run in entity.runs.values() {
@@ -39,7 +43,7 @@ pub fn check(entity: &Entity) -> Result<(), Violation> {
     }
     let Some(run) = entity.current() else { return Ok(()) };
     if record.current_status != run.head.status || record.request_ids != run.head.request_ids {
-        return Err(Violation("the chain's record does not repeat its current run".into()));
+        return Err(Violation("entity record does not match its current run".into()));
     }
     if run.is_running() {
         outbox::check(entity, run).map_err(Violation)?;
@@ -53,7 +57,7 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
         (Some(due), row) if row == 0 || row > due => {
             Err(Violation(format!("deadline {due} is earlier than its row {row}")))
         }
-        (None, row) if row != 0 => Err(Violation(format!("deadline row {row} of a chain that waits for nothing"))),
+        (None, row) if row != 0 => Err(Violation(format!("deadline row {row} is set, but the entity has no deadline"))),
         _ => Ok(()),
     }
 }
@@ -61,50 +65,50 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
 fn check_run(run: &Run) -> Result<(), String> {
     let head = &run.head;
     let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
-    ensure(head.next_event_id > 1, "there is no first event")?;
-    ensure(head.last_batch_id < head.next_event_id, "the last batch begins behind the last event")?;
-    ensure(head.buffered_count == count(run.buffered.len()), "buffered events are miscounted")?;
-    ensure(head.buffered_bytes >= 0, "buffered bytes are below nothing")?;
-    ensure(head.transitions > 0, "no transition made the run")?;
-    ensure(head.state_bytes == weight(run), "the run weighs something else")?;
+    ensure(head.next_event_id > 1, "history has no first event")?;
+    ensure(head.last_batch_id < head.next_event_id, "last batch starts after the last event")?;
+    ensure(head.buffered_count == count(run.buffered.len()), "buffered event count does not match the buffer")?;
+    ensure(head.buffered_bytes >= 0, "buffered byte count is negative")?;
+    ensure(head.transitions > 0, "transition count is not positive")?;
+    ensure(head.state_bytes == state_size(run), "recorded state size does not match the rows")?;
     check_indexes(run)?;
     if !run.is_running() {
-        ensure(!run.has_started_task() && run.soft_start.is_none(), "a worker has the workflow task of a closed run")?;
-        ensure(head.close_time.is_some(), "a closed run has no close time")?;
-        ensure(run.admitted.is_empty() && run.speculative.is_none(), "updates wait for a closed run")?;
+        ensure(!run.has_started_task() && run.soft_start.is_none(), "closed run has a started workflow task")?;
+        ensure(head.close_time.is_some(), "closed run has no close time")?;
+        ensure(run.admitted.is_empty() && run.speculative.is_none(), "closed run has pending updates")?;
         let offered = run.activities.iter().any(|(_, activity)| activity.offered);
-        return ensure(!offered && run.timers.is_empty() && run.buffered.is_empty(), "a closed run goes on");
+        return ensure(!offered && run.timers.is_empty() && run.buffered.is_empty(), "closed run has pending work");
     }
-    ensure(head.close_time.is_none(), "an open run has a close time")?;
+    ensure(head.close_time.is_none(), "open run has a close time")?;
     check_task(run)?;
-    check_awake(run)
+    check_due_times(run)
 }
 
 fn check_task(run: &Run) -> Result<(), String> {
     let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
-    ensure(run.buffered.is_empty() || run.has_started_task(), "events wait for no workflow task")?;
+    ensure(run.buffered.is_empty() || run.has_started_task(), "events are buffered without a started workflow task")?;
     let Some(task) = &run.head.workflow_task else {
         let task = run.speculative.is_some();
-        ensure(task || run.soft_start.is_none(), "a soft start without a workflow task")?;
-        ensure(task || run.admitted.is_empty() || run.is_paused(), "no workflow task carries the updates")?;
+        ensure(task || run.soft_start.is_none(), "soft start has no workflow task")?;
+        ensure(task || run.admitted.is_empty() || run.is_paused(), "admitted updates have no workflow task")?;
         return check_speculative(run);
     };
-    ensure(run.speculative.is_none(), "a speculative workflow task beside another one")?;
-    ensure(task.attempt >= 1, "a workflow task without attempt")?;
-    ensure(task.scheduled_time.is_some() && task.queue.is_some(), "a workflow task that nobody can take")?;
+    ensure(run.speculative.is_none(), "run has both a speculative and a persisted workflow task")?;
+    ensure(task.attempt >= 1, "workflow task attempt is less than 1")?;
+    ensure(task.scheduled_time.is_some() && task.queue.is_some(), "workflow task has no scheduled time or queue")?;
     let virtual_ids = task.attempt > 1;
-    ensure(virtual_ids || task.scheduled_event_id < run.head.next_event_id, "a scheduled event that is not there")?;
-    ensure(!virtual_ids || run.head.sticky.is_none(), "a repeated attempt on a sticky queue")?;
+    ensure(virtual_ids || task.scheduled_event_id < run.head.next_event_id, "scheduled event is not in the history")?;
+    ensure(!virtual_ids || run.head.sticky.is_none(), "retried workflow task is on a sticky queue")?;
     if task.started_event_id != 0 {
-        ensure(run.soft_start.is_none(), "a workflow task is started softly and durably")?;
+        ensure(run.soft_start.is_none(), "workflow task has both a soft and a persisted start")?;
         let id = task.started_event.as_ref().map_or(0, |event| event.event_id);
-        ensure(id == task.started_event_id, "the started event is not at hand")?;
+        ensure(id == task.started_event_id, "workflow task does not hold its started event")?;
         if virtual_ids {
-            ensure(task.scheduled_event_id == run.head.next_event_id, "events came between virtual ones")?;
+            ensure(task.scheduled_event_id == run.head.next_event_id, "virtual event ids were taken by other events")?;
         }
     }
     if let Some(soft) = &run.soft_start {
-        ensure(soft.transitions == run.head.transitions, "the run went on although it is started softly")?;
+        ensure(soft.transitions == run.head.transitions, "run changed without persisting its soft start")?;
     }
     Ok(())
 }
@@ -112,33 +116,35 @@ fn check_task(run: &Run) -> Result<(), String> {
 fn check_speculative(run: &Run) -> Result<(), String> {
     let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
     if let Some(task) = &run.speculative {
-        ensure(task.scheduled_event_id == run.head.next_event_id, "events came before a speculative task")?;
-        ensure(task.attempt == 1 && task.started_event_id == 0, "a speculative task is durable")?;
+        ensure(task.scheduled_event_id == run.head.next_event_id, "speculative task's event id was taken")?;
+        ensure(
+            task.attempt == 1 && task.started_event_id == 0,
+            "speculative task is a retry or has a persisted start",
+        )?;
     }
     if let Some(soft) = &run.soft_start {
-        ensure(soft.transitions == run.head.transitions, "the run went on although it is started softly")?;
+        ensure(soft.transitions == run.head.transitions, "run changed without persisting its soft start")?;
     }
     Ok(())
 }
 
-/// A run that waits for nothing will never go on by itself: then the next word is a worker's, a
-/// client's or another workflow's. What waits for time must have a time.
-fn check_awake(run: &Run) -> Result<(), String> {
+/// Checks that nothing is stuck: each timer has a due time, and each activity is started, offered, paused or has one.
+fn check_due_times(run: &Run) -> Result<(), String> {
     for (id, pending) in run.activities.iter() {
         let wakes = activity::is_started(pending) || pending.offered || pending.paused;
         if !wakes && activity::due(pending).is_none() {
-            return Err(format!("nothing wakes activity {id}"));
+            return Err(format!("activity {id} has no due time"));
         }
     }
     for (id, timer) in run.timers.iter() {
         if timer.due.is_none() {
-            return Err(format!("nothing wakes timer {id}"));
+            return Err(format!("timer {id} has no due time"));
         }
     }
     Ok(())
 }
 
-/// The derived collections say what their sources say.
+/// Checks that the derived indexes match the pending activities and timers.
 fn check_indexes(run: &Run) -> Result<(), String> {
     let due_activities = run.activities.iter().filter_map(|(id, pending)| {
         activity::due(pending).map(|at| Due { at, kind: DueKind::Activity, event_id: *id })
@@ -154,15 +160,15 @@ fn check_indexes(run: &Run) -> Result<(), String> {
         }
     }
     if dues != run.due.len() {
-        return Err(format!("{} due times for {dues} things", run.due.len()));
+        return Err(format!("due index has {} entries, expected {dues}", run.due.len()));
     }
     let named = run.activities.iter().all(|(id, pending)| run.activity_ids.get(&pending.activity_id) == Some(id));
     if !named || run.activity_ids.len() != run.activities.len() {
-        return Err("activity ids and activities differ".into());
+        return Err("activity id index does not match the activities".into());
     }
     let named = run.timers.iter().all(|(id, timer)| run.timer_ids.get(&timer.timer_id) == Some(id));
     if !named || run.timer_ids.len() != run.timers.len() {
-        return Err("timer ids and timers differ".into());
+        return Err("timer id index does not match the timers".into());
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! What a chain waits for: the earliest of all its timers and timeouts.
+//! An entity's deadline: the earliest of its timers and timeouts.
 //!
 //! # Contract
-//! [`deadline`] never names a time later than something that is due; an input `Wake` at or after it
-//! handles what is due, up to its budget (`wake.rs`).
+//! [`deadline`] is never later than the next due item. A `Wake` input at or after the deadline handles the due items,
+//! up to its budget (`wake.rs`).
 
 use alloc::vec::Vec;
 
@@ -10,18 +10,18 @@ use crate::entity::{DueKind, Entity, Run};
 use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::workflow::successor;
 
-/// The one timer that the shell keeps per chain, in two parts.
+/// The times at which the shard must wake an entity. The shard keeps one timer, for the earlier of the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deadlines {
-    /// Stands in the chain's deadline row too, or earlier.
+    /// The earliest persisted timer or timeout. The entity's deadline row holds this time or an earlier one.
     pub durable: Option<UnixNanos>,
-    /// In memory only: when a soft start has to be hardened, or a speculative task has to be written.
+    /// In memory only: when a soft start or a speculative task must be persisted.
     pub soft: Option<UnixNanos>,
 }
 
-/// Something that is due.
+/// A timer or timeout that can become due. Items that are due at the same time are handled in variant order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum What {
+pub(crate) enum DueItem {
     Timer(i64),
     Activity(i64),
     TaskScheduleToStart,
@@ -31,12 +31,13 @@ pub(crate) enum What {
     ExecutionTimeout,
 }
 
+/// Returns when the entity next needs a `Wake` input.
 pub fn deadline(entity: &Entity) -> Deadlines {
     let soft = entity.current().and_then(soft);
     Deadlines { durable: durable(entity), soft }
 }
 
-/// When a soft start has to be written, or a speculative task has waited for too long.
+/// Returns when the soft start must be persisted, or when the unclaimed speculative task times out.
 pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
     match (&run.soft_start, &run.speculative) {
         (Some(soft), _) => Some(soft.persist_by),
@@ -48,6 +49,7 @@ pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
     }
 }
 
+/// Returns the earliest persisted timer or timeout.
 pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     if let Some(schedule) = &entity.schedule {
         return schedule.head.wake.as_ref().map(nanos);
@@ -58,24 +60,24 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     rows.into_iter().chain(scalars).min()
 }
 
-/// The oldest `most` of the things that are due by now, oldest first.
-pub(crate) fn due(run: &Run, now: UnixNanos, most: usize) -> Vec<(UnixNanos, What)> {
+/// Returns up to `limit` items that are due at `now`, oldest first.
+pub(crate) fn due(run: &Run, now: UnixNanos, limit: usize) -> Vec<(UnixNanos, DueItem)> {
     let rows = run.due.iter().map(|(due, ())| {
-        let what = match due.kind {
-            DueKind::Timer => What::Timer(due.event_id),
-            DueKind::Activity => What::Activity(due.event_id),
+        let item = match due.kind {
+            DueKind::Timer => DueItem::Timer(due.event_id),
+            DueKind::Activity => DueItem::Activity(due.event_id),
         };
-        (due.at, what)
+        (due.at, item)
     });
-    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).take(most).collect();
+    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).take(limit).collect();
     due.extend(scalars(run).into_iter().flatten().filter(|(at, _)| *at <= now));
     due.sort_unstable();
-    due.truncate(most);
+    due.truncate(limit);
     due
 }
 
-/// When the run times out, if it ever does: its backoff and run timeout after its start, or when the
-/// whole execution expires.
+/// Returns when the run times out: its start time plus backoff plus run timeout, capped at the execution's expiration.
+/// Returns `None` if it has no run timeout.
 pub(crate) fn run_expiration(run: &Run) -> Option<UnixNanos> {
     let timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
     if timeout == 0 {
@@ -86,7 +88,7 @@ pub(crate) fn run_expiration(run: &Run) -> Option<UnixNanos> {
     Some(execution_expiration(run).map_or(at, |expiration| at.min(expiration)))
 }
 
-/// When the whole chain of runs times out, if it ever does.
+/// Returns when the whole chain of runs times out, if it has an execution timeout.
 pub(crate) fn execution_expiration(run: &Run) -> Option<UnixNanos> {
     if run.head.reset_start_time.is_some() {
         let timeout = duration_nanos(run.started.workflow_execution_timeout.as_ref());
@@ -95,25 +97,25 @@ pub(crate) fn execution_expiration(run: &Run) -> Option<UnixNanos> {
     run.started.workflow_execution_expiration_time.as_ref().map(nanos).filter(|at| *at > 0)
 }
 
-fn scalars(run: &Run) -> [Option<(UnixNanos, What)>; 4] {
-    let execution = execution_expiration(run).map(|at| (at, What::ExecutionTimeout));
-    let whole = run_expiration(run).map(|at| (at, What::RunTimeout));
-    // A child whose start its parent has not recorded yet waits for that first, and a paused run for more.
+fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 4] {
+    let execution = execution_expiration(run).map(|at| (at, DueItem::ExecutionTimeout));
+    let whole = run_expiration(run).map(|at| (at, DueItem::RunTimeout));
+    // The first workflow task is held while the run is paused, or until the parent has recorded this child's start.
     let held = run.head.awaits_parent || run.is_paused();
     let first = run.head.first_task_backoff_until.as_ref().filter(|_| !held);
-    let first = first.map(|at| (nanos(at), What::FirstTask));
+    let first = first.map(|at| (nanos(at), DueItem::FirstTask));
     [execution, whole, first, task(run)]
 }
 
-/// A workflow task times out while it waits in a sticky queue, or in a worker's hands.
-fn task(run: &Run) -> Option<(UnixNanos, What)> {
+/// Returns the workflow task's timeout: schedule-to-start while it is on a sticky queue, start-to-close once started.
+fn task(run: &Run) -> Option<(UnixNanos, DueItem)> {
     let task = run.head.workflow_task.as_ref()?;
     if task.started_event_id == 0 {
         let timeout = duration_nanos(Some(task.schedule_to_start_timeout.as_ref()?));
         let scheduled = task.scheduled_time.as_ref().map(nanos)?;
-        return Some((scheduled.saturating_add(timeout), What::TaskScheduleToStart));
+        return Some((scheduled.saturating_add(timeout), DueItem::TaskScheduleToStart));
     }
     let timeout = duration_nanos(task.start_to_close_timeout.as_ref());
     let started = task.started_time.as_ref().map(nanos)?;
-    Some((started.saturating_add(timeout), What::TaskStartToClose))
+    Some((started.saturating_add(timeout), DueItem::TaskStartToClose))
 }

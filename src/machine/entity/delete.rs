@@ -1,4 +1,4 @@
-//! DeleteWorkflowExecution, and the removal of runs whose retention is over.
+//! DeleteWorkflowExecution, and purging of expired runs and of entities in deleted namespaces.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,9 +10,9 @@ use crate::entity::draft::Draft;
 use crate::workflow::terminate;
 use crate::{Step, reply, schedule};
 
-/// An open run is terminated first, so that its parent and children hear of it. Nothing of it stays.
+/// Deletes a run and all its rows. An open run is terminated first, so that its parent and children are notified.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequest) -> Step {
-    // A schedule is listed as a workflow is.
+    // A schedule's visibility record looks like a workflow's, so callers may delete it as one.
     if draft.entity().schedule.is_some() {
         return schedule::delete(draft);
     }
@@ -22,14 +22,14 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
     };
     if draft.run(&run_id).is_running() {
         terminate::by_server(&mut draft, &run_id, "Delete workflow execution");
-        // What is purged is not settled when the step ends: callers of its updates hear of it here.
+        // `Draft::finish` skips purged runs, so callers that wait on this run's updates are notified here.
         draft.end_updates(&run_id);
     }
     draft.purge(&run_id);
     draft.finish(reply::done())
 }
 
-/// Removes a closed run; an open or unknown one is left alone.
+/// Removes a closed run. Does nothing if the run is open or unknown.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     if draft.get(&purge.run_id).is_none_or(crate::Run::is_running) {
         return draft.unchanged(reply::done());
@@ -38,10 +38,10 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     draft.finish(reply::done())
 }
 
-/// Forgets all of the chain: nobody knows of its namespace any more. What it owes to others is lost,
-/// and how many runs its slot has of the namespace is forgotten with it.
+/// Removes an entity whose namespace has been deleted. Its undelivered outbox messages are dropped, and so are the
+/// namespace's run counters in the entity's slot.
 pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
-    draft.forget_counts();
+    draft.drop_run_counts();
     if draft.record().is_none() && draft.entity().sends.is_empty() && draft.entity().receipts.is_empty() {
         return draft.finish(reply::done());
     }
@@ -49,7 +49,7 @@ pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     for run_id in runs {
         draft.purge(&run_id);
     }
-    draft.forget_messages();
+    draft.drop_messages();
     draft.set_schedule(None);
     let record = draft.record_mut();
     record.quarantined.clear();

@@ -1,34 +1,30 @@
-//! A decision in the making: a working copy of the chain that collects what it does.
+//! A step in progress: a working copy of the entity, plus the events and other effects produced so far.
 //!
 //! # Contract
-//! Dropping a draft is the rollback. Whoever changes a run calls [`Draft::begin_transition`] first,
-//! then [`Draft::add`] for events (their effect on state is folded in at once) and [`Draft::run_mut`]
-//! for what no event tells, then [`Draft::finish`], which computes the rows.
+//! Dropping a draft rolls the step back. To change a run, call [`Draft::begin_transition`] first. Then add events with
+//! [`Draft::add`], which immediately folds them into the run's state, and make changes that no event records through
+//! [`Draft::run_mut`]. Finally, [`Draft::finish`] computes the changed rows.
 //!
-//! | call | for |
+//! | methods | purpose |
 //! |---|---|
-//! | `find`, `find_running`, `run`, `current` | looking up runs |
-//! | `begin_transition` | before anything else is done to a run |
-//! | `add`, `add_event`, `add_command_event` | events: classified, numbered or buffered, folded |
-//! | `schedule_workflow_task` | after any event that a worker has to see |
-//! | `send` | an outbox row to another chain |
-//! | `new_id`, `new_run_id` | an id that nobody else has |
-//! | `create_run` | a new run, which becomes the current one |
-//! | `finish`, `reject`, `unchanged` | the step |
-//!
-//! # Depends on
-//! `fold.rs` for the effect of events, `draft/buffer.rs` for the order in which buffered ones are
-//! numbered, `draft/diff.rs` for the rows.
+//! | `find`, `find_running`, `get`, `run` | look up a run |
+//! | `begin_transition` | prepare a run for changes |
+//! | `add`, `add_event`, `add_command_event` | append or buffer an event, and fold it |
+//! | `schedule_workflow_task` | notify a worker of new events |
+//! | `send` | add a message for another entity to the outbox |
+//! | `new_id`, `new_run_id` | generate a unique id |
+//! | `create_run` | create a run and make it the current one |
+//! | `finish`, `reject`, `unchanged` | end the step |
 
 mod buffer;
 mod diff;
 mod search_types;
+mod size;
 mod speculative;
 mod task;
-mod weight;
 
+pub(crate) use size::state_size;
 pub(crate) use task::{current_queue, normal_queue};
-pub(crate) use weight::weight;
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -57,39 +53,41 @@ use crate::workflow::update::UpdateStateChange;
 use crate::workflow::{event, external_payloads, fold, terminate};
 use crate::{Step, budget, reply};
 
+/// The working state of one step.
 pub(crate) struct Draft<'a> {
     before: &'a Entity,
     entity: Entity,
     ctx: &'a StepContext<'a>,
-    /// What this step writes, by run.
-    writing: BTreeMap<String, Writing>,
+    /// The runs that this step changes, with their new events.
+    writing: BTreeMap<String, PendingHistory>,
     purged: Vec<String>,
-    forgets_counts: bool,
+    drops_run_counts: bool,
     ids_made: u64,
-    /// The deadline row may move later: a wake found nothing due.
+    /// Set when a wake found nothing due, which allows the deadline row to move to a later time.
     rewrite_deadline: bool,
     /// A wake left work for a later step: the deadline row is written even if its time is unchanged.
     continues: bool,
     /// Work units spent so far.
     work: Cell<usize>,
-    /// What became of updates.
+    /// State changes of updates.
     pub(crate) update_changes: Vec<UpdateStateChange>,
-    /// Actions that the schedule left out.
+    /// Actions that the schedule skipped.
     pub(crate) missed: Vec<Missed>,
 }
 
-/// What a step writes to the history of one run.
+/// The events that a step appends to one run's history.
 #[derive(Debug, Default)]
-struct Writing {
+struct PendingHistory {
     finished: Vec<Vec<HistoryEvent>>,
     batch: Vec<HistoryEvent>,
-    /// Started event ids by scheduled (or initiated) event id, of start events numbered in this step.
+    /// Ids of the started events numbered in this step, by scheduled or initiated event id.
     started_ids: BTreeMap<i64, i64>,
-    /// What buffered events have left to do; finished with the next numbered event, or with the step.
+    /// Deferred effects of buffered events. They are applied with the next numbered event, or when the step ends.
     deferred: fold::Deferred,
 }
 
 impl<'a> Draft<'a> {
+    /// Starts a step on a copy of `before`.
     pub fn new(before: &'a Entity, ctx: &'a StepContext<'a>) -> Self {
         Self {
             before,
@@ -97,7 +95,7 @@ impl<'a> Draft<'a> {
             ctx,
             writing: BTreeMap::new(),
             purged: Vec::new(),
-            forgets_counts: false,
+            drops_run_counts: false,
             ids_made: 0,
             rewrite_deadline: false,
             continues: false,
@@ -107,39 +105,47 @@ impl<'a> Draft<'a> {
         }
     }
 
-    // ------------------------------------------------------------ looking
+    // ------------------------------------------------------------ reading
 
+    /// Returns the step's context.
     pub fn ctx(&self) -> &'a StepContext<'a> {
         self.ctx
     }
 
+    /// Returns the step's time.
     pub fn now(&self) -> UnixNanos {
         self.ctx.now
     }
 
+    /// Returns the entity's id.
     pub fn id(&self) -> &EntityId {
         &self.entity.id
     }
 
+    /// Returns the entity record, if there is one.
     pub fn record(&self) -> Option<&record::Entity> {
         self.entity.record.as_ref()
     }
 
+    /// Returns the entity, including this step's changes so far.
     pub fn entity(&self) -> &Entity {
         &self.entity
     }
 
-    /// The run, when it is loaded.
+    /// Returns the run, if it is loaded.
     pub fn get(&self, run_id: &str) -> Option<&Run> {
         self.entity.runs.get(run_id).map(|run| &**run)
     }
 
-    /// A run whose id came from [`Draft::find`] and the like.
+    /// Returns a loaded run. Panics if it is not loaded, so the id must come from a lookup such as [`Draft::find`].
     pub fn run(&self, run_id: &str) -> &Run {
         self.get(run_id).expect("run ids are taken from loaded runs")
     }
 
-    /// Id of the run that a request means: the given one, or the current one when the run id is empty.
+    /// Returns the id of the run that a request targets: the named run, or the current one if the run id is empty.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the execution or workflow id is missing; otherwise as [`Draft::find_run`].
     pub fn find(&self, execution: Option<&WorkflowExecution>) -> Result<String, Rejection> {
         let execution = execution.ok_or_else(|| reply::invalid_argument("Execution is not set on request."))?;
         if execution.workflow_id.is_empty() {
@@ -148,9 +154,12 @@ impl<'a> Draft<'a> {
         self.find_run(&execution.run_id)
     }
 
-    /// As [`Draft::find`], for requests that may name the chain of runs instead of a run: then the
-    /// current run is meant, and [`Draft::belongs_to_chain`] says whether it is one of them.
-    pub fn find_of_entity(
+    /// Like [`Draft::find`], for requests that can target a chain of runs by its first run id. If that id is set,
+    /// returns the current run, which the caller must check with [`Draft::belongs_to_chain`].
+    ///
+    /// # Errors
+    /// As [`Draft::find`].
+    pub fn find_in_chain(
         &self,
         execution: Option<&WorkflowExecution>,
         first_run_id: &str,
@@ -158,16 +167,20 @@ impl<'a> Draft<'a> {
         if first_run_id.is_empty() {
             return self.find(execution);
         }
-        // A run that is named besides does not count, and is not loaded for this.
+        // The first run id overrides the request's run id, whose run has not been loaded.
         let execution = execution.cloned().map(|execution| WorkflowExecution { run_id: String::new(), ..execution });
         self.find(execution.as_ref())
     }
 
+    /// Returns whether the run is in the chain of runs that began with `first_run_id`. An empty id matches any run.
     pub fn belongs_to_chain(&self, run_id: &str, first_run_id: &str) -> bool {
         first_run_id.is_empty() || self.run(run_id).started.first_execution_run_id == first_run_id
     }
 
-    /// Id of the run, or of the current one when the id is empty.
+    /// Returns the id of the named run, or of the current run if `run_id` is empty.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if `run_id` is not a UUID, and `NOT_FOUND` if the run does not exist.
     pub fn find_run(&self, run_id: &str) -> Result<String, Rejection> {
         if !run_id.is_empty() && !ids::is_uuid(run_id) {
             return Err(reply::invalid_argument("Invalid RunId."));
@@ -185,7 +198,10 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// As [`Draft::find`], for what only an open run takes.
+    /// Like [`Draft::find`], for requests that need an open run.
+    ///
+    /// # Errors
+    /// As [`Draft::find`], and `NOT_FOUND` if the run is closed.
     pub fn find_running(&self, execution: Option<&WorkflowExecution>) -> Result<String, Rejection> {
         let run_id = self.find(execution)?;
         if self.run(&run_id).is_running() {
@@ -199,19 +215,20 @@ impl<'a> Draft<'a> {
 
     // ------------------------------------------------------------ changing
 
-    /// Opens a transition of the run: counts it, and makes a soft start durable, so that whatever is
-    /// added next comes after it. Calling it again in the same step does nothing.
+    /// Begins a state transition of the run. Increments its transition count and persists any speculative task and
+    /// soft start, so that new events are ordered after them. Idempotent within a step.
     pub fn begin_transition(&mut self, run_id: &str) {
         if self.writing.contains_key(run_id) {
             return;
         }
-        self.writing.insert(run_id.to_string(), Writing::default());
+        self.writing.insert(run_id.to_string(), PendingHistory::default());
         self.raw_run_mut(run_id).head.transitions += 1;
         self.write_speculative_task(run_id);
         self.persist_task_start(run_id);
     }
 
-    /// Before something is noted on a closed run: its transitions are over, and listings tell their number.
+    /// Prepares a change to a run that may be closed. For a closed run it does not count as a transition, because the
+    /// visibility record holds the final count.
     pub fn begin_note(&mut self, run_id: &str) {
         if self.run(run_id).is_running() {
             self.begin_transition(run_id);
@@ -220,23 +237,23 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Before a change that nobody is told of: it is not counted.
+    /// Prepares a change that does not count as a transition, and so does not wake long polls.
     pub fn begin_quietly(&mut self, run_id: &str) {
         self.writing.entry(run_id.to_string()).or_default();
     }
 
-    /// The run, to be changed in ways that no event tells.
+    /// Returns the run for changes that no event records. The transition must have begun.
     pub fn run_mut(&mut self, run_id: &str) -> &mut Run {
-        debug_assert!(self.writing.contains_key(run_id), "begin_transition comes first");
+        debug_assert!(self.writing.contains_key(run_id), "begin_transition must be called first");
         self.raw_run_mut(run_id)
     }
 
-    /// Whether the run was open before this step.
+    /// Returns whether the run was open before this step. A run created in this step counts as open.
     pub fn was_running(&self, run_id: &str) -> bool {
         self.before.runs.get(run_id).is_none_or(|run| run.is_running())
     }
 
-    /// The run without a transition: only for what is in memory alone (soft starts, updates).
+    /// Returns the run without beginning a transition. Use it only for in-memory state, such as soft starts.
     pub fn soft_mut(&mut self, run_id: &str) -> &mut Run {
         self.raw_run_mut(run_id)
     }
@@ -245,17 +262,17 @@ impl<'a> Draft<'a> {
         Arc::make_mut(self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs"))
     }
 
-    /// Adds an event that happens now. Returns its id, or 0 when it waits in the buffer.
+    /// Adds an event at the current time. Returns its id, or 0 if it was buffered.
     pub fn add(&mut self, run_id: &str, attributes: Attributes) -> i64 {
         self.add_event(run_id, event::new(self.ctx.now, attributes))
     }
 
-    /// As [`Draft::add`], with the links of the request that caused it.
+    /// Like [`Draft::add`], and attaches the links of the request that caused the event.
     pub fn add_linked(&mut self, run_id: &str, attributes: Attributes, links: &[Link]) -> i64 {
         self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.ctx.now, attributes) })
     }
 
-    /// As [`Draft::add`], with the user metadata of the command that caused it.
+    /// Like [`Draft::add`], and attaches the user metadata of the command that caused the event.
     pub fn add_command_event(
         &mut self,
         run_id: &str,
@@ -266,9 +283,9 @@ impl<'a> Draft<'a> {
         self.add_event(run_id, event)
     }
 
-    /// Adds an event made by [`event::new`].
+    /// Adds an event created by [`event::new`]. Returns its id, or 0 if it was buffered or the entity has no history.
     pub fn add_event(&mut self, run_id: &str, event: HistoryEvent) -> i64 {
-        debug_assert!(self.run(run_id).is_running(), "nothing follows a close event");
+        debug_assert!(self.run(run_id).is_running(), "cannot add an event to a closed run");
         self.spend(budget::EVENT_WORK);
         match self.id().kind() {
             EntityKind::Activity => {
@@ -283,10 +300,10 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Gives the event the next id, folds it, and puts it at the end of the current batch.
+    /// Assigns the next event id, folds the event, and appends it to the current batch.
     fn number(&mut self, run_id: &str, mut event: HistoryEvent) -> i64 {
         let limits = self.ctx.limits;
-        let (run, writing) = self.parts(run_id);
+        let (run, writing) = self.run_and_history(run_id);
         let id = run.head.next_event_id;
         run.head.next_event_id += 1;
         event.event_id = id;
@@ -298,19 +315,19 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// The run and what is written of it. The transition must have begun.
-    fn parts(&mut self, run_id: &str) -> (&mut Run, &mut Writing) {
+    /// Returns the run and its new events. The transition must have begun.
+    fn run_and_history(&mut self, run_id: &str) -> (&mut Run, &mut PendingHistory) {
         let run = self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs");
         if !self.writing.contains_key(run_id) {
-            self.writing.insert(run_id.to_string(), Writing::default());
+            self.writing.insert(run_id.to_string(), PendingHistory::default());
         }
-        let writing = self.writing.get_mut(run_id).expect("it was just made sure of");
+        let writing = self.writing.get_mut(run_id).expect("the entry was inserted above");
         (Arc::make_mut(run), writing)
     }
 
-    /// Ends the current batch: readers never split one.
+    /// Ends the current event batch. History pages never split a batch.
     pub fn end_batch(&mut self, run_id: &str) {
-        let (run, writing) = self.parts(run_id);
+        let (run, writing) = self.run_and_history(run_id);
         let Some(first) = writing.batch.first() else { return };
         run.head.last_batch_id = first.event_id;
         run.head.history_size += writing.batch.iter().map(buffer::encoded_len).sum::<i64>();
@@ -320,12 +337,12 @@ impl<'a> Draft<'a> {
         writing.finished.push(core::mem::take(&mut writing.batch));
     }
 
-    /// Events that this step has numbered for the run so far.
+    /// Iterates over the events that this step has appended to the run's history so far.
     pub fn new_events(&self, run_id: &str) -> impl Iterator<Item = &HistoryEvent> {
         self.writing.get(run_id).into_iter().flat_map(|w| w.finished.iter().flatten().chain(&w.batch))
     }
 
-    /// An event of this step by its id.
+    /// Returns the event with this id, if this step appended it.
     pub fn new_event(&self, run_id: &str, event_id: i64) -> Option<&HistoryEvent> {
         let writing = self.writing.get(run_id)?;
         // Ids are consecutive, within a batch and from one batch to the next.
@@ -334,7 +351,7 @@ impl<'a> Draft<'a> {
         batch.get(usize::try_from(event_id.checked_sub(batch.first()?.event_id)?).ok()?)
     }
 
-    /// Puts a row into the outbox; returns its sequence, with which the answer will come.
+    /// Adds a message to the outbox. Returns its sequence number, which the reply will carry.
     pub fn send(&mut self, run_id: &str, target: EntityId, input: Input) -> u64 {
         let record = self.record_mut();
         let sequence = record.next_send;
@@ -344,7 +361,7 @@ impl<'a> Draft<'a> {
         sequence
     }
 
-    /// Sequences of the outbox rows that this step has written for the run.
+    /// Iterates over the sequence numbers of the messages that the run sent in this step.
     pub fn new_sends(&self, run_id: &str) -> impl Iterator<Item = u64> {
         let is_new = move |before: Option<&Send>, now: Option<&Send>| {
             before.is_none() && now.is_some_and(|send| send.run_id == run_id)
@@ -356,17 +373,18 @@ impl<'a> Draft<'a> {
             .map(|(sequence, ..)| *sequence)
     }
 
-    /// Takes a row out of the outbox.
+    /// Removes and returns an outbox message.
     pub fn take_send(&mut self, sequence: u64) -> Option<Arc<Send>> {
         self.entity.sends.remove(&sequence)
     }
 
-    pub fn forget_receipt(&mut self, key: &ReceiptKey) -> bool {
+    /// Removes a receipt. Returns whether it existed.
+    pub fn drop_receipt(&mut self, key: &ReceiptKey) -> bool {
         self.entity.receipts.remove(key).is_some()
     }
 
-    /// Takes everything out of the outbox, and forgets what was received.
-    pub fn forget_messages(&mut self) {
+    /// Removes all outbox messages and receipts.
+    pub fn drop_messages(&mut self) {
         let sequences: Vec<u64> = self.entity.sends.iter().map(|(sequence, _)| *sequence).collect();
         for sequence in sequences {
             self.entity.sends.remove(&sequence);
@@ -377,33 +395,32 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// A fresh id (uuid version 4).
+    /// Returns a new version 4 UUID.
     pub fn new_id(&mut self) -> String {
         self.ids_made += 1;
         ids::uuid(self.ctx.seed, self.ids_made)
     }
 
-    /// A random number below `end`; 0 when that is no positive number.
+    /// Returns a random number in `0..end`, or 0 if `end` is not positive.
     pub fn random_below(&mut self, end: i64) -> i64 {
         self.ids_made += 1;
         ids::random_below(self.ctx.seed, self.ids_made, end)
     }
 
-    /// A fresh id for a run (uuid version 7).
+    /// Returns a new run id, a version 7 UUID.
     pub fn new_run_id(&mut self) -> String {
         self.ids_made += 1;
         ids::run_id(self.ctx.now, self.ctx.seed, self.ids_made)
     }
 
-    /// A new run with its first event written; it becomes the current run of the chain. A current run
-    /// that is still open must have been closed in this step.
+    /// Creates a run with its first event and makes it the current run. The previous current run must be closed.
     pub fn create_run(&mut self, new: NewRun) {
         let NewRun { run_id, request_id, attributes, user_metadata, links } = new;
         let first_run_id = attributes.first_execution_run_id.clone();
         let event = event::new(self.ctx.now, Attributes::WorkflowExecutionStartedEventAttributes(attributes));
         let event = HistoryEvent { user_metadata, links, ..event };
         let run = fold::start::run(&run_id, &event, self.ctx.limits);
-        let mut run = run.expect("the event was made with these attributes");
+        let mut run = run.expect("the event has started attributes");
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.task_id_base = self.last_task_id();
@@ -417,29 +434,29 @@ impl<'a> Draft<'a> {
         record.current_run_id.clone_from(&run_id);
         record.first_run_id = first_run_id;
         self.entity.runs.insert(run_id.clone(), Arc::new(run));
-        self.writing.insert(run_id.clone(), Writing::default());
+        self.writing.insert(run_id.clone(), PendingHistory::default());
         self.number(&run_id, event);
     }
 
-    /// The greatest task id that this workflow id has used. Call it after the current run has closed.
+    /// Returns the highest task id that this entity has used. Call it after the current run has closed.
     pub fn last_task_id(&self) -> i64 {
         let recorded = self.record().map_or(0, |record| record.last_task_id);
         self.entity.current().map_or(0, Run::last_task_id).max(recorded)
     }
 
-    /// Adds a run that has a history already, which is written as it is.
+    /// Adds a run that already has a history. The batches are written unchanged.
     pub fn insert_run(&mut self, mut run: Arc<Run>, batches: Vec<Vec<HistoryEvent>>) {
         Arc::make_mut(&mut run).head.namespace_id.clone_from(&self.entity.id.namespace_id);
-        self.writing.insert(run.id.clone(), Writing { finished: batches, ..Writing::default() });
+        self.writing.insert(run.id.clone(), PendingHistory { finished: batches, ..PendingHistory::default() });
         self.entity.runs.insert(run.id.clone(), run);
     }
 
-    /// See [`Row::ForgetCounts`].
-    pub fn forget_counts(&mut self) {
-        self.forgets_counts = true;
+    /// Makes the step emit [`crate::Row::DropRunCounts`].
+    pub fn drop_run_counts(&mut self) {
+        self.drops_run_counts = true;
     }
 
-    /// Removes every row of a run. Whatever this step wrote of it is forgotten, save what it sent.
+    /// Deletes all of a run's rows. This step's changes to the run are discarded, except for its outbox messages.
     pub fn purge(&mut self, run_id: &str) {
         self.entity.runs.remove(run_id);
         self.writing.remove(run_id);
@@ -455,12 +472,12 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The schedule, to be changed; `None` when the chain is none's.
+    /// Returns the schedule for modification, if there is one.
     pub fn schedule_mut(&mut self) -> Option<&mut Schedule> {
         self.entity.schedule.as_mut()
     }
 
-    /// Makes the chain a schedule's, or removes the schedule.
+    /// Creates, replaces or removes the schedule.
     pub fn set_schedule(&mut self, schedule: Option<Schedule>) {
         if schedule.is_some() {
             self.record_mut();
@@ -468,12 +485,12 @@ impl<'a> Draft<'a> {
         self.entity.schedule = schedule;
     }
 
-    /// Says that nothing was due, so that the deadline row may move later.
+    /// Allows the deadline row to move to a later time. Call it when a wake finds nothing due.
     pub fn rewrite_deadline(&mut self) {
         self.rewrite_deadline = true;
     }
 
-    /// Makes sure that the shell wakes the entity again for work that this wake leaves undone. The shell forgets a
+    /// Makes sure that the shard wakes the entity again for work that this wake leaves undone. The shard forgets a
     /// deadline once it has fired, and the remaining work may be due at the very same time.
     pub fn continue_later(&mut self) {
         self.continues = true;
@@ -484,8 +501,8 @@ impl<'a> Draft<'a> {
         self.work.set(self.work.get().saturating_add(work));
     }
 
-    /// The chain's own record, made when there is none. A record that was removed and is made again
-    /// never repeats an outbox sequence, since sequences begin with the time.
+    /// Returns the entity record for modification, creating it if necessary. Outbox sequence numbers start at the
+    /// current time, so an entity that is deleted and recreated never reuses one.
     pub fn record_mut(&mut self) -> &mut record::Entity {
         let now = self.ctx.now;
         self.entity.record.get_or_insert_with(|| record::Entity {
@@ -494,23 +511,25 @@ impl<'a> Draft<'a> {
         })
     }
 
-    // ------------------------------------------------------------ the step
+    // ------------------------------------------------------------ ending the step
 
-    /// The same decision from the beginning: everything done so far is forgotten.
+    /// Discards all changes and starts the step again. The work already spent still counts.
     pub fn restart(self) -> Self {
         Self { work: self.work, ..Self::new(self.before, self.ctx) }
     }
 
-    /// The step that this draft has become. A run whose history or state grew beyond all limits is
-    /// terminated instead.
+    /// Ends the step and computes its rows. If a run now exceeds a history or state size limit, the changes are
+    /// discarded and the run is terminated instead.
     pub fn finish(mut self, reply: Reply) -> Step {
-        let too_long = self.too_long();
+        let history_over_limit = self.history_over_limit();
         self.settle();
-        let Some((run_id, reason)) = too_long.or_else(|| self.too_heavy()) else { return self.seal(reply) };
+        let Some((run_id, reason)) = history_over_limit.or_else(|| self.state_over_limit()) else {
+            return self.seal(reply);
+        };
         let mut draft = self.restart();
         terminate::by_server(&mut draft, &run_id, reason);
         draft.settle();
-        draft.seal(refused(reply, reason))
+        draft.seal(reply_after_termination(reply, reason))
     }
 
     fn settle(&mut self) {
@@ -518,12 +537,12 @@ impl<'a> Draft<'a> {
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
-            let (run, writing) = self.parts(&run_id);
+            let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
             fold::activity::note_changed_pauses(run);
         }
         self.record_search_types();
-        self.weigh();
+        self.update_state_sizes();
     }
 
     fn seal(mut self, reply: Reply) -> Step {
@@ -545,13 +564,13 @@ impl<'a> Draft<'a> {
     ///
     /// A buffered event triggers the check but is not counted until it is flushed, as in Temporal 1.31. Persisting a
     /// workflow task start does not trigger it, because a read can cause that.
-    fn too_long(&self) -> Option<(String, &'static str)> {
+    fn history_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
-        let goes_on = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
+        let triggers_check = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
         let touched = self.writing.keys().filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
         for (before, run) in touched.filter(|(_, run)| run.is_running()) {
             let buffered_any = run.head.next_arrival != before.head.next_arrival;
-            if !buffered_any && !self.new_events(&run.id).any(goes_on) {
+            if !buffered_any && !self.new_events(&run.id).any(triggers_check) {
                 continue;
             }
             if before.head.history_size > limits.history_bytes_max {
@@ -564,8 +583,8 @@ impl<'a> Draft<'a> {
         None
     }
 
-    /// An open run that waits for too much, or writes too many events at once, and why it has to end.
-    fn too_heavy(&self) -> Option<(String, &'static str)> {
+    /// An open run whose mutable state or largest new event batch is over its limit, and the termination reason.
+    fn state_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
         let known = self.writing.keys().filter(|run_id| self.before.runs.contains_key(*run_id));
         for run in known.filter_map(|run_id| self.get(run_id)).filter(|run| run.is_running()) {
@@ -579,19 +598,19 @@ impl<'a> Draft<'a> {
         None
     }
 
-    /// A user's mistake: nothing changes.
+    /// Rejects the input and discards all changes.
     pub fn reject(self, rejection: Rejection) -> Step {
         self.unchanged(reply::rejected(rejection))
     }
 
-    /// Answers without changing anything.
+    /// Replies and discards all changes.
     pub fn unchanged(self, reply: Reply) -> Step {
         Step { work: self.work.get(), ..Step::unchanged(reply) }
     }
 }
 
-/// The answer when the run was terminated instead: nothing that was asked for is done, and this is why.
-fn refused(reply: Reply, reason: &str) -> Reply {
+/// Replaces the reply of a step that was discarded because its run exceeded a limit.
+fn reply_after_termination(reply: Reply, reason: &str) -> Reply {
     let rejection = reply::invalid_argument(reason);
     match reply.kind {
         Some(Kind::WorkflowTaskCompleted(mut completed)) => {

@@ -1,32 +1,32 @@
-//! Ids: made from the random bits that come in with an input, and recognised; and what is known by a hash.
+//! Deterministic generation of ids from a step's random seed, UUID validation, and a stable hash.
 
 use alloc::format;
 use alloc::string::String;
 
 use crate::time::UnixNanos;
 
-/// The `n`-th uuid (version 4) of an input with this seed.
+/// Returns the `n`-th version 4 UUID for this seed.
 pub fn uuid(seed: u128, n: u64) -> String {
     let (high, low) = bits(seed, n);
-    written(high & !0xf000 | 0x4000, low)
+    format_uuid(high & !0xf000 | 0x4000, low)
 }
 
-/// The `n`-th uuid of an input with this seed, as run ids are: version 7, which begins with the time.
+/// Returns the `n`-th run id for this seed: a version 7 UUID, which starts with the time.
 pub fn run_id(now: UnixNanos, seed: u128, n: u64) -> String {
     const NANOS_PER_MS: i64 = 1_000_000;
     const MS_BITS: u64 = (1 << 48) - 1;
     let (high, low) = bits(seed, n);
     let ms = u64::try_from(now / NANOS_PER_MS).unwrap_or(0) & MS_BITS;
-    written(ms << 16 | 0x7000 | high & 0xfff, low)
+    format_uuid(ms << 16 | 0x7000 | high & 0xfff, low)
 }
 
-/// The `n`-th number of an input with this seed, below `end`; 0 when that is no positive number.
+/// Returns the `n`-th random number in `0..end` for this seed, or 0 if `end` is not positive.
 pub fn random_below(seed: u128, n: u64, end: i64) -> i64 {
     let (high, _) = bits(seed, n);
     i64::try_from(high >> 1).unwrap_or(0).checked_rem(end.max(1)).unwrap_or(0)
 }
 
-/// The same for the same bytes, for ever: FNV-1a.
+/// Returns the 64-bit FNV-1a hash of the bytes. The result must stay the same across versions.
 pub fn hash(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
@@ -37,7 +37,7 @@ fn bits(seed: u128, n: u64) -> (u64, u64) {
     (high, low)
 }
 
-fn written(high: u64, low: u64) -> String {
+fn format_uuid(high: u64, low: u64) -> String {
     let low = low & !(0b11 << 62) | 0b10 << 62;
     format!(
         "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
@@ -49,13 +49,13 @@ fn written(high: u64, low: u64) -> String {
     )
 }
 
-/// The request id of what an event of a run sets off elsewhere: the same whenever it is repeated.
+/// Returns the request id for a request that an event causes. It is deterministic, so retries are idempotent.
 pub(crate) fn derived(run_id: &str, event_id: i64) -> String {
     const VERSION: i64 = 0;
     format!("{run_id}:{event_id}:{VERSION}")
 }
 
-/// Whether the text is a uuid: hexadecimal digits in groups of 8, 4, 4, 4 and 12, or all in one.
+/// Returns whether the text is a UUID: 32 hexadecimal digits, either ungrouped or grouped 8-4-4-4-12.
 pub fn is_uuid(text: &str) -> bool {
     let bytes = text.as_bytes();
     match bytes.len() {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_one_input_differ_and_are_version_4() {
+    fn uuids_of_one_seed_are_distinct_and_version_4() {
         let ids: alloc::collections::BTreeSet<String> = (1..=1000).map(|n| uuid(7, n)).collect();
         assert_eq!(ids.len(), 1000);
         assert!(ids.iter().all(|id| is_uuid(id) && id.as_bytes()[14] == b'4' && b"89ab".contains(&id.as_bytes()[19])));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_uuids() {
+    fn rejects_malformed_uuids() {
         assert!(is_uuid("0a1b2c3d-0000-4000-8000-00000000abcd"));
         assert!(!is_uuid("0a1b2c3d-0000-4000-8000-00000000abc"));
         assert!(!is_uuid("0a1b2c3d_0000_4000_8000_00000000abcd"));

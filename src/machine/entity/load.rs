@@ -1,9 +1,9 @@
-//! Which runs a step needs, and how a chain is put together again from its rows.
+//! Determines which runs a step needs, and rebuilds an entity from its stored rows.
 //!
 //! # Contract
-//! The shell loads the chain's own record, outbox rows and receipts, and the runs that [`runs_needed`]
-//! names; each with all its rows save the history, of which only the first event is needed. Feeding
-//! the rows that steps have written to a [`Loader`] gives the chain as it was.
+//! The shard loads the entity record, the outbox, the receipts, and the runs that [`runs_needed`] returns. A run is
+//! loaded with all its rows except the history, of which only the first event is needed. Feeding the rows that steps
+//! have written to a [`Loader`] reproduces the entity's persisted state.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -25,8 +25,8 @@ use crate::schedule::Spec;
 use crate::time::nanos;
 use crate::workflow::fold;
 
-/// Ids of the runs that have to be loaded before [`crate::step`] takes the input: the one that the input
-/// names, and the current one whenever it is open. A run that is not stored is left out.
+/// Returns the ids of the runs that must be loaded before [`crate::step`] is called: the run that the input targets,
+/// and the current run if it is open. The caller skips any that are not stored.
 pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String> {
     let current = record.map(|record| record.current_run_id.as_str()).filter(|id| !id.is_empty());
     let is_open = record.is_some_and(|record| matches!(record.current_status(), Status::Running | Status::Paused));
@@ -34,12 +34,12 @@ pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String
     if is_open {
         needed.extend(current.map(String::from));
     }
-    let named = match input.kind.as_ref().map(named) {
-        None | Some(Named::Nothing) => None,
-        Some(Named::Run("")) => current,
-        Some(Named::Run(run_id)) => Some(run_id),
+    let target_run = match input.kind.as_ref().map(target_run) {
+        None | Some(TargetRun::Nothing) => None,
+        Some(TargetRun::Run("")) => current,
+        Some(TargetRun::Run(run_id)) => Some(run_id),
     };
-    if let Some(run_id) = named
+    if let Some(run_id) = target_run
         && !needed.iter().any(|known| known == run_id)
     {
         needed.push(run_id.into());
@@ -47,16 +47,17 @@ pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String
     needed
 }
 
-enum Named<'a> {
-    /// At most the current run, if it is open.
+/// The run that an input targets.
+enum TargetRun<'a> {
+    /// No specific run.
     Nothing,
-    /// This run; the current one, open or closed, when the id is empty.
+    /// The run with this id. An empty id means the current run, whether open or closed.
     Run(&'a str),
 }
 
-fn named(kind: &Kind) -> Named<'_> {
+fn target_run(kind: &Kind) -> TargetRun<'_> {
     match kind {
-        Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartChild(_) => Named::Nothing,
+        Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartChild(_) => TargetRun::Nothing,
         Kind::CreateSchedule(_)
         | Kind::DescribeSchedule(_)
         | Kind::UpdateSchedule(_)
@@ -64,14 +65,14 @@ fn named(kind: &Kind) -> Named<'_> {
         | Kind::ScheduleMatchingTimes(_)
         | Kind::DeleteSchedule(_)
         | Kind::ScheduledStart(_)
-        | Kind::ScheduledClosed(_) => Named::Nothing,
-        Kind::ScheduledWatch(_) => Named::Run(""),
+        | Kind::ScheduledClosed(_) => TargetRun::Nothing,
+        Kind::ScheduledWatch(_) => TargetRun::Run(""),
         Kind::DropReceipt(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => {
-            Named::Nothing
+            TargetRun::Nothing
         }
         Kind::Signal(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::RequestCancel(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
-        Kind::Terminate(r) => of_entity(r.workflow_execution.as_ref(), &r.first_execution_run_id),
+        Kind::RequestCancel(r) => of_run_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
+        Kind::Terminate(r) => of_run_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
         Kind::Delete(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::Describe(r) => of_execution(r.execution.as_ref()),
         Kind::ResetSticky(r) => of_execution(r.execution.as_ref()),
@@ -83,71 +84,71 @@ fn named(kind: &Kind) -> Named<'_> {
         Kind::Query(r) => of_execution(r.execution.as_ref()),
         Kind::Update(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::PollUpdate(r) => of_execution(r.update_ref.as_ref().and_then(|r| r.workflow_execution.as_ref())),
-        Kind::UpdateWithStart(_) => Named::Run(""),
+        Kind::UpdateWithStart(_) => TargetRun::Run(""),
         Kind::Reset(r) => of_execution(r.request.as_ref().and_then(|r| r.workflow_execution.as_ref())),
-        Kind::CompleteWorkflowTask(r) => Named::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
-        Kind::FailWorkflowTask(r) => Named::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
+        Kind::CompleteWorkflowTask(r) => TargetRun::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
+        Kind::FailWorkflowTask(r) => TargetRun::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
         Kind::CompleteActivity(r) => of_activity(r.activity.as_ref()),
         Kind::FailActivity(r) => of_activity(r.activity.as_ref()),
         Kind::CancelActivity(r) => of_activity(r.activity.as_ref()),
         Kind::HeartbeatActivity(r) => of_activity(r.activity.as_ref()),
-        Kind::StartWorkflowTask(r) => Named::Run(&r.run_id),
-        Kind::StartActivity(r) => Named::Run(&r.run_id),
-        Kind::UndoWorkflowTaskStart(r) => Named::Run(&r.run_id),
-        Kind::UndoActivityStart(r) => Named::Run(&r.run_id),
-        Kind::StickyUnavailable(r) => Named::Run(&r.run_id),
-        Kind::StartStandalone(_) => Named::Nothing,
-        Kind::DescribeStandalone(r) => Named::Run(&r.run_id),
-        Kind::CancelStandalone(r) => Named::Run(&r.run_id),
-        Kind::TerminateStandalone(r) => Named::Run(&r.run_id),
-        Kind::DeleteStandalone(r) => Named::Run(&r.run_id),
-        Kind::ParentRecorded(r) => Named::Run(&r.run_id),
-        Kind::ChildClosed(r) => Named::Run(&r.parent_run_id),
-        Kind::ParentClosed(_) => Named::Run(""),
-        Kind::AwaitChild(r) => Named::Run(&r.run_id),
-        Kind::SignalExternal(r) => Named::Run(&r.run_id),
-        Kind::CancelExternal(r) => Named::Run(&r.run_id),
-        Kind::OutboxReply(r) => Named::Run(&r.run_id),
-        Kind::PersistTaskStart(r) => Named::Run(&r.run_id),
-        Kind::PurgeRun(r) => Named::Run(&r.run_id),
-        Kind::PurgeEntity(_) => Named::Run(""),
-        Kind::PauseWorkflow(r) => Named::Run(&r.run_id),
-        Kind::UnpauseWorkflow(r) => Named::Run(&r.run_id),
+        Kind::StartWorkflowTask(r) => TargetRun::Run(&r.run_id),
+        Kind::StartActivity(r) => TargetRun::Run(&r.run_id),
+        Kind::UndoWorkflowTaskStart(r) => TargetRun::Run(&r.run_id),
+        Kind::UndoActivityStart(r) => TargetRun::Run(&r.run_id),
+        Kind::StickyUnavailable(r) => TargetRun::Run(&r.run_id),
+        Kind::StartStandalone(_) => TargetRun::Nothing,
+        Kind::DescribeStandalone(r) => TargetRun::Run(&r.run_id),
+        Kind::CancelStandalone(r) => TargetRun::Run(&r.run_id),
+        Kind::TerminateStandalone(r) => TargetRun::Run(&r.run_id),
+        Kind::DeleteStandalone(r) => TargetRun::Run(&r.run_id),
+        Kind::ParentRecorded(r) => TargetRun::Run(&r.run_id),
+        Kind::ChildClosed(r) => TargetRun::Run(&r.parent_run_id),
+        Kind::ParentClosed(_) => TargetRun::Run(""),
+        Kind::AwaitChild(r) => TargetRun::Run(&r.run_id),
+        Kind::SignalExternal(r) => TargetRun::Run(&r.run_id),
+        Kind::CancelExternal(r) => TargetRun::Run(&r.run_id),
+        Kind::OutboxReply(r) => TargetRun::Run(&r.run_id),
+        Kind::PersistTaskStart(r) => TargetRun::Run(&r.run_id),
+        Kind::PurgeRun(r) => TargetRun::Run(&r.run_id),
+        Kind::PurgeEntity(_) => TargetRun::Run(""),
+        Kind::PauseWorkflow(r) => TargetRun::Run(&r.run_id),
+        Kind::UnpauseWorkflow(r) => TargetRun::Run(&r.run_id),
         Kind::UpdateWorkflowOptions(r) => of_execution(r.workflow_execution.as_ref()),
     }
 }
 
-fn of_execution(execution: Option<&WorkflowExecution>) -> Named<'_> {
-    Named::Run(execution.map_or("", |execution| &execution.run_id))
+fn of_execution(execution: Option<&WorkflowExecution>) -> TargetRun<'_> {
+    TargetRun::Run(execution.map_or("", |execution| &execution.run_id))
 }
 
-fn of_entity<'a>(execution: Option<&'a WorkflowExecution>, first_run_id: &str) -> Named<'a> {
-    if first_run_id.is_empty() { of_execution(execution) } else { Named::Run("") }
+fn of_run_chain<'a>(execution: Option<&'a WorkflowExecution>, first_run_id: &str) -> TargetRun<'a> {
+    if first_run_id.is_empty() { of_execution(execution) } else { TargetRun::Run("") }
 }
 
-fn of_activity(activity: Option<&ActivityRef>) -> Named<'_> {
-    Named::Run(activity.map_or("", |activity| &activity.run_id))
+fn of_activity(activity: Option<&ActivityRef>) -> TargetRun<'_> {
+    TargetRun::Run(activity.map_or("", |activity| &activity.run_id))
 }
 
-/// Puts a chain together from rows, in any order.
+/// Rebuilds an entity from its rows, which may be added in any order.
 #[derive(Debug)]
 pub struct Loader {
     entity: Entity,
-    parts: BTreeMap<String, Parts>,
-    schedule: ScheduleParts,
+    parts: BTreeMap<String, RunRows>,
+    schedule: ScheduleRows,
 }
 
-/// Rows of a schedule.
+/// The rows of a schedule that have been added so far.
 #[derive(Debug, Default)]
-struct ScheduleParts {
+struct ScheduleRows {
     definition: Option<Arc<record::Schedule>>,
     head: Option<Arc<record::ScheduleHead>>,
     result: Option<Arc<record::ScheduleResult>>,
 }
 
-/// Rows of one run.
+/// The rows of one run that have been added so far.
 #[derive(Debug, Default)]
-struct Parts {
+struct RunRows {
     first_event: Option<HistoryEvent>,
     head: Option<Arc<record::Head>>,
     fields: Option<Arc<record::Fields>>,
@@ -162,17 +163,18 @@ struct Parts {
 }
 
 impl Loader {
+    /// Creates a loader for an entity of which nothing is loaded yet.
     pub fn new(id: EntityId) -> Self {
         Self::onto(Entity::new(id))
     }
 
-    /// Adds to a chain of which some is loaded already.
+    /// Creates a loader that adds rows to a partly loaded entity.
     pub fn onto(entity: Entity) -> Self {
-        Self { entity, parts: BTreeMap::new(), schedule: ScheduleParts::default() }
+        Self { entity, parts: BTreeMap::new(), schedule: ScheduleRows::default() }
     }
 
-    /// Takes a stored row. Rows that say nothing of the state (tasks, deadlines, listings, history beyond
-    /// the first event) are passed over.
+    /// Adds a stored row. Ignores rows that are not part of the in-memory state: tasks, deadlines, visibility records,
+    /// and history after the first event.
     pub fn row(&mut self, row: Row) {
         match row {
             Row::Entity(record) => self.entity.record = record,
@@ -225,11 +227,11 @@ impl Loader {
             | Row::Deadline { .. }
             | Row::Visibility { .. }
             | Row::PurgeRun { .. }
-            | Row::ForgetCounts => {}
+            | Row::DropRunCounts => {}
         }
     }
 
-    /// The chain. Runs without a head or a first event are left out: they are not (or no longer) stored.
+    /// Returns the entity. A run without a head row or a first event does not exist in storage, and is omitted.
     pub fn finish(mut self) -> Entity {
         for (run_id, parts) in self.parts {
             if let Some(run) = parts.assemble(&run_id) {
@@ -242,12 +244,12 @@ impl Loader {
         self.entity
     }
 
-    fn part(&mut self, run_id: String) -> &mut Parts {
+    fn part(&mut self, run_id: String) -> &mut RunRows {
         self.parts.entry(run_id).or_default()
     }
 }
 
-impl ScheduleParts {
+impl ScheduleRows {
     fn assemble(self) -> Option<Schedule> {
         let (definition, head) = (self.definition?, self.head?);
         let spec = Spec::of(&definition).map(Arc::new);
@@ -255,7 +257,7 @@ impl ScheduleParts {
     }
 }
 
-impl Parts {
+impl RunRows {
     fn assemble(self, run_id: &str) -> Option<Run> {
         let run =
             fold::start::assemble(run_id, &self.first_event?, self.head?.into(), self.fields.unwrap_or_default())?;

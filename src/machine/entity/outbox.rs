@@ -1,21 +1,18 @@
-//! Messages between chains: each is taken exactly once, and its answer applied exactly once.
+//! Exactly-once messaging between entities: each message takes effect once, and its reply is applied once.
 //!
 //! # Contract
-//! A message is a row of the sender ([`crate::Row::Send`]) until its answer is applied. The shell delivers
-//! it again and again, in order per pair of chains, until it has an answer, and hands that to the sender
-//! as [`OutboxReply`]. The receiver keeps a receipt with its answer, in the step that has the effect: a
-//! message that comes again gets the answer that it had, and has no effect.
+//! A message is stored as a row of the sender ([`crate::Row::Send`]) until its reply is applied. The shard retries
+//! delivery, in order for each pair of entities, until it gets a reply, which it passes to the sender as an
+//! [`OutboxReply`]. The receiver stores its reply as a receipt in the same step that applies the message. A redelivered
+//! message gets the stored reply and has no effect.
 //!
-//! | dies after | what is left | what recovers it |
+//! | crash after | stored state | recovery |
 //! |---|---|---|
-//! | the row is written | the row | it is delivered |
-//! | the effect | row, receipt | delivered again; the receipt answers |
-//! | the answer is applied | receipt | the sender's shell sends [`DropReceipt`] |
+//! | the outbox row is written | outbox row | the message is delivered |
+//! | the message is applied | outbox row, receipt | the message is redelivered and gets the stored reply |
+//! | the reply is applied | receipt | the sender's shard sends [`DropReceipt`] |
 //!
-//! Rejections that say «not now» leave no receipt and no answer: the row stays and is delivered again.
-//!
-//! # Used by
-//! `lib.rs`, the shell's outbox.
+//! A retryable rejection creates no receipt and is not applied as a reply. The row stays and is delivered again.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -37,17 +34,17 @@ use crate::{Step, reply, schedule};
 
 // ---------------------------------------------------------------- receiving
 
-/// The answer that a message had when it came first; `None`: it comes for the first time.
-pub(crate) fn answered_before(entity: &Entity, origin: &Origin) -> Option<Reply> {
+/// Returns the stored reply if the message has been delivered before.
+pub(crate) fn stored_reply(entity: &Entity, origin: &Origin) -> Option<Reply> {
     let receipt = entity.receipts.get(&key(origin.sender.as_ref()?, origin.sequence))?;
-    // A receipt is an answer of this core, so it can be read; were it not, «done» ends the repetition.
+    // This crate encoded the receipt, so decoding should not fail. If it does, replying `Done` stops the redelivery.
     Some(Reply::decode(receipt.reply.clone()).unwrap_or_else(|_| reply::done()))
 }
 
-/// Adds the receipt of a message to the step that took it.
+/// Adds a receipt to the step that handled a message, unless the step rejected it with a retryable error.
 pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step {
     let Some(sender) = &origin.sender else { return step };
-    if rejection(&step.reply).is_some_and(is_temporary) {
+    if rejection(&step.reply).is_some_and(is_retryable) {
         return step;
     }
     let Step { next, mut rows, reply, offers, update_changes, missed, work } = step;
@@ -59,9 +56,9 @@ pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step
     Step { next: Some(next), rows, reply, offers, update_changes, missed, work }
 }
 
-/// The sender's row is gone: nobody will repeat the message.
-pub(crate) fn forget(mut draft: Draft<'_>, input: &DropReceipt) -> Step {
-    let known = input.sender.as_ref().is_some_and(|sender| draft.forget_receipt(&key(sender, input.sequence)));
+/// Removes a receipt. The sender has removed its outbox row, so the message will not be redelivered.
+pub(crate) fn drop_receipt(mut draft: Draft<'_>, input: &DropReceipt) -> Step {
+    let known = input.sender.as_ref().is_some_and(|sender| draft.drop_receipt(&key(sender, input.sequence)));
     if known { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
 }
 
@@ -71,16 +68,15 @@ fn key(sender: &EntityId, sequence: u64) -> ReceiptKey {
 
 // ---------------------------------------------------------------- sending
 
-/// The receiver answered: the row goes, and what it was for goes on. An answer that comes again finds
-/// no row.
-pub(crate) fn answer(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
+/// Applies the receiver's reply and removes the outbox row. A duplicate reply finds no row and has no effect.
+pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     let Some(send) = draft.entity().sends.get(&input.sequence).cloned() else { return draft.unchanged(reply::done()) };
     if input.run_id != send.run_id {
-        // The run that wrote the row may not be loaded: the answer would be lost on it.
-        return draft.reject(reply::invalid_argument("the answer names another run than the one that waits for it"));
+        // Only the run named in the input is loaded, so the reply could not be applied to the run that is waiting.
+        return draft.reject(reply::invalid_argument("outbox reply names a different run than its outbox message"));
     }
-    let answer = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
-        Some(ReplyKind::Rejected(rejection)) if is_temporary(&rejection) => return draft.unchanged(reply::done()),
+    let outcome = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
+        Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
         Some(ReplyKind::Rejected(rejection)) => Err(rejection),
         Some(kind) => Ok(kind),
         None => return draft.reject(reply::invalid_argument("Request is nil.")),
@@ -89,25 +85,25 @@ pub(crate) fn answer(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     let target = send.target.unwrap_or_default();
     match send.input.and_then(|input| input.kind) {
         Some(input::Kind::StartChild(message)) => {
-            child::answered(&mut draft, &send.run_id, &message, &target, &answer);
+            child::answered(&mut draft, &send.run_id, &message, &target, &outcome);
         }
         Some(input::Kind::SignalExternal(message)) => {
-            external::signal_answered(&mut draft, &send.run_id, &message, &answer);
+            external::signal_answered(&mut draft, &send.run_id, &message, &outcome);
         }
         Some(input::Kind::CancelExternal(message)) => {
-            external::cancel_answered(&mut draft, &send.run_id, &message, &answer);
+            external::cancel_answered(&mut draft, &send.run_id, &message, &outcome);
         }
-        Some(input::Kind::AwaitChild(message)) => child::awaited(&mut draft, &send.run_id, &message, &answer),
-        Some(input::Kind::ScheduledStart(message)) => schedule::started(&mut draft, &message, &answer),
-        Some(input::Kind::ScheduledWatch(message)) => schedule::watched(&mut draft, &message, &target, &answer),
-        // Nothing follows from the answers to the other messages.
+        Some(input::Kind::AwaitChild(message)) => child::awaited(&mut draft, &send.run_id, &message, &outcome),
+        Some(input::Kind::ScheduledStart(message)) => schedule::started(&mut draft, &message, &outcome),
+        Some(input::Kind::ScheduledWatch(message)) => schedule::watched(&mut draft, &message, &target, &outcome),
+        // Replies to the other messages need no action.
         _ => {}
     }
     draft.finish(reply::done())
 }
 
-/// Takes back what the run asked of other workflows in this very step: it closes, and nobody would hear
-/// the answer. Returns the initiated event ids of the children that will not be started.
+/// Withdraws the child starts, signals and cancellations that a closing run sent in this same step, because it can no
+/// longer receive their replies. Returns the initiated event ids of the children that will not be started.
 pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     let mut children = BTreeSet::new();
     let new: Vec<u64> = draft.new_sends(run_id).collect();
@@ -122,7 +118,7 @@ pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     children
 }
 
-/// The message that starts a child, while its answer is awaited.
+/// Returns the outbox message that starts the given child, if it is still waiting for a reply.
 pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<Box<StartChild>> {
     draft.entity().sends.iter().filter(|(_, send)| send.run_id == run_id).find_map(|(_, send)| {
         match send.input.as_ref()?.kind.as_ref()? {
@@ -134,10 +130,10 @@ pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id
     })
 }
 
-/// Whether everything that the run asked of other workflows still waits in the outbox for its answer.
+/// Checks that each of the run's unstarted children and pending external signals and cancellations has an outbox row.
 pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
     let mut waiting = BTreeSet::new();
-    // After a reset, answers to the former run may be for this one.
+    // After a reset, replies to messages of the previous run may apply to this one.
     let was_reset = run.head.reset_start_time.is_some();
     for (_, send) in entity.sends.iter().filter(|(_, send)| was_reset || send.run_id == run.id) {
         waiting.extend(send.input.as_ref().and_then(|input| input.kind.as_ref()).and_then(initiated_event_id));
@@ -146,12 +142,12 @@ pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
     let signals = run.external_signals.iter().map(|(id, _)| id);
     let cancels = run.external_cancels.iter().map(|(id, _)| id);
     match not_started.chain(signals).chain(cancels).find(|id| !waiting.contains(id)) {
-        Some(id) => Err(format!("nobody answers what event {id} initiated")),
+        Some(id) => Err(format!("initiated event {id} has no outbox message")),
         None => Ok(()),
     }
 }
 
-/// The event whose pending row waits for the answer to the message.
+/// Returns the id of the event that initiated the message.
 fn initiated_event_id(message: &input::Kind) -> Option<i64> {
     match message {
         input::Kind::StartChild(message) => Some(message.initiated_event_id),
@@ -161,7 +157,7 @@ fn initiated_event_id(message: &input::Kind) -> Option<i64> {
     }
 }
 
-/// Whether a rejection says that the namespace does not exist (any more).
+/// Returns whether a rejection reports that the namespace does not exist.
 pub(crate) fn is_namespace_not_found(rejection: &Rejection) -> bool {
     rejection
         .detail
@@ -176,13 +172,13 @@ fn rejection(reply: &Reply) -> Option<&Rejection> {
     }
 }
 
-/// Whether a message that was answered so has to be delivered again.
-pub fn is_for_later(reply: &Reply) -> bool {
-    rejection(reply).is_some_and(is_temporary)
+/// Returns whether a message that got this reply must be delivered again.
+pub fn needs_redelivery(reply: &Reply) -> bool {
+    rejection(reply).is_some_and(is_retryable)
 }
 
-/// Whether the same message may be taken another time.
-fn is_temporary(rejection: &Rejection) -> bool {
+/// Returns whether the same message could succeed on a later attempt.
+fn is_retryable(rejection: &Rejection) -> bool {
     use reply::code;
     !matches!(rejection.code, code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED)
 }

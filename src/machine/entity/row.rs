@@ -1,8 +1,7 @@
-//! The rows in which a chain differs after a step: what the shell has to write.
+//! The row changes that a step produces and the shard writes.
 //!
-//! Rows share with the chain what they say, so listing them copies nothing.
-//!
-//! Keys and encodings are the shell's business (`src/shard/keys.rs`); here stands which rows there are.
+//! Rows share their contents with the entity, so producing them copies no payloads. This module defines which rows
+//! exist. The shard defines their keys and encodings (`src/shard/keys.rs`).
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -15,115 +14,181 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use crate::entity::ReceiptKey;
 use crate::time::UnixNanos;
 
-/// One row to write; `None` removes it.
+/// A change to one row. A value of `None` deletes the row.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "made, encoded and dropped within one step")]
+#[expect(clippy::large_enum_variant, reason = "rows are created, encoded and dropped within one step")]
 pub enum Row {
+    /// The entity record.
     Entity(Option<record::Entity>),
+    /// A schedule's definition.
     Schedule(Option<Arc<record::Schedule>>),
+    /// A schedule's progress.
     ScheduleHead(Option<Arc<record::ScheduleHead>>),
+    /// The last completion result and failure of a schedule's workflows.
     ScheduleResult(Option<Arc<record::ScheduleResult>>),
+    /// A run's scalar state.
     Head {
+        /// The run that owns the row.
         run_id: String,
+        /// The new value.
         head: Option<Arc<record::Head>>,
     },
+    /// A run's memo and search attributes.
     Fields {
+        /// The run that owns the row.
         run_id: String,
+        /// The new value.
         fields: Option<Arc<record::Fields>>,
     },
+    /// A pending activity.
     Activity {
+        /// The run that owns the row.
         run_id: String,
+        /// The event that scheduled the activity.
         scheduled_event_id: i64,
+        /// The new value.
         activity: Option<Arc<record::Activity>>,
     },
+    /// A pending timer.
     Timer {
+        /// The run that owns the row.
         run_id: String,
+        /// The event that started the timer.
         started_event_id: i64,
+        /// The new value.
         timer: Option<Arc<record::Timer>>,
     },
+    /// A pending child workflow.
     Child {
+        /// The parent run.
         run_id: String,
+        /// The event that initiated the child.
         initiated_event_id: i64,
+        /// The new value.
         child: Option<Arc<record::Child>>,
     },
+    /// A pending signal to another workflow.
     ExternalSignal {
+        /// The sending run.
         run_id: String,
+        /// The event that initiated the signal.
         initiated_event_id: i64,
+        /// The new value.
         external: Option<Arc<record::External>>,
     },
+    /// A pending cancellation request to another workflow.
     ExternalCancel {
+        /// The requesting run.
         run_id: String,
+        /// The event that initiated the request.
         initiated_event_id: i64,
+        /// The new value.
         external: Option<Arc<record::External>>,
     },
+    /// A buffered event.
     Buffered {
+        /// The run that owns the row.
         run_id: String,
+        /// The event's arrival number, which orders the buffer.
         arrival: i64,
+        /// The new value.
         event: Option<Arc<HistoryEvent>>,
     },
+    /// The request id of an accepted signal, kept for deduplication.
     SignalRequest {
+        /// The run that received the signal.
         run_id: String,
+        /// The signal's request id.
         request_id: String,
+        /// `false` deletes the row.
         seen: bool,
     },
+    /// An update that is recorded in the history.
     Update {
+        /// The run that owns the row.
         run_id: String,
+        /// The update id.
         update_id: String,
+        /// The new value.
         update: Option<Arc<record::Update>>,
     },
-    /// A batch of events; `first_event_id` is the id of the first of them. Batches are never rewritten.
+    /// A batch of history events. Batches are never rewritten.
     History {
+        /// The run that owns the history.
         run_id: String,
+        /// The id of the batch's first event.
         first_event_id: i64,
+        /// The events, with consecutive ids.
         events: Vec<HistoryEvent>,
     },
+    /// A task in a task queue's backlog.
     Task {
+        /// The task's position in the backlog.
         key: TaskKey,
+        /// The new value.
         task: Option<record::Task>,
     },
-    /// The chain's wake-up time.
+    /// The entity's wake-up time.
     Deadline {
+        /// When the shard must wake the entity.
         due: UnixNanos,
+        /// `false` deletes the row.
         armed: bool,
     },
+    /// An outbox message.
     Send {
+        /// The message's sequence number in this entity's outbox.
         sequence: u64,
+        /// The new value.
         send: Option<Arc<Send>>,
     },
+    /// The stored reply to a message from another entity.
     Receipt {
+        /// Identifies the message.
         key: ReceiptKey,
+        /// The new value.
         receipt: Option<Arc<record::Receipt>>,
     },
-    /// What listings show of a run; both are given so that index rows can be moved.
+    /// The visibility record of a run or schedule.
     Visibility {
+        /// The run that the record describes.
         run_id: String,
+        /// The previous value, which the shard needs to remove stale index rows.
         before: Option<record::Visibility>,
+        /// The new value.
         now: Option<record::Visibility>,
     },
-    /// Every row of the run goes (retention, deletion): history batches, closed-run rows, listings.
-    /// The namespace is gone: what counts its runs in the chain's slot goes, too.
-    ForgetCounts,
+    /// Deletes a deleted namespace's run counters in the entity's slot.
+    DropRunCounts,
+    /// Deletes all of a run's rows, including its history, after retention or an explicit delete.
     PurgeRun {
+        /// The run to delete.
         run_id: String,
     },
 }
 
-/// Where a task stands in its queue's backlog. It follows from the state of what it is for, so the
-/// row is found again without being remembered.
+/// A task's position in its queue's backlog. The key is derived from the run's state, so it need not be stored there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskKey {
+    /// The type of the task queue.
     pub kind: TaskKind,
+    /// The name of the task queue.
     pub queue: String,
-    /// The level, from 1 (first) on.
+    /// The priority level. Level 1 is dispatched first.
     pub priority: u8,
-    /// When it was scheduled: within a priority the older goes first.
+    /// When the task was scheduled. Within a priority level, older tasks sort first.
     pub scheduled: UnixNanos,
+    /// The run that owns the task.
     pub run_id: String,
+    /// The event that scheduled the task.
     pub scheduled_event_id: i64,
 }
 
+/// The type of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskKind {
+    /// A workflow task.
     Workflow,
+    /// An activity task.
     Activity,
 }

@@ -1,17 +1,18 @@
-//! An ordered collection of rows that is cheap to copy and knows what changed in the copy.
+//! Copy-on-write containers for an entity's state.
 //!
 //! # Contract
-//! `clone` shares the settled rows; changes go to an overlay, which names exactly the rows that a
-//! step has to write. [`Rows::settle`] folds the overlay in once the step is taken; it copies nothing
-//! when no other copy is alive.
+//! Cloning [`Rows`] shares its settled rows. Changes go to an overlay, which therefore lists exactly the rows that a
+//! step must write. Once the step is accepted, [`Rows::settle`] merges the overlay, and copies nothing if no other
+//! clone is alive.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
+/// An ordered map that is cheap to clone and tracks its changes.
 #[derive(Debug, Clone)]
 pub struct Rows<K, V> {
     settled: Arc<BTreeMap<K, Arc<V>>>,
-    /// `None`: the row is removed.
+    /// The overlay. `None` is a tombstone for a removed row.
     changed: BTreeMap<K, Option<Arc<V>>>,
     len: usize,
 }
@@ -23,6 +24,7 @@ impl<K: Ord + Clone, V> Default for Rows<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> Rows<K, V> {
+    /// Returns the row with this key.
     pub fn get(&self, key: &K) -> Option<&V> {
         match self.changed.get(key) {
             Some(changed) => changed.as_deref(),
@@ -30,18 +32,22 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         }
     }
 
+    /// Returns whether a row with this key exists.
     pub fn contains(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.len
     }
 
+    /// Returns whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
+    /// Inserts or replaces a row.
     pub fn put(&mut self, key: K, row: V) {
         if !self.contains(&key) {
             self.len += 1;
@@ -49,7 +55,7 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         self.changed.insert(key, Some(Arc::new(row)));
     }
 
-    /// The row, to be changed in place; `None` when there is no such row.
+    /// Returns a mutable reference to the row with this key, and marks the row as changed.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         if !self.changed.contains_key(key) {
             let row = self.settled.get(key)?.clone();
@@ -58,6 +64,7 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         self.changed.get_mut(key)?.as_mut().map(Arc::make_mut)
     }
 
+    /// Removes and returns the row with this key.
     pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
         let removed = match self.changed.get(key) {
             Some(changed) => changed.clone(),
@@ -74,12 +81,12 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         Some(removed)
     }
 
-    /// All rows in key order.
+    /// Iterates over all rows in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         Merge { settled: self.settled.iter().peekable(), changed: self.changed.iter().peekable() }
     }
 
-    /// Rows that differ from the settled ones: key, row before, row now.
+    /// Iterates over the changed rows as `(key, old value, new value)`.
     pub fn changes(&self) -> impl Iterator<Item = (&K, Option<&V>, Option<&V>)> {
         self.changed.iter().filter_map(|(key, now)| {
             let before = self.settled.get(key).map(|row| &**row);
@@ -87,18 +94,19 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         })
     }
 
-    /// [`changes`](Self::changes) as they are to be written; the rows are shared.
+    /// Iterates over the changed rows as `(key, new value)`, sharing each value. `None` means that the row is deleted.
     pub fn writes(&self) -> impl Iterator<Item = (&K, Option<Arc<V>>)> {
         let stored = |key: &K| self.settled.contains_key(key);
         let changed = self.changed.iter().filter(move |(key, now)| now.is_some() || stored(key));
         changed.map(|(key, now)| (key, now.clone()))
     }
 
+    /// Returns whether there are changes that have not been settled.
     pub fn is_changed(&self) -> bool {
         !self.changed.is_empty()
     }
 
-    /// Makes the changes part of the settled rows.
+    /// Merges the changes into the settled rows.
     pub fn settle(&mut self) {
         if self.changed.is_empty() {
             return;
@@ -112,7 +120,7 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
         }
     }
 
-    /// Adds a row that is stored already.
+    /// Adds a row that was read from storage. It does not count as a change.
     pub fn load(&mut self, key: K, row: impl Into<Arc<V>>) {
         if Arc::make_mut(&mut self.settled).insert(key, row.into()).is_none() {
             self.len += 1;
@@ -120,11 +128,12 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
     }
 }
 
-/// A value that copies share until one of them changes it.
+/// A copy-on-write value: clones share it until one of them is modified.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Shared<T>(Arc<T>);
 
 impl<T> Shared<T> {
+    /// Returns a shared pointer to the current value.
     pub fn share(&self) -> Arc<T> {
         Arc::clone(&self.0)
     }
@@ -156,6 +165,7 @@ impl<T: Clone> core::ops::DerefMut for Shared<T> {
     }
 }
 
+/// Iterates over the settled rows with the overlay applied.
 struct Merge<'a, K, V> {
     settled: core::iter::Peekable<alloc::collections::btree_map::Iter<'a, K, Arc<V>>>,
     changed: core::iter::Peekable<alloc::collections::btree_map::Iter<'a, K, Option<Arc<V>>>>,
@@ -195,7 +205,7 @@ mod tests {
     use alloc::vec::Vec;
 
     #[test]
-    fn a_copy_shows_its_changes_and_the_original_does_not() {
+    fn changes_to_a_clone_do_not_affect_the_original() {
         let mut rows = Rows::default();
         for id in 1..=4 {
             rows.load(id, id * 10);
@@ -217,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn a_row_added_and_removed_in_one_copy_is_no_change() {
+    fn inserting_then_removing_a_row_leaves_no_change() {
         let mut rows: Rows<i64, i64> = Rows::default();
         rows.put(1, 1);
         rows.remove(&1);
         assert_eq!(rows.changes().count(), 0);
-        assert!(!rows.is_changed(), "no tombstone is left to walk over");
+        assert!(!rows.is_changed(), "no tombstone should remain");
         assert!(rows.is_empty());
     }
 }

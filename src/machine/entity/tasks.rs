@@ -1,4 +1,4 @@
-//! Rows of the backlogs: which task, if any, a run's state or a pending activity offers to workers.
+//! Derives task queue backlog rows from the state of a run and its pending activities.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -13,13 +13,13 @@ use crate::entity::{Entity, Run};
 use crate::time::nanos;
 use crate::workflow::workflow_task;
 
-/// Levels of priority unless others are configured.
+/// The default number of priority levels.
 const LEVELS_DEFAULT: u8 = 5;
 
-/// A row of a backlog: its key and its value.
+/// The key and value of a backlog row.
 pub type Offer = (TaskKey, record::Task);
 
-/// The workflow task, while it is durably scheduled and not durably started.
+/// Returns the backlog row of the run's workflow task, if the task is persisted and its start is not.
 pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     if !run.is_running() || run.is_paused() {
         return None;
@@ -28,7 +28,7 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     Some(of_task(workflow_id, run, task))
 }
 
-/// All task rows that the entity's state calls for.
+/// Returns all backlog rows that should exist for the entity's current state.
 pub fn waiting(entity: &Entity) -> Vec<Offer> {
     let Some(run) = entity.current() else { return Vec::new() };
     let workflow_id = &entity.id.encoded_id;
@@ -36,12 +36,12 @@ pub fn waiting(entity: &Entity) -> Vec<Offer> {
     of_workflow(workflow_id, run).into_iter().chain(activities).collect()
 }
 
-/// What changed of the speculative workflow task, which stands in no row.
+/// Returns the offers to withdraw (`None`) and to add for the speculative workflow task, which has no backlog row.
 pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
     let of = |entity: &Entity| {
         let mut runs = entity.runs.values();
         runs.find_map(|run| {
-            // One that went with an answer was never offered.
+            // A task that was returned directly in a completion response was never offered.
             let task = run.speculative.as_deref().filter(|_| !workflow_task::went_with_answer(run))?;
             Some(of_task(&entity.id.encoded_id, run, task))
         })
@@ -76,7 +76,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     (key, value)
 }
 
-/// The activity task, while its attempt is due for dispatch and not started, unless the run's pause holds it back.
+/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
     if !activity.offered || run.holds_back(activity) {
         return None;
@@ -104,7 +104,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
     Some((key, value))
 }
 
-/// Writes what changed from one offer to the other.
+/// Appends the row changes that replace `before` with `now`.
 pub fn change(before: Option<Offer>, now: Option<Offer>, rows: &mut Vec<Row>) {
     if before == now {
         return;
@@ -119,7 +119,7 @@ pub fn change(before: Option<Offer>, now: Option<Offer>, rows: &mut Vec<Row>) {
     }
 }
 
-/// What an activity or child asks for goes before what its workflow asks for, field by field.
+/// Merges the priority of an activity or child (`own`) with its workflow's (`base`). Fields set in `own` win.
 pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority> {
     let (Some(base), Some(own)) = (base, own) else { return own.or(base).cloned() };
     Some(Priority {
@@ -129,13 +129,13 @@ pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority
     })
 }
 
-/// The priority levels that a run on this task queue keeps from its start.
+/// Returns the number of priority levels for a new run on this task queue. The run keeps it for its lifetime.
 pub fn workflow_levels(queue: &str, limits: &Limits) -> u32 {
     limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.workflow).into()
 }
 
-/// The priority levels that an activity on this task queue keeps from when it is scheduled. 0, for those of its run,
-/// while no queue has its own setting.
+/// Returns the number of priority levels for a new activity on this task queue. The activity keeps it for its lifetime.
+/// If no queue has an override, returns 0, which means that the run's value applies.
 pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
     if limits.queue_priority_levels.is_empty() {
         return 0;
@@ -146,8 +146,8 @@ pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
     }
 }
 
-/// 1 (first) to the last of the stored levels; the middle when nothing was asked for. Not by what is configured now: a
-/// row has to be found again where it was written.
+/// Returns the priority level in `1..=levels`, or the middle level if no priority is set. `levels` must be the stored
+/// value rather than the current setting, so that the key of an existing row can be computed again.
 fn level(levels: u32, priority: Option<&Priority>) -> u8 {
     let last = u8::try_from(levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
     match priority.map_or(0, |priority| priority.priority_key) {

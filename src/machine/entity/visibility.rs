@@ -1,4 +1,4 @@
-//! What a listing shows of a run.
+//! Derives a run's visibility record from its state.
 
 use alloc::string::String;
 
@@ -13,6 +13,7 @@ use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
 
+/// Returns the visibility record of a run.
 pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
     let started = &run.started;
     let backoff = successor::first_backoff(run);
@@ -29,7 +30,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         start_time: Some(timestamp(run.start_time)),
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
         close_time: run.head.close_time,
-        // Shown of closed runs only: open ones would need a row for every event.
+        // Set only for closed runs. Otherwise every event would rewrite the record.
         history_length: if closed { run.head.next_event_id - 1 } else { 0 },
         history_size: if closed { run.head.history_size } else { 0 },
         transitions: if closed { run.head.transitions } else { 0 },
@@ -42,7 +43,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
     }
 }
 
-/// A standalone activity may have been moved to another queue than it was started on.
+/// Returns the run's task queue. A standalone activity's queue may have changed since it was started.
 fn task_queue(run: &Run) -> String {
     let pending = run.activities.iter().next().map(|(_, pending)| pending);
     match run.head.standalone.as_deref().and_then(|known| pending.or(known.closed.as_ref())) {
@@ -51,8 +52,8 @@ fn task_queue(run: &Run) -> String {
     }
 }
 
-/// Standalone activities stand in a division of their own, where listings of workflows don't look. Closed runs tell
-/// what their workers keep elsewhere.
+/// Returns the run's search attributes plus the system ones. Standalone activities get a namespace division, which
+/// hides them from workflow queries. Closed runs report the count and size of their externally stored payloads.
 fn search_attributes(run: &Run) -> Option<SearchAttributes> {
     let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
     let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);

@@ -1,10 +1,10 @@
 //! Wake: fires the timers and timeouts of an entity that are due.
 //!
 //! # Contract
-//! What is due happens in the order of its time (then: timers, activities, workflow task, first workflow
-//! task, run timeout), each as if it had been handled alone; at the end one workflow task is scheduled
-//! if anything happened that the workflow has to see. A wake that finds nothing due corrects the
-//! deadline row. One step handles at most [`DUE_PER_STEP_MAX`] of them; the deadline stays due for the rest.
+//! Due items are handled in time order, each as if it were the only one. Ties are handled in this order: timers,
+//! activities, workflow task, first workflow task, run timeout. If any item is visible to the workflow, one workflow
+//! task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One step handles at most
+//! [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
 
 use bristlecone_proto::entity::Wake;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
@@ -14,13 +14,14 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 
 use crate::budget::DUE_PER_STEP_MAX;
-use crate::entity::deadline::{self, What};
+use crate::entity::deadline::{self, DueItem};
 use crate::entity::draft::Draft;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
 use crate::workflow::{close, event, successor};
 use crate::{Step, activity, reply, schedule};
 
+/// Handles the entity's due timers and timeouts.
 pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     let now = draft.now();
     if draft.entity().schedule.is_some() {
@@ -37,8 +38,8 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
-    if due.iter().any(|(_, what)| matches!(what, What::RunTimeout | What::ExecutionTimeout)) {
-        draft.forget_unclaimed_task(&run_id);
+    if due.iter().any(|(_, item)| matches!(item, DueItem::RunTimeout | DueItem::ExecutionTimeout)) {
+        draft.drop_unclaimed_task(&run_id);
     }
     let run = draft.run(&run_id);
     let unclaimed = soft_due && run.speculative.is_some() && run.soft_start.is_none();
@@ -47,17 +48,17 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     } else {
         draft.begin_transition(&run_id);
     }
-    // What was in memory only has been written, and may be due like everything else.
+    // Beginning the transition persisted any soft start or speculative task, whose timeout may now be due as well.
     let mut due = deadline::due(draft.run(&run_id), now, DUE_PER_STEP_MAX + 1);
     let next = if due.len() > DUE_PER_STEP_MAX { due.pop() } else { None };
-    let mut wants_task = unclaimed && handle(&mut draft, &run_id, What::TaskScheduleToStart);
-    for (_, what) in due {
-        wants_task |= handle(&mut draft, &run_id, what);
+    let mut wants_task = unclaimed && handle(&mut draft, &run_id, DueItem::TaskScheduleToStart);
+    for (_, item) in due {
+        wants_task |= handle(&mut draft, &run_id, item);
         if !draft.run(&run_id).is_running() {
             return draft.finish(reply::done());
         }
         if !draft.run(&run_id).has_started_task() {
-            // What the workflow has to see makes the next workflow task a first attempt.
+            // New events make the next workflow task a first attempt again.
             draft.flush_buffer_for_task(&run_id);
         }
     }
@@ -66,36 +67,36 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     }
     // The step that fires the next timer schedules the task. A task scheduled now could be started at once, and the
     // remaining timers would overflow its buffer and fail it.
-    if wants_task && !matches!(next, Some((_, What::Timer(_)))) {
+    if wants_task && !matches!(next, Some((_, DueItem::Timer(_)))) {
         draft.schedule_workflow_task(&run_id);
     }
     draft.finish(reply::done())
 }
 
-/// Whether all that happens is that the next attempt of a standalone activity is offered: who waits for news of it
-/// sleeps on until a worker has it.
+/// Returns whether this wake only offers a standalone activity's next attempt. That is not counted as a transition, so
+/// long polls on the activity keep waiting until a worker starts the attempt.
 fn is_quiet(draft: &Draft<'_>, run_id: &str) -> bool {
     let mut activities = draft.run(run_id).activities.iter();
     draft.id().kind().is_standalone_activity()
         && activities.all(|(_, pending)| activity::only_offers(pending, draft.now()))
 }
 
-/// Does what is due. Says whether the workflow has to see it.
-fn handle(draft: &mut Draft<'_>, run_id: &str, what: What) -> bool {
-    match what {
-        What::Timer(started_event_id) => fire(draft, run_id, started_event_id),
-        What::Activity(scheduled_event_id) => activity::wake(draft, run_id, scheduled_event_id),
-        What::TaskScheduleToStart => {
+/// Handles one due item. Returns whether a workflow task is needed.
+fn handle(draft: &mut Draft<'_>, run_id: &str, item: DueItem) -> bool {
+    match item {
+        DueItem::Timer(started_event_id) => fire(draft, run_id, started_event_id),
+        DueItem::Activity(scheduled_event_id) => activity::wake(draft, run_id, scheduled_event_id),
+        DueItem::TaskScheduleToStart => {
             timeout::schedule_to_start(draft, run_id);
             true
         }
-        What::TaskStartToClose => {
+        DueItem::TaskStartToClose => {
             timeout::start_to_close(draft, run_id);
             true
         }
-        What::FirstTask => true,
-        What::RunTimeout | What::ExecutionTimeout => {
-            time_out(draft, run_id, what == What::ExecutionTimeout);
+        DueItem::FirstTask => true,
+        DueItem::RunTimeout | DueItem::ExecutionTimeout => {
+            time_out(draft, run_id, item == DueItem::ExecutionTimeout);
             false
         }
     }
@@ -108,14 +109,14 @@ fn fire(draft: &mut Draft<'_>, run_id: &str, started_event_id: i64) -> bool {
     true
 }
 
-/// The run, or the whole chain of runs, took too long. A run that times out alone is retried, or followed
-/// by its next cron start.
+/// Closes the run as timed out. If only the run timed out and not the whole execution, a retry or the next cron run
+/// may follow.
 fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
     const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
     let timeout = failure::timeout("workflow timeout".into(), TimeoutType::StartToClose);
     let run = draft.run(run_id);
-    // Expirations are whole milliseconds, run timeouts are not: the two may be the same for all that.
+    // Execution expirations have millisecond precision and run timeouts do not, so compare with a 1 ms tolerance.
     let expired =
         whole_execution || deadline::execution_expiration(run).is_some_and(|at| at < now.saturating_add(NANOS_PER_MS));
     let (plan, retry_state) =

@@ -25,7 +25,7 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelWorkfl
     if let Err(text) = validate::links(&request.links, draft.ctx().limits) {
         return draft.reject(reply::invalid_argument(text));
     }
-    let run_id = match draft.find_of_entity(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
+    let run_id = match draft.find_in_chain(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };

@@ -198,7 +198,7 @@ fn end_current(
 ) {
     let current = draft.entity().current().filter(|run| run.is_running()).map(|run| run.id.clone());
     if let Some(current) = &current {
-        draft.forget_unclaimed_task(current);
+        draft.drop_unclaimed_task(current);
     }
     draft.begin_note(base_id);
     draft.run_mut(base_id).head.reset_run_id = new_run_id.to_string();

@@ -25,7 +25,7 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecuti
     if let Err(text) = validate::links(&request.links, draft.ctx().limits) {
         return draft.reject(reply::invalid_argument(text));
     }
-    let run_id = match draft.find_of_entity(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
+    let run_id = match draft.find_in_chain(request.workflow_execution.as_ref(), &request.first_execution_run_id) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -52,7 +52,7 @@ pub(crate) fn by_server(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
 
 /// Ends an open run. A workflow task in a worker's hands fails first, and what waited for it is written.
 pub(crate) fn run(draft: &mut Draft<'_>, run_id: &str, terminate: Terminate<'_>) {
-    draft.forget_unclaimed_task(run_id);
+    draft.drop_unclaimed_task(run_id);
     draft.begin_transition(run_id);
     draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
     let attributes = WorkflowExecutionTerminatedEventAttributes {

@@ -1,11 +1,9 @@
-//! Events that wait for the workflow task in a worker's hands to close, and the order in which they
-//! get their ids.
+//! Buffers the events that arrive while a workflow task is started, and assigns their ids when it closes.
 //!
 //! # Contract
-//! A buffered event is folded when it arrives and is a row of its own (arrival number, no id). When the
-//! buffer is flushed, events keep their order, save that those which end an activity or child go behind
-//! the others. A step that leaves a workflow task started leaves the buffer as it is; any other step
-//! flushes it.
+//! A buffered event is folded on arrival and stored as a separate row, with an arrival number but no event id. Flushing
+//! preserves arrival order, except that events which close an activity or child go last. A step flushes the buffer
+//! unless it ends with a workflow task still started.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -20,10 +18,10 @@ use crate::workflow::event::{self, Link};
 use crate::workflow::fold;
 
 impl Draft<'_> {
-    /// Folds the event and puts it at the end of the buffer.
+    /// Folds the event and appends it to the buffer.
     pub(super) fn buffer(&mut self, run_id: &str, event: HistoryEvent) {
         let limits = self.ctx.limits;
-        let (run, writing) = self.parts(run_id);
+        let (run, writing) = self.run_and_history(run_id);
         fold::apply(run, &event, 0, limits, &mut writing.deferred);
         let arrival = run.head.next_arrival;
         run.head.next_arrival += 1;
@@ -32,13 +30,14 @@ impl Draft<'_> {
         run.buffered.put(arrival, event);
     }
 
+    /// Returns whether the run has buffered events.
     pub fn has_buffered(&self, run_id: &str) -> bool {
         !self.run(run_id).buffered.is_empty()
     }
 
-    /// Takes the first buffered event that fits out of the buffer. What its arrival changed stays.
+    /// Removes and returns the first buffered event that matches. Its effect on the run's state is not undone.
     pub fn take_buffered(&mut self, run_id: &str, fits: impl Fn(&Attributes) -> bool) -> Option<HistoryEvent> {
-        let (run, _) = self.parts(run_id);
+        let (run, _) = self.run_and_history(run_id);
         let arrival = run
             .buffered
             .iter()
@@ -50,12 +49,12 @@ impl Draft<'_> {
         Some(Arc::unwrap_or_clone(event))
     }
 
-    /// Numbers everything that waits in the buffer, at the end of the current batch.
+    /// Assigns ids to all buffered events and appends them to the current batch.
     pub fn flush_buffer(&mut self, run_id: &str) {
         if !self.has_buffered(run_id) {
             return;
         }
-        let (run, writing) = self.parts(run_id);
+        let (run, writing) = self.run_and_history(run_id);
         let arrivals: Vec<i64> = run.buffered.iter().map(|(arrival, _)| *arrival).collect();
         let events = arrivals.iter().filter_map(|arrival| run.buffered.remove(arrival)).map(Arc::unwrap_or_clone);
         let (last, first): (Vec<_>, Vec<_>) = events.partition(|event| event::is_flushed_last(event.event_type()));
@@ -82,12 +81,12 @@ impl Draft<'_> {
         }
     }
 
-    /// What has to happen to every run that was touched before the rows are computed.
+    /// Completes the transition of each changed run. Must be called before the rows are computed.
     pub(super) fn close_transitions(&mut self) {
         let run_ids: Vec<_> = self.writing.keys().cloned().collect();
         for run_id in run_ids {
             if self.run(&run_id).is_running() {
-                self.relieve_buffer(&run_id);
+                self.enforce_buffer_limits(&run_id);
                 if !self.run(&run_id).has_started_task() {
                     self.flush_buffer(&run_id);
                 }
@@ -98,8 +97,8 @@ impl Draft<'_> {
         }
     }
 
-    /// A buffer that grew too large ends the workflow task that it waits for.
-    fn relieve_buffer(&mut self, run_id: &str) {
+    /// Fails the started workflow task if the buffer exceeds its limits, so that the buffer can be flushed.
+    fn enforce_buffer_limits(&mut self, run_id: &str) {
         let limits = self.ctx.limits;
         let run = self.run(run_id);
         let too_large =

@@ -1,8 +1,8 @@
-//! The rows in which the draft differs from the chain before.
+//! Computes a step's row changes by comparing the draft with the entity's previous state.
 //!
 //! # Contract
-//! A row that is the same before and after is not written. Rows of the backlog and of the listing are
-//! functions of the state, so comparing both sides gives the changes.
+//! Unchanged rows are not written. Backlog and visibility rows are pure functions of the state, so their changes are
+//! found by deriving them from both versions and comparing the results.
 
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 
-use super::{Draft, Writing};
+use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::entity::{deadline, tasks, visibility};
@@ -18,6 +18,7 @@ use crate::time::nanos;
 use crate::{activity, schedule};
 
 impl Draft<'_> {
+    /// Returns the step's row changes.
     pub(super) fn rows(&mut self) -> Vec<Row> {
         let mut rows = Vec::with_capacity(8);
         self.align_record();
@@ -36,13 +37,13 @@ impl Draft<'_> {
         if self.entity.record != self.before.record {
             rows.push(Row::Entity(self.entity.record.clone()));
         }
-        if self.forgets_counts {
-            rows.push(Row::ForgetCounts);
+        if self.drops_run_counts {
+            rows.push(Row::DropRunCounts);
         }
         rows
     }
 
-    /// The chain's own row repeats what has to be known of the current run without loading it.
+    /// Copies into the entity record the fields of the current run that are needed without loading the run.
     fn align_record(&mut self) {
         let Some(record) = &mut self.entity.record else { return };
         if record.current_run_id.is_empty() {
@@ -60,7 +61,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Keeps the index of due times equal to what the pending activities and timers say.
+    /// Updates the run's index of due times for the activities and timers that changed.
     fn index_due(&mut self, run_id: &str) {
         let Some(run) = self.entity.runs.get_mut(run_id) else { return };
         let activities = run.activities.changes().map(|(id, before, now)| {
@@ -86,7 +87,7 @@ impl Draft<'_> {
         }
     }
 
-    fn run_rows(&self, run_id: &str, writing: Writing, rows: &mut Vec<Row>) {
+    fn run_rows(&self, run_id: &str, writing: PendingHistory, rows: &mut Vec<Row>) {
         let Some(run) = self.entity.runs.get(run_id) else { return };
         let before = self.before.runs.get(run_id).map(|run| &**run);
         for events in writing.finished {
@@ -95,7 +96,7 @@ impl Draft<'_> {
         }
         let run_id = || run_id.to_string();
         rows.push(Row::Head { run_id: run_id(), head: Some(run.head.share()) });
-        // Most runs have neither a memo nor search attributes: then no row says so.
+        // Most runs have no memo or search attributes, and get no row for them.
         let stored = before.map(|before| Arc::clone(&before.fields)).unwrap_or_default();
         if !Arc::ptr_eq(&stored, &run.fields) && stored != run.fields {
             rows.push(Row::Fields { run_id: run_id(), fields: Some(run.fields.clone()) });
@@ -133,7 +134,7 @@ impl Draft<'_> {
         let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
-        // Pausing, going on and another priority change every activity that is offered, so these are all that may differ.
+        // Pausing, unpausing and changing priority modify every offered activity, so unchanged ones can be skipped.
         for (_, activity_before, activity) in now.activities.changes() {
             let offer = |run: &Run, activity: &record::Activity| tasks::of_activity(workflow_id, run, activity);
             let offered_before = activity_before.and_then(|activity| offer(before.unwrap_or(now), activity));
@@ -142,7 +143,7 @@ impl Draft<'_> {
     }
 
     fn visibility_row(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        // What a listing shows of an open run stands in these, but for a standalone activity's delay and task queue.
+        // An open workflow's record depends only on these. A standalone activity's delay and task queue can change too.
         let same = |before: &Run| {
             before.head.status == now.head.status && Arc::ptr_eq(&before.fields, &now.fields) && now.is_running()
         };
@@ -150,9 +151,9 @@ impl Draft<'_> {
             return;
         }
         let before = before.map(|run| visibility::of(&self.entity.id, run));
-        let listed = visibility::of(&self.entity.id, now);
-        if before.as_ref() != Some(&listed) {
-            rows.push(Row::Visibility { run_id: now.id.clone(), before, now: Some(listed) });
+        let record = visibility::of(&self.entity.id, now);
+        if before.as_ref() != Some(&record) {
+            rows.push(Row::Visibility { run_id: now.id.clone(), before, now: Some(record) });
         }
     }
 
@@ -175,7 +176,7 @@ impl Draft<'_> {
     fn schedule_rows(&self, rows: &mut Vec<Row>) {
         let (before, now) = (self.before.schedule.as_ref(), self.entity.schedule.as_ref());
         let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else { return };
-        // A schedule that was removed and made again in one step is another one.
+        // A schedule that was deleted and recreated in one step is treated as new.
         let before = before.filter(|before| now.is_none_or(|now| now.definition.run_id == before.definition.run_id));
         let is_shared = before.zip(now).is_some_and(|(before, now)| Arc::ptr_eq(&before.definition, &now.definition));
         let new_definition = !is_shared && before.map(|s| &s.definition) != now.map(|s| &s.definition);
@@ -192,14 +193,14 @@ impl Draft<'_> {
         if !new_definition && !new_head {
             return;
         }
-        let listed = |schedule: &Schedule| schedule::listed_in(self, schedule);
-        let (before, now) = (before.map(listed), now.map(listed));
+        let record_of = |schedule: &Schedule| schedule::listed_in(self, schedule);
+        let (before, now) = (before.map(record_of), now.map(record_of));
         if before != now {
             rows.push(Row::Visibility { run_id, before, now });
         }
     }
 
-    /// A chain without a current run, and with nothing sent or received that matters, is forgotten.
+    /// Deletes the entity record if there is no current run, schedule, quarantine, outbox message or receipt.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| record.current_run_id.is_empty() && record.quarantined.is_empty();
@@ -212,8 +213,8 @@ impl Draft<'_> {
         }
     }
 
-    /// The deadline row may be early, never late: it moves when the deadline comes earlier, when the row's
-    /// own time has come, when a wake found nothing due, and it goes when nothing is waited for.
+    /// Updates the deadline row, which may be early but never late. To save writes, it moves only if the deadline
+    /// became earlier, the row's time has passed, or a wake found nothing due. It is deleted if there is no deadline.
     fn deadline_rows(&mut self, rows: &mut Vec<Row>) {
         let earliest = deadline::durable(&self.entity);
         let Some(record) = &mut self.entity.record else { return };

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! Histories and descriptions return each payload as the caller sent it, including its `type` metadata. Visibility
-//! goes by the registered type. That type is stored next to the attributes (only where the payload disagrees), so
+//! uses the registered type. That type is stored next to the attributes (only where the payload disagrees), so
 //! the visibility record stays a function of stored state and does not depend on the namespace's current settings.
 
 use alloc::sync::Arc;

@@ -1,18 +1,18 @@
-//! The workflow task that exists for updates alone, and in memory alone.
+//! Speculative workflow tasks, which exist only in memory and only to deliver updates.
 //!
 //! # Contract
-//! | state | by | next |
+//! | state | trigger | result |
 //! |---|---|---|
-//! | – | an update is admitted and no workflow task is pending | scheduled (offered to workers, no rows) |
-//! | – | a worker answers that wants the next workflow task at once, and updates wait | started softly |
-//! | scheduled | a poll | started softly, until its start-to-close timeout |
-//! | scheduled, started | any transition of the run, its timeout | written, as if it had been durable always |
-//! | scheduled | the end of the run | gone without a trace |
-//! | started | its completion, when that only rejects updates | gone without a trace |
-//! | started | any other answer | written, and answered like every workflow task |
-//! | scheduled, started | the end of the epoch | gone, and so are the updates |
+//! | none | an update is admitted and no workflow task is pending | scheduled: offered to workers, with no rows |
+//! | none | a completion asks for the next workflow task while updates are waiting | soft-started |
+//! | scheduled | a poll | soft-started, until its start-to-close timeout |
+//! | scheduled, started | any transition of the run, or the task's timeout | persisted as a normal workflow task |
+//! | scheduled | the run closes | discarded |
+//! | started | a completion that only rejects updates | discarded |
+//! | started | any other response | persisted, then handled as a normal workflow task |
+//! | scheduled, started | the epoch ends | lost, together with its updates |
 //!
-//! Its events have the ids that come next, because whatever would take them writes the task first.
+//! The task's events use the run's next event ids. This is safe because the task is persisted before any other event.
 
 use alloc::boxed::Box;
 
@@ -25,7 +25,7 @@ use crate::time::{duration, timestamp};
 use crate::workflow::workflow_task::answer;
 
 impl Draft<'_> {
-    /// Makes sure that a workflow task carries the updates that wait.
+    /// Schedules a workflow task if updates are waiting and none is pending. The task is speculative if possible.
     pub fn schedule_task_for_updates(&mut self, run_id: &str) {
         let run = self.run(run_id);
         if run.admitted.is_empty() || !run.is_running() || run.is_paused() || run.pending_task().is_some() {
@@ -62,7 +62,7 @@ impl Draft<'_> {
         self.soft_mut(run_id).speculative = Some(Box::new(task));
     }
 
-    /// Writes the speculative task: from now on it is one like every other. The transition has begun.
+    /// Persists the speculative task, if any, as a normal workflow task. The transition must have begun.
     pub(super) fn write_speculative_task(&mut self, run_id: &str) {
         if self.run(run_id).speculative.is_none() {
             return;
@@ -73,15 +73,16 @@ impl Draft<'_> {
         }
     }
 
-    /// Before a run ends by force: history does not tell of a speculative task that nobody has taken.
-    pub fn forget_unclaimed_task(&mut self, run_id: &str) {
+    /// Discards a speculative task that no worker has started. Call it before force-closing a run, to keep the task
+    /// out of the history.
+    pub fn drop_unclaimed_task(&mut self, run_id: &str) {
         let run = self.run(run_id);
         if run.speculative.is_some() && run.soft_start.is_none() {
             self.drop_speculative_task(run_id);
         }
     }
 
-    /// Forgets the speculative task, with its start.
+    /// Discards the speculative task and its soft start.
     pub fn drop_speculative_task(&mut self, run_id: &str) {
         let run = self.soft_mut(run_id);
         run.speculative = None;

@@ -1,5 +1,4 @@
-//! The workflow task as part of any transition: scheduled after what a worker has to see, made durable
-//! before what comes after its start, failed when it stands in the way.
+//! Workflow task operations that any transition may need: scheduling a task, persisting its start, and failing it.
 
 use alloc::string::ToString;
 
@@ -21,7 +20,7 @@ use crate::time::{duration, duration_nanos, timestamp};
 use crate::workflow::{event, fold};
 
 impl Draft<'_> {
-    /// Schedules a workflow task, unless one is pending or the run is closed, paused, or no workflow.
+    /// Schedules a workflow task, unless one is pending or the run is closed, paused or a standalone activity.
     pub fn schedule_workflow_task(&mut self, run_id: &str) {
         match self.id().kind() {
             EntityKind::Workflow | EntityKind::Schedule => {}
@@ -33,8 +32,8 @@ impl Draft<'_> {
         }
     }
 
-    /// As [`Draft::schedule_workflow_task`] when none is pending, for the next of a row of heartbeating
-    /// tasks, the first of which was scheduled at `original`.
+    /// Schedules a workflow task; none may be pending. In a series of heartbeating tasks, `original` is the time at
+    /// which the first was scheduled.
     pub fn schedule_workflow_task_of(&mut self, run_id: &str, original: Option<Timestamp>) {
         self.flush_buffer_for_task(run_id);
         let now = self.now();
@@ -51,7 +50,7 @@ impl Draft<'_> {
             };
             self.add(run_id, Attributes::WorkflowTaskScheduledEventAttributes(attributes));
         } else {
-            // A repeated attempt has its events written only when it completes.
+            // A retry's events are written only when it completes.
             let head = &mut self.run_mut(run_id).head;
             head.workflow_task = Some(record::WorkflowTask {
                 scheduled_event_id: head.next_event_id,
@@ -69,7 +68,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Events that wait make the next workflow task a first attempt with events of its own.
+    /// Flushes any buffered events, and if there were some, resets the next workflow task to attempt 1.
     pub fn flush_buffer_for_task(&mut self, run_id: &str) {
         if self.has_buffered(run_id) {
             self.run_mut(run_id).head.next_workflow_task_attempt = 1;
@@ -77,16 +76,15 @@ impl Draft<'_> {
         }
     }
 
-    /// Makes a soft start durable, if there is one.
+    /// Persists the run's soft start, if there is one.
     pub(super) fn persist_task_start(&mut self, run_id: &str) {
         if let Some(soft) = self.run_mut(run_id).soft_start.take() {
             self.persist_task_start_with(run_id, soft);
         }
     }
 
-    /// Makes this start of the pending workflow task durable: its started event is written byte for byte
-    /// as the worker saw it, at the end of a batch. A repeated attempt is marked as started and gets its
-    /// events at completion.
+    /// Persists `soft` as the start of the pending workflow task. The started event is written exactly as the worker
+    /// saw it, and ends the batch. A retry is only marked as started; its events are written when it completes.
     pub fn persist_task_start_with(&mut self, run_id: &str, soft: SoftStart) {
         let run = self.run_mut(run_id);
         let Some(task) = &mut run.head.workflow_task else { return };
@@ -102,8 +100,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Fails a workflow task that is in a worker's hands, because the run is about to be closed by
-    /// force, and writes what waited for it.
+    /// Fails the started workflow task, if any, and flushes the buffer. Used before a run is force-closed.
     pub fn fail_started_task(&mut self, run_id: &str, cause: WorkflowTaskFailedCause) {
         if self.run(run_id).has_started_task() {
             self.fail_workflow_task(run_id, cause, None, event::SERVER, "");
@@ -111,8 +108,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Fails the pending workflow task. The event is written only for a first attempt: of repeated
-    /// failures history tells the first.
+    /// Fails the pending workflow task. Only the failure of a first attempt is written to the history.
     pub fn fail_workflow_task(
         &mut self,
         run_id: &str,
@@ -140,7 +136,7 @@ impl Draft<'_> {
     }
 }
 
-/// The sticky queue while there is one, else the normal queue.
+/// Returns the run's sticky queue if it has one, and otherwise its normal queue.
 pub(crate) fn current_queue(run: &Run) -> TaskQueue {
     let normal = normal_queue(run).to_string();
     match &run.head.sticky {
@@ -151,12 +147,13 @@ pub(crate) fn current_queue(run: &Run) -> TaskQueue {
     }
 }
 
-/// Name of the queue that the run was started with.
+/// Returns the name of the task queue that the run was started on.
 pub(crate) fn normal_queue(run: &Run) -> &str {
     run.started.task_queue.as_ref().map_or("", |queue| &queue.name)
 }
 
-/// Attempts from the fourth on get ever more time, instead of being delayed.
+/// Returns a workflow task's timeout. From the fourth attempt on, retries back off by getting an exponentially longer
+/// timeout rather than by being delayed.
 pub(super) fn start_to_close_timeout(run: &Run, attempt: i32, limits: &Limits) -> Duration {
     const FREE_ATTEMPTS: i32 = 3;
     const FIRST_EXTRA_MS: i64 = 5_000;

@@ -61,7 +61,7 @@ impl Store {
                 };
                 assert_eq!(listed, *before, "the listing was different");
             }
-            Row::ForgetCounts => {}
+            Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => self.rows.retain(|(run, _), _| run != run_id),
             row => {
                 let (run_id, key, stays) = place(row);
@@ -153,7 +153,11 @@ fn place(row: &Row) -> (String, Key, bool) {
         Row::Buffered { run_id, arrival, event } => of(run_id, Key::Buffered(*arrival), event.is_some()),
         Row::Update { run_id, update_id, update } => of(run_id, Key::Update(update_id.clone()), update.is_some()),
         Row::SignalRequest { run_id, request_id, seen } => of(run_id, Key::SignalRequest(request_id.clone()), *seen),
-        Row::Task { .. } | Row::Deadline { .. } | Row::Visibility { .. } | Row::PurgeRun { .. } | Row::ForgetCounts => {
+        Row::Task { .. }
+        | Row::Deadline { .. }
+        | Row::Visibility { .. }
+        | Row::PurgeRun { .. }
+        | Row::DropRunCounts => {
             unreachable!("kept apart")
         }
     }

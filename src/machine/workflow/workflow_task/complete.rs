@@ -42,7 +42,7 @@ pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkf
     if let Err(text) = command::check_counts(request.commands.len(), request.messages.len()) {
         return draft.reject(reply::invalid_argument(text));
     }
-    if let Some(completed) = answered_before(&draft, token) {
+    if let Some(completed) = stored_reply(&draft, token) {
         return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
     if leaves_no_trace(&draft, token, request) {
@@ -71,7 +71,7 @@ pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkf
 /// What went with the answer to this token, when the worker sends it again because the answer was lost: with its node,
 /// or with the shard's leader. It is in nobody's hands, and would have to time out. A token whose answer had nothing
 /// with it is refused, like every one that comes too late.
-fn answered_before(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<WorkflowTaskCompleted> {
+fn stored_reply(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<WorkflowTaskCompleted> {
     let run = draft.get(&token.run_id).filter(|run| run.is_running())?;
     let start = token.started_event.as_ref().filter(|start| start.event_time.is_some())?;
     let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &start.attributes else { return None };

@@ -1,9 +1,9 @@
-//! How much a run weighs: the bytes of its rows besides the history, and its largest batch of events.
+//! Measures a run's mutable state (its rows other than the history) and its largest new event batch.
 //!
 //! # Contract
-//! A run's weight is kept in its head and moved by what each step changes, so that nobody has to
-//! read all rows to know it. A run that grew too heavy is terminated, as is one whose step writes too large a
-//! batch of events. Rows that change do not count for that: many heartbeats may be due at once.
+//! The state size is stored in the run's head and adjusted by each step's changes, so a step never has to visit all
+//! rows. A run is terminated if its state, or an event batch that it writes, exceeds the limit. Changed rows do not
+//! count towards the batch limit, because many heartbeat timeouts can be due in one step.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -16,8 +16,8 @@ use crate::entity::Run;
 use crate::entity::rows::Rows;
 
 impl Draft<'_> {
-    /// Brings the weights of all runs that were touched up to date. The transitions must be closed.
-    pub(super) fn weigh(&mut self) {
+    /// Updates the stored state size of each changed run. The transitions must be closed.
+    pub(super) fn update_state_sizes(&mut self) {
         let run_ids: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in run_ids {
             let growth = self.growth(&run_id);
@@ -26,18 +26,18 @@ impl Draft<'_> {
         }
     }
 
-    /// Bytes of the largest batch of events that this step writes of a run. All batches must have ended.
+    /// Returns the size in bytes of the run's largest new event batch. All batches must have ended.
     pub(super) fn batch_bytes(&self, run_id: &str) -> i64 {
         let batches = self.writing.get(run_id).into_iter().flat_map(|writing| &writing.finished);
         batches.map(|batch| batch.iter().map(super::buffer::encoded_len).sum::<i64>()).max().unwrap_or(0)
     }
 
-    /// Bytes by which this step makes the rows of a run grow.
+    /// Returns the change in the run's state size in this step, in bytes.
     fn growth(&self, run_id: &str) -> i64 {
         let Some(run) = self.get(run_id) else { return 0 };
         let requests = run.signal_requests.changes().map(|(request_id, before, now)| {
-            let weight = |row: Option<&()>| row.map_or(0, |()| bytes(request_id.len()));
-            weight(now) - weight(before)
+            let size = |row: Option<&()>| row.map_or(0, |()| bytes(request_id.len()));
+            size(now) - size(before)
         });
         let fields = match self.before.runs.get(run_id) {
             Some(before) if Arc::ptr_eq(&before.fields, &run.fields) => 0,
@@ -57,12 +57,12 @@ impl Draft<'_> {
 }
 
 fn growth<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
-    let weight = |row: Option<&V>| row.map_or(0, |row| bytes(row.encoded_len()));
-    rows.changes().map(|(_, before, now)| weight(now) - weight(before)).sum()
+    let size = |row: Option<&V>| row.map_or(0, |row| bytes(row.encoded_len()));
+    rows.changes().map(|(_, before, now)| size(now) - size(before)).sum()
 }
 
-/// What the head of the run says that it weighs, counted anew.
-pub(crate) fn weight(run: &Run) -> i64 {
+/// Computes the run's state size in bytes from all its rows. The result must equal `head.state_bytes`.
+pub(crate) fn state_size(run: &Run) -> i64 {
     fn rows<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
         rows.iter().map(|(_, row)| bytes(row.encoded_len())).sum()
     }
