@@ -129,7 +129,7 @@ pub struct Limits {
     /// How long a worker may extend a workflow task by heartbeating, in milliseconds
     /// (`history.workflowTaskHeartbeatTimeout`).
     pub workflow_task_heartbeat_ms_max: i64,
-    /// Number of consecutive workflow task failures or timeouts after which a search attribute reports them. 0 disables it
+    /// Consecutive workflow task failures or timeouts after which a search attribute reports them, or 0 for never
     /// (`system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute`).
     pub problems_reported_from: i32,
     /// Age at which a soft start is persisted, in milliseconds.

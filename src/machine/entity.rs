@@ -64,7 +64,7 @@ pub struct Schedule {
     pub head: Shared<record::ScheduleHead>,
     /// The last completion result and failure of the schedule's workflows.
     pub result: Shared<record::ScheduleResult>,
-    /// The spec compiled from the definition, or the reason why it cannot be compiled. In that case it matches no times.
+    /// The spec compiled from the definition, or why it is invalid. An invalid spec matches no times.
     pub spec: Result<Arc<Spec>, String>,
 }
 
