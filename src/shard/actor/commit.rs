@@ -41,7 +41,8 @@ impl Actor {
                 biased;
                 done = &mut future => return done,
                 event = self.background.next_event() => {
-                    // The commit must finish, so a failed read does not end the epoch here.
+                    // The commit must finish, so a failed read does not end the epoch here. The node will exit anyway:
+                    // the failure has either poisoned the store or been reported as corruption.
                     if let Some(event) = event
                         && let Err(reason) = self.take_event(event)
                     {
