@@ -61,7 +61,7 @@ async fn rolling_restarts_behind_haproxy() {
         wait_progress(&api, &mut completed).await;
     }
 
-    // No client had a reason to leave the other nodes for the last one, except the age of its connection.
+    // Only the connection age limit makes clients move back to the node that restarted last.
     until("polls on every node", TIME, || async {
         let status = cluster.status().await?;
         let polls: Vec<u64> = status.nodes.values().filter_map(|reply| Some(reply.node.as_ref()?.polls)).collect();

@@ -1,4 +1,4 @@
-//! Workers of the Rust SDK on node 3, a client on node 2, leaders anywhere: everything that a worker asks for.
+//! Rust SDK features on a three-node cluster, with the worker and the client connected to different nodes.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use temporalio_client::{
 };
 use temporalio_common::{HasWorkflowDefinition, RetryPolicy};
 
-/// How long one workflow of these may take.
+/// The time limit for each workflow.
 const TIME: Duration = Duration::from_secs(60);
 const QUEUE: &str = "sdk";
 
@@ -118,7 +118,7 @@ async fn timers_signals_and_queries() {
     // A query reflects what was acknowledged before it.
     assert_eq!(seen(&handle).await, ["a", "b"]);
 
-    // A worker without the workflow in its cache, on another node, answers just the same.
+    // A worker on another node, without the workflow in its cache, gives the same result.
     stage.worker.stop().await;
     stage.worker = Worker::with(&stage.cluster.address(1), QUEUE, 0).await;
     assert_eq!(seen(&handle).await, ["a", "b"]);
@@ -224,7 +224,7 @@ async fn what_is_said_of_workflows() {
     let described = open.describe(WorkflowDescribeOptions::default()).await.expect("it is there");
     assert_eq!((described.workflow_type(), described.task_queue()), ("Sleeper", QUEUE));
 
-    // A listing shows what was acknowledged before it.
+    // Visibility queries reflect every write that was acknowledged before them.
     for (query, expected) in [
         ("WorkflowType = 'Greeting'", vec!["greeting-0", "greeting-1", "greeting-2"]),
         ("ExecutionStatus = 'Running'", vec!["open"]),
@@ -238,7 +238,7 @@ async fn what_is_said_of_workflows() {
         assert_eq!(ids, expected, "{query}");
     }
 
-    // Whichever node is asked, the history is the same.
+    // Every node returns the same history.
     let mut told = Vec::new();
     for address in stage.cluster.addresses() {
         let events = Api::new(&[address]).history("greeting-2", "").await.expect("it is there");

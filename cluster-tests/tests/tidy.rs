@@ -1,13 +1,13 @@
-//! Rules of the source tree that no compiler checks.
+//! Source tree rules that the compiler does not check.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The limit, far above what a file should have: one operation, one file.
+/// A hard limit. Most files should be far shorter, with one operation per file.
 const LINES_MAX: usize = 800;
 
-/// What may stand at the top, apart from dot files.
+/// The allowed top-level entries, apart from dot files.
 const TOP: [&str; 16] = [
     "ARCHITECTURE.md",
     "CHANGELOG.md",
@@ -27,7 +27,7 @@ const TOP: [&str; 16] = [
     "storage",
 ];
 
-/// Our crates, and which of the others each may depend on.
+/// Each crate's directory and name, and the workspace crates that it may depend on.
 const CRATES: [(&str, &str, &[&str]); 9] = [
     ("proto/api", "bristlecone-api", &[]),
     ("proto/raft", "bristlecone-raft-proto", &[]),
@@ -72,22 +72,22 @@ const LAYERS: &[&str] = &[
     "cli",
 ];
 
-/// Outside technologies, and the crates that may know of them.
+/// External libraries, and the directories of the crates that may depend on them.
 const TECHNOLOGIES: [(&str, &[&str]); 3] = [
     ("rocksdb", &["storage"]),
     ("openraft", &["raft"]),
-    // The generated stubs are proto's.
+    // The generated stubs are in the proto crates.
     ("tonic", &["proto", "proto/api", "", "cluster-tests", "cluster-tests/sim"]),
 ];
 
-/// All that the pure core may depend on: nothing here has a clock, a file, a thread or randomness.
+/// The state machine's allowed dependencies. None gives it a clock, files, threads or randomness.
 const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a member of the workspace").to_path_buf()
 }
 
-/// All files of the tree, by their path from the top.
+/// Returns the relative and absolute path of every file in the tree.
 fn files() -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
     let mut dirs = vec![root()];
@@ -111,7 +111,7 @@ fn files() -> Vec<(String, PathBuf)> {
     found
 }
 
-/// The text files, with what is in them.
+/// Returns the relative path and content of every text file.
 fn texts() -> Vec<(String, String)> {
     let texts = files().into_iter().filter_map(|(name, path)| Some((name, fs::read_to_string(path).ok()?)));
     texts.collect()
@@ -149,7 +149,7 @@ fn the_top_stays_as_it_is() {
     none(strange.into_iter().collect());
 }
 
-/// Names under `[dependencies]`, and under the other tables that name some when `all`.
+/// Returns a crate's `[dependencies]`, plus its dev and build dependencies if `all` is set.
 fn dependencies(dir: &str, all: bool) -> Vec<String> {
     let manifest = fs::read_to_string(root().join(dir).join("Cargo.toml")).expect("a manifest");
     let mut names = Vec::new();
@@ -223,14 +223,14 @@ fn nothing_is_left_for_later() {
     none(found);
 }
 
-/// Whoever waits for something waits for the thing itself, with a bound. In these files pauses between two looks,
-/// the work of a worker and the length of a fault are written down.
+/// Tests must wait for a condition with a timeout instead of sleeping. Only the files that implement polling intervals,
+/// simulated work and fault durations may sleep.
 #[test]
 fn no_test_sleeps_until_it_should_be_done() {
     let may = ["cluster-tests/src/api.rs", "cluster-tests/src/probe.rs", "cluster-tests/src/wait.rs"];
     let mut found = Vec::new();
     for (name, text) in sources() {
-        // The load generator keeps its rate on a thread that does nothing else.
+        // The load generator paces itself on a dedicated thread.
         if text.contains(concat!("thread::", "sleep")) && name != "src/bench/load.rs" {
             found.push(format!("{name} blocks a thread"));
         }
@@ -246,7 +246,7 @@ fn no_test_sleeps_until_it_should_be_done() {
     none(found);
 }
 
-/// Nothing in the tree depends on, or tells of, one machine.
+/// No file mentions a machine-specific path or a package registry host.
 #[test]
 fn nothing_tells_of_a_machine() {
     let places = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/")];
@@ -358,7 +358,7 @@ fn scripts_can_be_run() {
     none(found);
 }
 
-/// Written by a program, with what it likes.
+/// Returns whether this is a generated lock file, which is exempt from the content rules.
 fn is_lock(name: &str) -> bool {
     name.ends_with(".lock") || name.ends_with("package-lock.json") || name.ends_with("go.sum")
 }

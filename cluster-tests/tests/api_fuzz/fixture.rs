@@ -1,4 +1,4 @@
-//! The entities that generated requests refer to, and reading them back through every node.
+//! Creates the entities that generated requests refer to, and reads them back through every node.
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
@@ -20,7 +20,7 @@ use super::value::Names;
 const TENANT_PREFIX: &str = "fuzz-";
 const TYPE: &str = "fuzzed";
 const DAY: prost_types::Duration = prost_types::Duration { seconds: 86_400, nanos: 0 };
-/// Of the workflows in a namespace, so many are read back at the end.
+/// The maximum number of workflows per namespace that are read back at the end.
 const LISTED_MAX: i32 = 20;
 
 /// The namespace that one RPC is fuzzed in.
@@ -49,7 +49,7 @@ impl Tenant {
         Ok(Self { name })
     }
 
-    /// Reads the listings of the namespace, and some of its workflows, through every node. Then deletes it.
+    /// Lists the namespace's entities and reads some of its workflows through every node, then deletes the namespace.
     pub async fn verify_and_delete(&self, client: &Client) -> anyhow::Result<()> {
         let namespace = || self.name.clone();
         for node in client.nodes() {
@@ -74,7 +74,7 @@ impl Tenant {
     }
 }
 
-/// Names of the fuzzed namespaces that still exist, deleted or not.
+/// Returns the names of the fuzzed namespaces that still exist, including those marked as deleted.
 pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
     let namespace_filter = Some(NamespaceFilter { include_deleted: true });
     let mut request = ListNamespacesRequest { namespace_filter, ..Default::default() };
@@ -90,13 +90,13 @@ pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
     }
 }
 
-/// A workflow past its first task with a started activity; for RPCs that need them also a schedule, a standalone
-/// activity or a started workflow task. All have the same id.
+/// A workflow that has completed its first task and has a started activity. RPCs that need one also get a schedule, a
+/// standalone activity or a started workflow task. All share the same id.
 #[derive(Debug)]
 pub struct Fixture {
     namespace: String,
     id: String,
-    /// An id that nothing has yet.
+    /// An unused id.
     new_id: String,
     has_schedule: bool,
     has_standalone: bool,
@@ -104,7 +104,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Replaces the namespace if the RPC can make it unusable: by deprecating it, or by pausing its activities.
+    /// Creates a fixture, in a new namespace if the RPC may have deprecated the old one or paused its activities.
     pub async fn create(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
         let changes_namespace = ["Namespace", "Rule", "Batch"].iter().any(|noun| method.name().contains(noun));
         if changes_namespace {
@@ -143,7 +143,7 @@ impl Fixture {
         self.names.contains_key("task token")
     }
 
-    /// Whatever the last request did, everything that it could reach is readable through every node.
+    /// Checks that every entity that the last request could have changed is readable through every node.
     pub async fn verify(&self, client: &Client) -> anyhow::Result<()> {
         let namespace = || self.namespace.clone();
         for node in client.nodes() {
@@ -169,7 +169,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns the token of the activity.
+    /// Starts the workflow and its activity, and returns the activity's task token.
     async fn start_workflow(&self, client: &Client) -> anyhow::Result<Bytes> {
         let start = StartWorkflowExecutionRequest {
             namespace: self.namespace.clone(),
@@ -210,7 +210,7 @@ impl Fixture {
         Ok(task.task_token)
     }
 
-    /// Signals the workflow. Returns the token of the task that follows.
+    /// Signals the workflow and returns the token of the resulting workflow task.
     async fn next_task(&self, client: &Client) -> anyhow::Result<Bytes> {
         let signal = SignalWorkflowExecutionRequest {
             namespace: self.namespace.clone(),
@@ -295,7 +295,7 @@ async fn read_workflow(
     Ok(())
 }
 
-/// `None` if it does not exist. Any other failure to read it is a finding.
+/// Maps NOT_FOUND to `None`. Any other read error fails the test.
 fn readable<A>(outcome: Result<A, Status>) -> anyhow::Result<Option<A>> {
     match outcome {
         Ok(response) => Ok(Some(response)),

@@ -1,5 +1,4 @@
-//! Requests from descriptors: plausible in most fields, so that they pass validation, and extreme in one or two.
-
+//! Generates requests from descriptors. Most fields are plausible, to pass validation; one or two are extreme.
 use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -16,13 +15,13 @@ const USUAL: &str = "action activity_id activity_options activity_type arguments
     update_ref value visibility_query wait_policy worker_instance_key workflow_execution workflow_execution_retention_period \
     workflow_id workflow_task_finish_event_id workflow_type marker_name paths indexed_fields upserted_memo fields \
     id actions predicate workflow_execution_options url";
-/// Levels of messages that a plausible value has at most.
+/// The maximum nesting depth of a plausible value.
 const PLAUSIBLE_DEPTH: usize = 10;
 
-/// Around the limits for ids, keys, payloads and requests.
+/// Lengths near the limits for ids, keys, payloads and requests.
 const LENGTHS: [usize; 9] = [0, 255, 1_000, 1_001, 17_000, 70_000, 600_000, (2 << 20) - 100, 3_900_000];
 const COUNTS: [usize; 8] = [2, 11, 101, 1_001, 2_001, 10_001, 50_000, 2_000_000];
-/// Around the server's limit for causes and the decoder's for messages.
+/// Depths near the server's limit on failure causes and the decoder's recursion limit.
 const DEPTHS: [usize; 9] = [20, 62, 63, 64, 90, 96, 98, 100, 1_000];
 const NUMBERS: [i64; 12] = [
     -1,
@@ -31,7 +30,7 @@ const NUMBERS: [i64; 12] = [
     999_999_999,
     i32::MAX as i64,
     i32::MIN as i64,
-    // The last second that 64 bits of nanoseconds hold, of the year 9999, and of a protobuf duration.
+    // The largest second in 64-bit nanoseconds, the end of the year 9999, and the longest protobuf duration.
     9_223_372_036,
     253_402_300_799,
     315_576_000_000,
@@ -75,7 +74,7 @@ impl<'a> Generator<'a> {
         Self { rng }
     }
 
-    /// A mutation of `parent`, or a new plausible request. `extreme` is the probability that a change is extreme.
+    /// Mutates `parent`, or creates a plausible request. `extreme` is the probability that a mutation is extreme.
     pub fn request(&mut self, message: &MessageDescriptor, parent: Option<Fields>, extreme: f64) -> Fields {
         let Some(mut fields) = parent else { return self.plausible_message(message, 0) };
         for _ in 0..self.rng.random_range(1..=2) {
@@ -166,7 +165,7 @@ impl<'a> Generator<'a> {
         fields
     }
 
-    /// An `Any` with one of the messages that the server unpacks.
+    /// Returns an `Any` containing one of the messages that the server unpacks.
     fn update_message(&mut self, any: &MessageDescriptor, depth: usize) -> Fields {
         let url = self.pick(&UPDATE_MESSAGES);
         let name = url.rsplit('/').next().expect("it has one");
@@ -217,7 +216,7 @@ impl<'a> Generator<'a> {
     }
 }
 
-/// Sets a field, clears the others of its oneof, and keeps the type of a command in line with its attributes.
+/// Sets a field, clears the other variants of its oneof, and keeps a command's type consistent with its attributes.
 fn set(fields: &mut Fields, field: FieldDescriptor, value: Value) {
     let oneof = field.containing_oneof();
     fields.0.retain(|(known, _)| *known != field && (oneof.is_none() || known.containing_oneof() != oneof));
@@ -232,7 +231,7 @@ fn set(fields: &mut Fields, field: FieldDescriptor, value: Value) {
     fields.0.push((field, value));
 }
 
-/// Makes ids and map keys differ from one element to the next: equal ones would be rejected or merged.
+/// Makes ids and map keys unique across repeated elements, because duplicates would be rejected or merged.
 fn distinct(value: Value) -> Value {
     let Value::Message(fields) = value else {
         return if matches!(value, Value::Text(..)) { Value::Unique } else { value };

@@ -1,12 +1,15 @@
 //! Structure-aware fuzzing of every public RPC, against three real nodes.
 //!
-//! Requests are generated from the API's descriptors (`generate.rs`), so a new RPC or field joins without a change
-//! here. A request that gets a new kind of response is kept and mutated further, which leads past validation. Each RPC
-//! works in a namespace of its own, on entities that exist (`fixture.rs`).
+//! Requests are generated from the API's descriptors (`generate.rs`), so new RPCs and fields are covered automatically.
+//! A request that produces a new kind of response is kept and mutated further, which gets the fuzzer past validation.
+//! Each RPC is fuzzed in a separate namespace, against existing entities (`fixture.rs`).
 //!
-//! The test fails if a call ends with INTERNAL or stays UNAVAILABLE, if a response or anything stored cannot be read
-//! through some node, if a call of a bystander in another namespace fails, if a namespace cannot be deleted afterwards,
-//! or if a node panics or exceeds its memory limit.
+//! The test fails if:
+//! - a call returns INTERNAL, or keeps returning UNAVAILABLE
+//! - a response or a stored entity cannot be read through some node
+//! - a bystander's call in another namespace fails
+//! - a namespace cannot be deleted afterwards
+//! - a node panics or exceeds its memory limit
 //!
 //! `BRISTLECONE_FUZZ_INPUTS` is the number of requests for each RPC, `BRISTLECONE_FUZZ_SEED` the seed, and
 //! `BRISTLECONE_FUZZ_RPC` selects the RPCs whose name contains it.
@@ -45,7 +48,7 @@ use self::generate::Generator;
 use self::value::Fields;
 
 const MEMORY_LIMIT_MIB: u64 = 512;
-/// RPCs that are fuzzed at the same time. Many calls only wait.
+/// The number of RPCs fuzzed concurrently. Many calls spend their time waiting.
 const CONCURRENCY: usize = 12;
 const BYSTANDER_PAUSE: Duration = Duration::from_millis(50);
 const BYSTANDER_DEADLINE: Duration = Duration::from_secs(30);
@@ -54,7 +57,7 @@ const SETTINGS: [&str; 3] = [
     "frontend.workflowRulesAPIsEnabled=true",
     "system.enableCrossNamespaceCommands=true",
 ];
-/// The share of the served RPCs that must accept a request. Below it, the fuzzer would test little but validation.
+/// The share of implemented RPCs that must accept a request. Below it, the fuzzer would mostly test validation.
 const ACCEPTING_PERCENT_MIN: usize = 70;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,7 +165,7 @@ async fn fuzz(client: Client, method: MethodDescriptor, seed: u64, inputs: usize
     report
 }
 
-/// Ends at the first finding. `request` is the last one that was sent.
+/// Sends generated requests until the first failure. Leaves the last one sent in `request`.
 async fn send_requests(
     client: &Client,
     method: &MethodDescriptor,
@@ -180,7 +183,7 @@ async fn send_requests(
     let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
     for _ in 0..inputs {
         let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
-        // Until a request is accepted, extreme values would mostly meet the first validation again.
+        // Until a request is accepted, extreme values would mostly fail the same early validation.
         let (mutated, extreme) = if accepted.is_empty() { (0.4, 0.3) } else { (0.9, 0.7) };
         let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(mutated)).cloned();
         *request = Generator::new(&mut rng).request(&method.input(), parent, extreme);
@@ -205,7 +208,7 @@ async fn send_requests(
                 if report.kinds.insert(format!("{:?} {words}", status.code())) && request.is_small() {
                     rejected.push(request.clone());
                 }
-                // A completion that is rejected still uses up its task.
+                // A rejected completion still consumes its task.
                 if fixture.has_token() {
                     fixture.verify(client).await?;
                     fixture = Fixture::create(client, &mut tenant, method).await?;
@@ -217,13 +220,13 @@ async fn send_requests(
     tenant.verify_and_delete(client).await
 }
 
-/// Only saves time: what such a call changes after all is still read back at the end.
+/// Used to skip verification, to save time. If such a call does change state, the final read-back still covers it.
 fn is_read_only(method: &MethodDescriptor) -> bool {
     ["Get", "List", "Describe", "Count", "Scan"].iter().any(|verb| method.name().starts_with(verb))
 }
 
-/// Signals and describes a workflow on each shard, through each node and without retries, until `done`. Returns the
-/// failures and the longest wait.
+/// Starts, signals and reads workflows on each shard through each node, without retries, until `done` is set. Returns
+/// the failures and the duration of the slowest round.
 async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Duration) {
     let once = |address: &String| Api::once(address).with_timeouts(BYSTANDER_DEADLINE, Duration::ZERO);
     let nodes: Vec<Api> = cluster.addresses().iter().map(once).collect();

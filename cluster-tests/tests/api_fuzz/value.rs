@@ -1,4 +1,4 @@
-//! Requests as trees that stay small however large their encoding is.
+//! A compact tree representation of requests, which stays small even when the encoding is huge.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,10 +7,10 @@ use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::FieldDescriptor;
 
-/// Repetitions end once an encoding has this size, a little under what the server takes.
+/// Repetition stops at this encoded size, just under the server's request limit.
 const ENCODED_BYTES_MAX: usize = (4 << 20) - (64 << 10);
 
-/// The values of placeholders: ids and tokens of what exists now.
+/// The values of placeholders: the ids and tokens of the current fixture.
 pub type Names = BTreeMap<&'static str, Bytes>;
 
 /// The fields of a message that are set.
@@ -22,16 +22,16 @@ pub enum Value {
     Varint(u64),
     Fixed32(u32),
     Fixed64(u64),
-    /// A text or byte string, repeated so many times.
+    /// A text or byte string, and its repeat count.
     Text(&'static [u8], usize),
     /// One of the [`Names`].
     Named(&'static str),
     /// A UUID that differs each time it is encoded.
     Unique,
     Message(Fields),
-    /// So many elements of a repeated field.
+    /// An element of a repeated field, and the number of copies.
     Repeated(Box<Value>, usize),
-    /// A message that contains itself in this field, so many levels deep.
+    /// A message that contains itself in this field, and the nesting depth.
     Nested(Fields, usize),
 }
 
@@ -44,7 +44,7 @@ impl Fields {
         out
     }
 
-    /// Whether it is cheap enough to be the parent of further requests.
+    /// Returns whether the request is small enough to keep for further mutation.
     pub fn is_small(&self) -> bool {
         self.encode(&Names::new()).len() < 64 << 10
     }

@@ -1,4 +1,4 @@
-//! Rejected calls cost other namespaces nothing, and no call keeps waiting in a namespace that was deleted.
+//! Rejected calls do not consume other namespaces' quota, and deleting a namespace ends its long polls.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use super::isolation::{
     accepted, call, operator, poll_workflow, queue, register, start, start_activity, update_request,
 };
 
-/// Well below the 55 s after which a poll ends anyway.
+/// Well below the 55 s after which a long poll would expire anyway.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The node's burst of 80 covers every call that the test expects to be admitted, so its speed does not matter.
+/// The node's burst of 80 covers every call that should be admitted, so the test does not depend on machine speed.
 const RATE_LIMITS: &str = "
 frontend.rps:
 - value: 40
@@ -34,10 +34,10 @@ frontend.globalNamespaceRPS.visibility:
 frontend.namespaceCount:
 - {value: 0.5, constraints: {namespace: crowded}}
 ";
-/// Calls of each kind that are sent to be rejected.
+/// The number of calls in each flood.
 const FLOOD: usize = 250;
 
-/// A call without its response.
+/// Makes a call and discards the response.
 macro_rules! outcome {
     ($($call:tt)*) => {
         async move { call!($($call)*).map(drop) }.boxed_local()
@@ -89,7 +89,7 @@ async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     flood(api, "Error deserializing task token", || fail("garbage".into())).await;
 }
 
-/// Sends calls that must fail with this message, apart from a namespace's burst, and then works in a quiet namespace.
+/// Sends calls that must fail with `message` once the burst is used up, then checks that another namespace is served.
 async fn flood<'a>(api: &Api, message: &str, send: impl Fn() -> Outcome<'a>) {
     let outcomes: Vec<_> = stream::repeat_with(send).take(FLOOD).buffer_unordered(50).collect().await;
     let is_other = |outcome: &Result<(), Status>| !outcome.as_ref().is_err_and(|e| e.message().starts_with(message));
@@ -189,7 +189,7 @@ fn waiting_calls<'a>(api: &'a Api, name: &'static str, workflow_id: &'static str
     ]
 }
 
-/// Deletes a namespace with a delay, so that nothing of it is removed yet. Returns its new name.
+/// Deletes a namespace with a delay, so that its data stays for now. Returns its new name.
 async fn delete(cluster: &Cluster, name: &str) -> String {
     let namespace_delete_delay = Duration::from_secs(3_600).try_into().ok();
     let request = DeleteNamespaceRequest { namespace: name.into(), namespace_delete_delay, ..Default::default() };

@@ -1,6 +1,6 @@
-//! Batch jobs touch and count each workflow once, while workflows close and continue as new, and across a failover.
+//! Batch jobs process and count each workflow once, even if workflows close or continue as new, or the node crashes.
 
-#![allow(deprecated, reason = "the API gives some of what today's tools send new names")]
+#![allow(deprecated, reason = "current tools still send the deprecated fields")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const TIME: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_touches_each_workflow_once() {
-    // Several pages of a job.
+    // Enough for several pages.
     let workflows = if is_full() { 2_500 } else { 130 };
     let mut cluster = Cluster::unstarted("batch", 1);
     cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
@@ -37,7 +37,7 @@ async fn a_batch_touches_each_workflow_once() {
     workers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// The reset run and the new one both move among the closed runs, where a listing would show them again.
+/// Both the reset run and its successor close during the job, so a visibility query would return the workflow again.
 async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
     start(api, "Reset", workflows).await;
     for number in 0..workflows {
@@ -49,7 +49,7 @@ async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflo
     }
     let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
     begin(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0)).await;
-    // More is done than the job has recorded: it will retry that, on workflows that have moved on by two runs.
+    // Crash when the job is ahead of its recorded progress. It then retries workflows that are already two runs further.
     until("some resets", TIME, || async {
         let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
         if closed >= 10 { Ok(()) } else { Err(closed) }
@@ -74,7 +74,7 @@ async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflo
     assert_eq!(api.count("WorkflowType = 'Reset'").await.expect("counted"), 0);
 }
 
-/// These jobs are slow, so most of the runs that they found are closed by the time of their operation.
+/// These jobs are rate-limited, so most of the runs that they list have closed before the operation reaches them.
 async fn runs_that_continue_as_new_before_their_turn(api: &Api) {
     const WORKFLOWS: i64 = 12;
     const QUERY: &str = "WorkflowType = 'Loop' AND ExecutionStatus = 'Running'";
@@ -110,7 +110,7 @@ async fn runs_that_continue_as_new_before_their_turn(api: &Api) {
     assert_eq!(api.count(QUERY).await.expect("counted"), 0);
 }
 
-/// A `Loop` always continues as new. A `Reset` waits; once reset it continues as new, and that run completes.
+/// Runs a worker. `Loop` always continues as new. `Reset` waits until reset, continues as new, and then completes.
 async fn work(api: Api) {
     loop {
         let task_queue = Some(TaskQueue { name: "batch".into(), ..Default::default() });
@@ -181,7 +181,7 @@ async fn begin(api: &Api, job: StartBatchOperationRequest) {
     api.call(job, |mut client, job| async move { client.start_batch_operation(job).await }).await.expect("it begins");
 }
 
-/// Waits for a job's end; how many operations succeeded and failed.
+/// Waits for a job to complete and returns the numbers of successful and failed operations.
 async fn counts(api: &Api, job_id: &str) -> (i64, i64) {
     let describe = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: job_id.into() };
     let job: DescribeBatchOperationResponse = until("the end of the job", TIME, || async {

@@ -1,4 +1,4 @@
-//! `bristlecone bench` against three nodes: every scenario comes out as planned.
+//! Runs every `bristlecone bench` scenario against three nodes and checks its report.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::node::server_binary;
 
 use super::json;
 
-/// Scenarios with how many of what, and their own options.
+/// The name, `--count` and extra options of each scenario.
 const SCENARIOS: [(&str, u64, &[&str]); 16] = [
     ("start-only", 40, &[]),
     ("noop", 40, &["--rate", "50"]),
@@ -20,7 +20,7 @@ const SCENARIOS: [(&str, u64, &[&str]); 16] = [
     ("timer", 10, &["--timer-ms", "100"]),
     ("child", 10, &[]),
     ("backlog", 100, &[]),
-    // More than its two polls can have on their way wait on each level.
+    // Each priority level must have more tasks waiting than the two pollers can have in flight.
     ("priorities", 200, &["--pollers", "2"]),
     ("open", 10, &[]),
     ("update", 250, &["--concurrency", "8"]),

@@ -1,4 +1,4 @@
-//! Bootstrap steps run once, and complete even if the first start did not.
+//! Bootstrap steps run exactly once, even if the first start fails partway.
 
 use std::collections::BTreeMap;
 use std::fs;

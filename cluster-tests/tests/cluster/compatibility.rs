@@ -305,7 +305,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
     assert_eq!((completed.namespace.as_str(), completed.result), (children.namespace, Some(payloads(&42))));
 }
 
-/// Chains of causes around the decoder's limit of 100 levels, sent to each node: one of them leads the shard.
+/// Sends cause chains near the decoder's limit of 100 levels through each node, to cover leader and followers.
 async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
     {
@@ -351,7 +351,7 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     }
 }
 
-/// Stops all nodes at once while clients write, so that calls race with the shutdown of the Raft groups.
+/// Stops all nodes simultaneously under write load, so that calls race with the shutdown of the Raft groups.
 async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
     let mut writers = tokio::task::JoinSet::new();
     for (number, api) in Api::per_node(&cluster.addresses()).into_iter().enumerate() {
@@ -379,7 +379,7 @@ async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
     }
 }
 
-/// Client and worker of one namespace. Each workflow has a task queue named after it.
+/// A client and worker for one namespace. Each workflow has a task queue named after it.
 struct Client {
     api: Api,
     namespace: &'static str,
@@ -459,7 +459,7 @@ impl Client {
         self.respond(self.poll(id).await, commands).await;
     }
 
-    /// Ids of the events that follow a task's first page.
+    /// Returns the ids of the events on a task's second history page.
     async fn rest(&self, task: &rpc::PollWorkflowTaskQueueResponse) -> Vec<i64> {
         let page = call!(
             self,
@@ -504,14 +504,14 @@ fn ids(history: Option<History>) -> Vec<i64> {
     history.unwrap_or_default().events.iter().map(|event| event.event_id).collect()
 }
 
-/// The search attribute `Note`, with or without `type` metadata.
+/// Builds the search attribute `Note`, with or without `type` metadata.
 fn note(text: &str, kind: Option<&'static str>) -> Option<SearchAttributes> {
     let mut payload = payloads(&text).payloads.pop()?;
     payload.metadata.extend(kind.map(|kind| ("type".to_owned(), kind.into())));
     Some(SearchAttributes { indexed_fields: [("Note".to_owned(), payload)].into() })
 }
 
-/// The `type` metadata of `Note`.
+/// Returns the `type` metadata of `Note`.
 fn type_in(attributes: &Option<SearchAttributes>) -> Option<&str> {
     std::str::from_utf8(attributes.as_ref()?.indexed_fields.get("Note")?.metadata.get("type")?).ok()
 }

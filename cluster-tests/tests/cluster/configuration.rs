@@ -1,4 +1,4 @@
-//! Configuration written for Temporal: a node starts with it, and `config validate` is strict about it.
+//! A node starts with a configuration written for Temporal, and `config validate` reports every problem in it.
 
 use std::process::{Command, Output};
 
@@ -22,7 +22,7 @@ fn validate(arguments: &[&str]) -> Output {
     Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("the program runs")
 }
 
-/// File name, line and severity of each problem.
+/// Returns the file name, line and severity of each problem.
 fn problems(report: &serde_json::Value) -> Vec<String> {
     let text = |problem: &serde_json::Value| {
         let file = problem["file"].as_str().and_then(|path| path.rsplit('/').next()).expect("a file");

@@ -1,4 +1,4 @@
-//! Connections of clients outlast a node's bad moments.
+//! Client connections survive a node stall.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use futures::future::join_all;
 
-/// Found by F-19: the connection was closed, and with it went the calls that still waited.
+/// Regression test for F-19: a burst of cancelled calls closed the connection, which failed the calls still in flight.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_were_given_up_do_not_end_the_others() {
     let mut cluster = Cluster::start("given-up", 1).await;
@@ -15,7 +15,7 @@ async fn calls_that_were_given_up_do_not_end_the_others() {
     patient.namespace_id().await.expect("connected");
     cluster.node(1).pause();
     let (answer, ()) = tokio::join!(patient.start("w", "W", "unpolled", &(), "once"), async {
-        // When the second lot is over, the first has surely been taken back.
+        // Once the second batch has timed out, the cancellations of the first have certainly been sent.
         for _ in 0..2 {
             join_all((0..100).map(|_| hasty.namespace_id())).await;
         }

@@ -1,4 +1,4 @@
-//! Copies of data directories never harm the running cluster, and nodes that move are not taken for copies.
+//! A copied data directory never harms the running cluster, and a node that changes address is not mistaken for a copy.
 
 use std::fs;
 use std::net::TcpListener;
@@ -13,7 +13,7 @@ use bristlecone_cluster_tests::{Cluster, Node, until};
 use tokio::sync::oneshot;
 
 const NODES: [usize; 3] = [1, 2, 3];
-/// How long the originals run on after a copy: they report their progress to each other once a second.
+/// How long the originals keep running after a copy. They report their progress to each other once a second.
 const RUN_ON: Duration = Duration::from_secs(3);
 
 /// Pauses `original`, and copies its directory to that of `copy`.
@@ -32,7 +32,7 @@ async fn pause_and_copy(original: &Node, copy: &Node) {
     assert!(copied.expect("cp runs").success());
 }
 
-/// Takes a snapshot of each running node in turn; the copies get other ports and are not told to join.
+/// Copies each running node in turn. The copies get different ports and no seeds.
 async fn snapshot(originals: &mut Cluster) -> Cluster {
     let mut copies = Cluster::empty("copies");
     for number in NODES {
@@ -43,7 +43,7 @@ async fn snapshot(originals: &mut Cluster) -> Cluster {
     copies
 }
 
-/// Waits for the end of a copy that was started, whose last words must name both addresses and say this.
+/// Waits for a copy to exit, and asserts that its final error contains both addresses and `says`.
 async fn ends(copy: &mut Node, original: &Location, says: &str) {
     assert!(!copy.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = copy.log();
@@ -51,7 +51,7 @@ async fn ends(copy: &mut Node, original: &Location, says: &str) {
     assert!([&copy.location.internal, &original.internal, says].iter().all(|part| last.contains(part)), "{last}");
 }
 
-/// Starts workflows until told to stop; their ids. Every start must succeed.
+/// Starts workflows until `stop` fires, and returns their ids. Every start must succeed.
 async fn write(api: Api, mut stop: oneshot::Receiver<()>) -> Vec<String> {
     let mut ids = Vec::new();
     while stop.try_recv().is_err() {
@@ -73,7 +73,7 @@ async fn assert_kept(cluster: &mut Cluster, ids: &[String]) {
     }
 }
 
-/// Tells each node the addresses of the others.
+/// Configures each node with the addresses of all nodes as seeds.
 fn seed_each_other(cluster: &mut Cluster) {
     let seeds = NODES.map(|number| cluster.node(number).location.internal.clone()).to_vec();
     for number in NODES {
@@ -91,7 +91,7 @@ async fn copies_end_and_the_originals_lose_nothing() {
     let writer = tokio::spawn(write(api, stopped));
     let mut copies = snapshot(&mut originals).await;
 
-    // All three beside the originals; then again, able to find each other.
+    // Start all three copies alongside the originals, first without seeds and then with each other as seeds.
     for _ in 0..2 {
         copies.start_all();
         for number in NODES {
@@ -100,7 +100,7 @@ async fn copies_end_and_the_originals_lose_nothing() {
         seed_each_other(&mut copies);
     }
 
-    // One, while its original is down. Its start count is the higher one by now.
+    // Start one copy while its original is down. By now the copy has the higher incarnation.
     sleep_for(RUN_ON).await;
     originals.node(2).kill();
     copies.node(2).start().expect("the program starts");
@@ -109,7 +109,7 @@ async fn copies_end_and_the_originals_lose_nothing() {
     stop.send(()).expect("the writer runs");
     assert_kept(&mut originals, &writer.await.expect("no start failed")).await;
 
-    // With the originals gone, the snapshots are a cluster, although they were taken at different moments.
+    // Once the originals are gone, the copies form a working cluster, although they were taken at different times.
     originals.kill_all();
     copies.start_all();
     assert_kept(&mut copies, &["before".to_string()]).await;
@@ -121,7 +121,7 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     let ids = ["before".to_string()];
     Api::new(&cluster.addresses()).start(&ids[0], "Kept", "unpolled", &(), &ids[0]).await.expect("started");
 
-    // This copy lacks nothing. Only the listener at the former address shows that the node has not moved.
+    // This copy is fully up to date. Only the listener at the old address shows that the node has not moved.
     let mut copies = Cluster::empty("exact");
     copies.create(Location::local(), StartMode::Unjoined);
     pause_and_copy(cluster.node(3), copies.node(1)).await;
@@ -130,7 +130,7 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     cluster.node(3).resume();
     assert_kept(&mut cluster, &ids).await;
 
-    // One node moves, and something that never answers takes its port.
+    // One node moves, and a listener that never responds takes over its old port.
     for number in NODES {
         cluster.node(number).set_start_mode(StartMode::Unjoined);
     }
@@ -141,7 +141,7 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     assert_kept(&mut cluster, &ids).await;
     drop(squatter);
 
-    // All at once, each to the address of another.
+    // All nodes move simultaneously, each to another node's address.
     cluster.kill_all();
     let places = NODES.map(|number| cluster.node(number).location.clone());
     for number in NODES {

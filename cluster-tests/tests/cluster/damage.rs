@@ -1,4 +1,4 @@
-//! Files whose bytes have changed: named, refused, and repaired from the other replicas.
+//! A node with a corrupt file refuses to start and names the file. Its replacement recovers from the other replicas.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -16,7 +16,7 @@ async fn a_damaged_log() {
     let told = write(&cluster).await;
     cluster.node(3).stop().await;
     let segment = first_file(&cluster.node(3).data_dir().join("log"), |bytes| bytes.iter().any(|byte| *byte != 0));
-    // In what had been synced long ago, not at the end, where a crash may have torn it.
+    // Corrupt data that was synced long ago. Corruption at the end would look like a torn write.
     flip(&segment, 4_500);
     refuses(&mut cluster, &segment).await;
     repair(&mut cluster, &told).await;
@@ -26,7 +26,7 @@ async fn a_damaged_log() {
 async fn a_damaged_table() {
     let mut cluster = Cluster::start("table", 3).await;
     let told = write(&cluster).await;
-    // A stop flushes the rows.
+    // A graceful stop flushes the state store.
     cluster.node(3).stop().await;
     let state = cluster.node(3).data_dir().join("state");
     let table = largest_file(&state, "sst");
@@ -47,7 +47,7 @@ async fn a_damaged_identity() {
     repair(&mut cluster, &told).await;
 }
 
-/// Workflows with input enough for some files, and their histories.
+/// Starts workflows with enough input to fill several files, and returns their ids and encoded histories.
 async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
     let api = Api::new(&cluster.addresses());
     let mut told = Vec::new();
@@ -64,7 +64,7 @@ async fn history(api: &Api, id: &str) -> Vec<u8> {
     events.iter().flat_map(prost::Message::encode_to_vec).collect()
 }
 
-/// The node does not serve, and says which file is to blame.
+/// Asserts that node 3 fails to start and names `file` in its error.
 async fn refuses(cluster: &mut Cluster, file: &Path) {
     let node = cluster.node(3);
     node.start().expect("the program starts");
@@ -75,7 +75,7 @@ async fn refuses(cluster: &mut Cluster, file: &Path) {
     assert!(log.lines().rev().take(5).any(|line| line.contains(&name)), "{name} is not named:\n{log}");
 }
 
-/// A new member with an empty disk takes the damaged one's place, and knows everything.
+/// Replaces node 3 with an empty one, and asserts that every node returns the expected histories.
 async fn repair(cluster: &mut Cluster, told: &[(String, Vec<u8>)]) {
     let removed = cluster.cli(1, &["remove", "n3"]);
     super::done(&removed);

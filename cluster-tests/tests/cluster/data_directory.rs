@@ -1,4 +1,4 @@
-//! A node touches only its own files, and its file errors name the path and the true cause.
+//! A node touches only its own files, and its file errors report the path and the actual cause.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -45,7 +45,7 @@ fn assert_intact(paths: &[PathBuf]) {
     }
 }
 
-/// Runs a start that must fail, and checks that its last line has the path and the cause, and no false cause.
+/// Runs a start that must fail, and checks that the last log line has the path, the cause, and no misleading cause.
 async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
     node.start_command(command, |_| {}).expect("the program starts");
     let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
@@ -59,7 +59,7 @@ async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &st
     }
 }
 
-/// `command`, run by `wrapper`.
+/// Returns a command that runs `command` under `wrapper`.
 fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     let mut outer = Command::new(wrapper[0]);
     outer.args(&wrapper[1..]).arg(command.get_program()).args(command.get_args());
@@ -107,7 +107,7 @@ async fn foreign_files_survive_every_start() {
         fs::remove_file(&mistakable[0]).expect("removed");
     }
 
-    // As a first start leaves it if it dies just before it writes its identity.
+    // Simulate a first start that crashed just before writing its identity.
     for name in ["identity", "join"] {
         fs::remove_file(data.join(name)).expect("removed");
     }

@@ -1,6 +1,6 @@
-//! Damage to one node never loses an acknowledged write, and removing a node never breaks a quorum.
+//! Corruption on one node never loses an acknowledged write, and removing a node never breaks a quorum.
 //!
-//! `BRISTLECONE_FULL=1` runs every kind of damage on every file, with a log of two segments.
+//! `BRISTLECONE_FULL=1` applies every kind of corruption to every file, with a log of two segments.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ const INTACT: usize = 1;
 const DAMAGED: usize = 2;
 const LAGGING: usize = 3;
 
-/// The dangerous order comes first: the intact node starts only once the other two have had their election.
+/// Start orders. The first two are the dangerous ones: the other nodes hold an election before the intact node starts.
 const ORDERS: [[usize; 3]; 3] = [[DAMAGED, LAGGING, INTACT], [LAGGING, DAMAGED, INTACT], [INTACT, DAMAGED, LAGGING]];
 
 /// A stopped cluster in which the last writes are on two nodes only.
@@ -33,9 +33,9 @@ struct Scene {
     started: Vec<String>,
     /// The data directories, by node number minus one.
     images: Vec<Image>,
-    /// The damaged node's directory as of an earlier run.
+    /// The corrupted node's data directory, captured after an earlier run.
     earlier_run: Image,
-    /// Its log in the last run, before the last writes.
+    /// The corrupted node's log, captured before the last writes.
     earlier_log: Image,
 }
 
@@ -77,14 +77,14 @@ impl Scene {
         self.files().into_iter().rfind(|path| name(path).contains(name_part)).expect("there is such a file")
     }
 
-    /// Spare segments are blank, so the last one that changed and begins with data is the newest.
+    /// Returns the newest log segment: the last one that changed and starts with data. Spare segments are blank.
     fn newest_segment(&self) -> PathBuf {
         let changed = self.images[DAMAGED - 1].changed_since(&self.earlier_log);
         let is_used = |path: &PathBuf| fs::read(path).expect("readable").iter().take(512).any(|byte| *byte != 0);
         changed.into_iter().filter(|path| name(path).ends_with(".seg")).rfind(is_used).expect("a segment")
     }
 
-    /// Runs one case from the saved state; whether the damaged node refused to run.
+    /// Runs one case from the saved state, and returns whether the corrupted node refused to run.
     async fn run(&mut self, damage: CorruptionKind, path: &Path, order: [usize; 3]) -> bool {
         let case = format!("{damage:?} of {}, started in the order {order:?}", name(path));
         let begun = Instant::now();
@@ -100,7 +100,7 @@ impl Scene {
         self.cluster.node(second).start().expect("the program starts");
         let mut refuses = !self.serves_or_names(path, &case).await;
         if refuses {
-            // As a supervisor would. Nothing that the first attempt did may let the second one pass.
+            // Restart it, as a supervisor would. The first attempt must not have hidden the corruption.
             self.cluster.node(DAMAGED).start().expect("the program starts");
             assert!(!self.serves_or_names(path, &case).await, "{case}: the second start was not refused");
         }
@@ -115,7 +115,7 @@ impl Scene {
         refuses
     }
 
-    /// Waits until the damaged node has served every workflow (true), or has exited and named the file (false).
+    /// Waits until the corrupted node has served every workflow (true), or has exited and named the file (false).
     async fn serves_or_names(&mut self, path: &Path, case: &str) -> bool {
         let api = Api::once(&self.cluster.address(DAMAGED));
         let node = self.cluster.node(DAMAGED);
@@ -192,7 +192,7 @@ async fn damage_to_one_node_loses_no_acknowledged_write() {
 async fn a_removal_that_would_break_a_quorum_is_refused() {
     let mut cluster = Cluster::start("quorum", 5).await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;
-    // Two replicas of one shard, once the placement has come to rest.
+    // Once placement has settled, pick two replicas of one shard.
     let (shard, down) = until("five voters of the metadata and spread replicas", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let voters = |group| leader_of(&status, group).map(|(_, group)| group.voters.clone()).unwrap_or_default();
@@ -220,7 +220,7 @@ async fn a_removal_that_would_break_a_quorum_is_refused() {
     for name in &names {
         refused(&cluster.cli(up, &["remove", name]), &format!("shard {shard}"));
     }
-    // Three of five vote in the metadata group; nothing overrides that.
+    // Only three of the five meta group voters are up. No flag overrides that check.
     let last_voter = cluster.cli(up, &["remove", &format!("n{up}"), "--force", "--accept-data-loss"]);
     refused(&last_voter, "the metadata group");
 
@@ -244,7 +244,7 @@ async fn a_join_that_never_came_up_does_not_keep_a_quorum_from_leading() {
     let mut cluster = Cluster::start("ghost", 3).await;
     let seeds = vec![cluster.node(1).location.internal.clone()];
     let ghost = cluster.create(Location::local(), StartMode::Join { seeds });
-    // It gets its node id, and then fails to store it.
+    // The node is assigned an id, and then fails to store it.
     fs::create_dir_all(cluster.node(ghost).data_dir().join("identity.new")).expect("created");
     cluster.node(ghost).start().expect("the program starts");
     assert!(!cluster.node(ghost).wait_for_exit(RECOVERY_TIMEOUT).await.success());

@@ -1,4 +1,4 @@
-//! Namespaces are isolated, also where their ids share a slot, and a node with stale metadata gives no final answer.
+//! Namespaces are isolated even if their ids share a slot, and stale metadata never causes a non-retryable error.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,7 +80,7 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     let before = owners_view(&api, &owned).await;
 
     intrude(&api, &owned).await;
-    // The same with a workflow and an activity of its own under those ids.
+    // Repeat while the intruder has its own workflow and activity with the same ids.
     start(&api, INTRUDER, &owned.workflow_id, QUEUE).await.expect("the id is free in this namespace");
     start_activity(&api, INTRUDER, &owned.activity_id).await;
     intrude(&api, &owned).await;
@@ -162,7 +162,7 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
         errors.extend(starts.into_iter().flatten().flatten().chain(count.err()).chain(reused.err()));
         errors
     };
-    // The requests are in the node's socket when it resumes, so they race its replica.
+    // The requests are already in the node's socket when it resumes, so they race with its replica catching up.
     let resume = async {
         bristlecone_cluster_tests::wait::sleep_for(Duration::from_millis(200)).await;
         cluster.node(behind).resume();
@@ -176,7 +176,7 @@ async fn a_node_that_is_behind_does_not_deny_new_metadata() {
     assert_eq!(unknown.code(), Code::NotFound);
 }
 
-/// A closed run, an open one with a started activity, and a standalone activity.
+/// Creates a closed run, an open run and a standalone activity in the owner's namespace.
 async fn set_up(api: &Api, workflow_id: String, activity_id: String) -> Owned {
     let closed_run = start(api, OWNER, &workflow_id, QUEUE).await.expect("started");
     call!(
@@ -216,7 +216,7 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
             respond_workflow_task_failed,
             RespondWorkflowTaskFailedRequest { namespace: namespace.into(), task_token: token.clone() }
         );
-        // A valid token of another kind of task is not found, in any namespace.
+        // A valid token for another kind of task yields NOT_FOUND in any namespace.
         let code = if namespace == INTRUDER { Code::NotFound } else { code };
         fails!(
             code,
@@ -313,7 +313,7 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
     assert!(foreign.is_err_and(|error| matches!(error.code(), Code::InvalidArgument | Code::NotFound)));
 }
 
-/// Every RPC that takes a run id answers NOT_FOUND for the owner's.
+/// Asserts that every RPC that takes a run id returns NOT_FOUND when the intruder passes the owner's.
 async fn intrude(api: &Api, owned: &Owned) {
     macro_rules! not_found {
         ($rpc:ident, $request:ident { $($fields:tt)* }) => {
@@ -462,7 +462,7 @@ async fn intrude(api: &Api, owned: &Owned) {
     );
 }
 
-/// A workflow of the intruder signals the owner's run id, by way of the outbox.
+/// Has one of the intruder's workflows signal the owner's run id, which goes through the outbox.
 async fn signal_from_a_workflow(api: &Api, owned: &Owned) {
     start(api, INTRUDER, "sender", "senders").await.expect("started");
     let signal = SignalExternalWorkflowExecutionCommandAttributes {
@@ -480,7 +480,7 @@ async fn signal_from_a_workflow(api: &Api, owned: &Owned) {
     assert!(events.iter().any(|event| event.event_type() == EventType::SignalExternalWorkflowExecutionFailed));
 }
 
-/// Both histories, and how often the standalone activity has changed.
+/// Returns the events of both runs and the standalone activity's state transition count.
 async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
     let mut events = Vec::new();
     for run_id in [&owned.closed_run, &owned.open_run] {
@@ -506,7 +506,7 @@ async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
     (events, described.expect("the owner reads its activity").info.unwrap_or_default().state_transition_count)
 }
 
-/// Rewrites a stopped node's runs in the format that did not record their namespace. Returns their number.
+/// Rewrites a stopped node's runs in the older format, which did not record the namespace. Returns how many changed.
 fn forget_owners(cluster: &mut Cluster) -> usize {
     rewrite_rows(cluster, |key, value| {
         let Key::Run { row: RunRow::Head, .. } = key else { return None };
@@ -517,7 +517,7 @@ fn forget_owners(cluster: &mut Cluster) -> usize {
 
 // ---------------------------------------------------------------- shared with quarantine.rs
 
-/// Replaces the values for which `change` returns one, in the store of the stopped node 1. Returns their number.
+/// Replaces each row for which `change` returns a value, in the store of the stopped node 1. Returns how many changed.
 pub fn rewrite_rows(cluster: &mut Cluster, mut change: impl FnMut(Key<'_>, &[u8]) -> Option<Vec<u8>>) -> usize {
     let store = RocksStore::open(&cluster.node(1).data_dir().join("state"), RocksOptions::small()).expect("stopped");
     let mut batch = BatchBuilder::new();
@@ -535,7 +535,7 @@ pub fn rewrite_rows(cluster: &mut Cluster, mut change: impl FnMut(Key<'_>, &[u8]
     changed
 }
 
-/// Registers a namespace; its id.
+/// Registers a namespace and returns its id.
 pub async fn register(api: &Api, name: &str) -> String {
     let retention = prost_types::Duration { seconds: 3 * 86_400, nanos: 0 };
     let registered = call!(
@@ -543,7 +543,7 @@ pub async fn register(api: &Api, name: &str) -> String {
         register_namespace,
         RegisterNamespaceRequest { namespace: name.into(), workflow_execution_retention_period: Some(retention) }
     );
-    // A retry finds that the first attempt got through.
+    // A retry returns ALREADY_EXISTS if the first attempt succeeded.
     assert!(registered.as_ref().err().is_none_or(|error| error.code() == Code::AlreadyExists), "{registered:?}");
     let described = call!(api, describe_namespace, DescribeNamespaceRequest { namespace: name.into() });
     described.expect("registered").namespace_info.unwrap_or_default().id

@@ -1,4 +1,4 @@
-//! Founding, joining, leaving, draining, removing, and moving leaders, by `bristlecone cluster …`.
+//! Cluster operations through `bristlecone cluster …`: status, join, leave, drain, remove and leadership transfer.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn tables_json_and_exit_codes() {
     let status = json(&cluster.cli(2, &["status", "-o", "json"]), 0);
     assert_eq!(status["healthy"], true);
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
-    // The metadata, and as many shards as nodes.
+    // The meta group, and one shard per node.
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
     assert_eq!(json(&cluster.cli(1, &["members", "-o", "json"]), 0).as_array().map(Vec::len), Some(3));
     assert_eq!(done(&cluster.cli(3, &["health"])), "healthy\n");
@@ -44,7 +44,7 @@ async fn tables_json_and_exit_codes() {
     assert_eq!(json(&cluster.cli(1, &["status", "-o", "json"]), 2)["healthy"], false);
     refused(&cluster.cli(3, &["status"]), "no node answers");
 
-    // What is removed stays removed, and its place is free for another.
+    // A removed node cannot come back, but a new node can reuse its address.
     done(&cluster.cli(2, &["remove", "n3"]));
     cluster.node(3).start().expect("the program starts");
     let ended = cluster.node(3).wait_for_exit(TIME).await;
@@ -65,7 +65,7 @@ async fn leaders_are_transferred_and_drained() {
         let id = cluster.id_of(to).await;
         let moved =
             done(&cluster.cli(1, &["transfer-leader", "--group", &group.to_string(), "--to", &format!("n{to}")]));
-        // Said when it was seen. Soon afterwards leaders are spread evenly again.
+        // Check the command's output, not the status: leaders are rebalanced soon afterwards.
         assert!(moved.contains(&format!("node {id} leads group {group}")), "{moved}");
     }
 
@@ -78,7 +78,7 @@ async fn leaders_are_transferred_and_drained() {
         assert_ne!(leader, node, "group {group}");
     }
     done(&cluster.cli(1, &["undrain", "n2"]));
-    // Which includes that leaders are spread again.
+    // This also waits until leaders are balanced again.
     cluster.wait_healthy().await;
 }
 
@@ -108,7 +108,7 @@ async fn the_dynamic_configuration_is_followed() {
     assert_eq!(refused.message(), "Blob data size exceeds limit.");
     std::fs::write(&file, limited(1_000_000)).expect("written");
     until("the new limit", TIME, || api.start("large", "W", "q", &input, "large")).await;
-    // The file was written badly: the node goes on as it was.
+    // After an invalid edit, the node keeps its previous configuration.
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     until("a warning", TIME, || {
         let log = cluster.node(1).log();
@@ -116,7 +116,7 @@ async fn the_dynamic_configuration_is_followed() {
     })
     .await;
     api.start("large-too", "W", "q", &input, "large-too").await.expect("the limit is as it was");
-    // A namespace has its rate.
+    // Rate limits can be set per namespace.
     std::fs::write(&file, "frontend.namespaceRPS:\n- value: 1\n  constraints: {namespace: default}\n")
         .expect("written");
     let once = Api::once(&cluster.address(1));
@@ -146,7 +146,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
     let seed = cluster.node(2).location.internal.clone();
     let joined = json(&cluster.cli(fourth, &["join", &seed, "-o", "json"]), 0);
     assert_eq!(joined["node_id"].as_u64(), Some(cluster.id_of(fourth).await));
-    // Shards have three replicas: the fourth node gets its share.
+    // Shards have three replicas each, and some of those move to the fourth node.
     cluster.wait_healthy().await;
     check(&cluster, &written).await;
 
@@ -162,7 +162,7 @@ async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
     check(&cluster, &written).await;
 }
 
-/// Starts workflows that nobody runs; their ids and run ids.
+/// Starts workflows on an unpolled task queue, and returns their ids and run ids.
 async fn write(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
     let api = Api::new(&cluster.addresses());
     let mut written = Vec::new();
@@ -174,7 +174,7 @@ async fn write(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
     written
 }
 
-/// Every running node knows them all.
+/// Asserts that every running node returns all of these workflows.
 async fn check(cluster: &Cluster, written: &[(String, String)]) {
     for address in cluster.addresses() {
         let api = Api::new(&[address]);

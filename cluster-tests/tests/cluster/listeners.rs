@@ -1,4 +1,4 @@
-//! Every port is bounded in connections and time, and API connections end gracefully.
+//! Every port limits its connections and handshake time, and API connections close gracefully.
 
 mod http2;
 
@@ -27,7 +27,7 @@ const TIME: Duration = Duration::from_secs(45);
 const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
 /// The lowest limit that a node accepts. It leaves 62 connections for the API, 32 for peers and 16 for metrics.
 const OPEN_FILES: usize = 256;
-/// Ways not to finish a handshake on any port.
+/// Openings that leave the handshake incomplete on every port.
 const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,7 +49,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
 
     let mut flood = JoinSet::new();
     for (number, address) in ports.iter().cycle().take(3 * 150).enumerate() {
-        // Each connection is held until the node closes it, and then comes back.
+        // Hold each connection until the node closes it, then reconnect.
         let (address, opening) = (address.clone(), UNFINISHED[number % UNFINISHED.len()]);
         flood.spawn(async move {
             loop {
@@ -130,7 +130,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     for address in [&api, &unjoined, &internal, &metrics] {
         cases.extend(UNFINISHED.map(|opening| hold(address, opening, false)));
     }
-    // A SETTINGS frame of 6,000 bytes and a header without an end, byte by byte; a connection that is kept alive.
+    // An endless 6,000-byte SETTINGS frame and an endless header, both sent byte by byte; then an idle keep-alive.
     cases.push(hold(&api, &settings, true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nX: ", true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n", false));
@@ -139,7 +139,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     wait_closed(port, "metrics", "handshake_timeout").await;
     assert!(quiet.is_served(1).await, "a client that completed its handshake may stay silent");
 
-    // More scrapers than the port has room for, none of which reads its response.
+    // Open more scrapers than the port allows. None reads its response.
     let mut hung = Vec::new();
     for _ in 0..100 {
         let mut stream = TcpStream::connect(&metrics).await.expect("it listens");
@@ -188,7 +188,7 @@ async fn an_old_connection_gets_goaway_and_no_call_is_cut() {
     let address = cluster.address(1);
     let mut earlier = Http2::connect(&address).await;
     set_age("1500ms");
-    // Open connections follow the change.
+    // The change applies to connections that are already open.
     within("the first GOAWAY", TIME, earlier.await_goaway()).await;
 
     let long_poll = async {
@@ -230,7 +230,7 @@ async fn idle_and_dead_connections_are_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
-        // Longer than the test waits: connections without calls must not use it up.
+        // Longer than the test's timeout: connections without calls must not delay the stop.
         let mut server = DevServer::start(&["frontend.shutdownDrainDuration=600"]).await;
         let _silent = TcpStream::connect(&server.address).await.expect("it listens");
         let _deaf = Http2::connect(&server.address).await;
@@ -250,7 +250,7 @@ async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     within("both stops", TIME, async { tokio::join!(finished, unfinished) }).await;
 }
 
-/// A connection on which the server has seen the headers of call 1, and waits for its message.
+/// Returns a connection on which the server has received the headers of stream 1 and is waiting for its message.
 async fn begin_late_call(address: &str) -> Http2 {
     let mut client = Http2::connect(address).await;
     client.begin(1, "/temporal.api.workflowservice.v1.WorkflowService/ListNamespaces").await;
@@ -258,7 +258,7 @@ async fn begin_late_call(address: &str) -> Http2 {
     client
 }
 
-/// Both a call that crosses the first GOAWAY and one whose message follows two seconds later succeed.
+/// Asserts that two calls succeed: one that races with the first GOAWAY, and one whose message is two seconds late.
 async fn finishes_calls_after_goaway(mut client: Http2) {
     client.await_goaway().await;
     assert!(client.is_served(5).await, "a call that crossed the GOAWAY");
@@ -270,7 +270,7 @@ async fn finishes_calls_after_goaway(mut client: Http2) {
     assert_eq!(client.goaways[..2], [ANY_STREAM, 5]);
 }
 
-/// Sends `opening`, then nothing or a byte now and then, until the server closes the connection.
+/// Sends `opening` and waits until the server closes the connection. If `drips` is set, also sends a byte every 200 ms.
 async fn hold(address: &str, opening: &[u8], drips: bool) {
     let mut stream = TcpStream::connect(address).await.expect("it listens");
     let (mut reader, mut writer) = stream.split();
@@ -299,7 +299,7 @@ fn poll() -> PollActivityTaskQueueRequest {
     PollActivityTaskQueueRequest { namespace: NAMESPACE.to_owned(), task_queue, ..Default::default() }
 }
 
-/// A node in memory, which starts quickly and opens no files.
+/// An in-memory node, which starts quickly and opens no files.
 struct DevServer {
     process: Child,
     pid: Pid,

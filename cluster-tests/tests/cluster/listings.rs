@@ -1,4 +1,4 @@
-//! `bristlecone visibility`: rows behind listings that are wrong are found, and made right.
+//! `bristlecone visibility` detects and repairs an inconsistent visibility index.
 
 use std::ops::ControlFlow;
 
@@ -46,7 +46,7 @@ struct Lost {
     index_rows: u64,
 }
 
-/// Takes every third record out of a stopped node's rows, and of the index of types every fifth row.
+/// Deletes every third visibility record and every fifth workflow type index row from a stopped node's store.
 fn lose_listings(state: &std::path::Path) -> Lost {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
     let (mut records, mut index_rows) = (Vec::new(), Vec::new());

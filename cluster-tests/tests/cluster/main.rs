@@ -1,4 +1,4 @@
-//! Clusters of real processes: their life by the command line, and what they refuse.
+//! End-to-end tests against clusters of real server processes.
 
 #![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
 
@@ -28,7 +28,6 @@ mod stopping;
 
 use std::process::Output;
 
-/// What a command printed.
 fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -37,21 +36,21 @@ fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// What a command that succeeded printed.
+/// Asserts that a command succeeded, and returns its standard output.
 #[track_caller]
 fn done(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(0), "{}{}", stdout(output), stderr(output));
     stdout(output)
 }
 
-/// The JSON of a command that ended with this code.
+/// Asserts that a command exited with `code`, and parses its standard output as JSON.
 #[track_caller]
 fn json(output: &Output, code: i32) -> serde_json::Value {
     assert_eq!(output.status.code(), Some(code), "{}{}", stdout(output), stderr(output));
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
-/// What a command that could not do it said: exit code 1, and words that include these.
+/// Asserts that a command exited with code 1 and that its standard error contains `says`.
 #[track_caller]
 fn refused(output: &Output, says: &str) {
     assert_eq!(output.status.code(), Some(1), "{}{}", stdout(output), stderr(output));

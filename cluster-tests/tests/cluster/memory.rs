@@ -1,4 +1,4 @@
-//! `--memory-limit` bounds the process: three nodes stay below it and serve an honest client, whatever another sends.
+//! Under attack by a hostile client, nodes stay below `--memory-limit` and keep serving an honest client.
 
 mod attacks;
 mod hostile;
@@ -71,7 +71,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
         println!("{name}: {:.1?}; peaks {peaks:?} MiB; slowest honest round {slowest:.1?}", begun.elapsed());
         assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < LIMIT_MIB), "{name}: peaks of {peaks:?} MiB");
     }
-    // Nothing is leaked: once the callers have gone, so have their charges.
+    // Check for leaks: all memory charges are released once the callers disconnect.
     for port in metrics_ports {
         for account in ["uploads", "requests", "responses"] {
             until("an empty account", PATIENCE, || async {
@@ -90,7 +90,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     }
 }
 
-/// A client, worker and operator in another namespace, with small requests to each node in turn.
+/// A client, worker and operator in another namespace. It sends small requests to each node in turn.
 struct Honest {
     nodes: Vec<(String, Api)>,
     rounds: AtomicU32,
@@ -102,7 +102,7 @@ impl Honest {
         Self { nodes: addresses.into_iter().map(connect).collect(), rounds: AtomicU32::new(0) }
     }
 
-    /// Works until the attack is over; returns how long its slowest round took.
+    /// Runs rounds until `attack` completes, and returns the duration of the slowest.
     async fn work_during(&self, attack: impl Future<Output = ()>) -> Duration {
         let is_over = AtomicBool::new(false);
         let work = async {
@@ -118,7 +118,7 @@ impl Honest {
         tokio::join!(work, attack.map(|()| is_over.store(true, Ordering::Relaxed))).0
     }
 
-    /// A round may be repeated after an election on a slow machine, but is never rejected for memory.
+    /// Runs one workflow. An election on a slow machine may fail the round, but a rejection for memory fails the test.
     async fn round(&self) -> anyhow::Result<()> {
         let number = self.rounds.fetch_add(1, Ordering::Relaxed) as usize;
         let (address, api) = &self.nodes[number % self.nodes.len()];

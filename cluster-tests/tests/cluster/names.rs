@@ -1,4 +1,4 @@
-//! Nodes that are advertised by name, with a name server that is slow, silent or failing.
+//! Nodes advertised by host name keep working when DNS is slow, unresponsive or failing.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{done, refused};
 
-/// Longer than every limit on connecting.
+/// Longer than every connect timeout.
 const SLOW: Duration = Duration::from_millis(2_200);
 const NEVER: Duration = Duration::from_secs(3_600);
 const HERE: Option<&str> = Some("127.0.0.1");
 
-/// `address` with another host.
+/// Returns `address` with its host replaced.
 fn on(host: &str, address: &str) -> String {
     address.replace("127.0.0.1", host)
 }
@@ -47,13 +47,13 @@ async fn nodes_connect_whatever_the_name_server_does() {
     let unused = cluster.node(2).dir.join("unused").display().to_string();
     refused(&run(&["start", "--data-dir", &unused, "--listen", "failing.test:1"]), "the name lookup failed");
 
-    // The second node moves, and its name follows. Then the first node's lookups fail, and it keeps that answer.
+    // Node 2 moves and its DNS record is updated. Later node 1's lookups fail, and it keeps using the last result.
     cluster.node(2).kill();
     cluster.node(2).location.internal = on("127.0.0.2", &cluster.node(2).location.internal);
     first.set(&[("n2.test", Duration::ZERO, Some("127.0.0.2"))]);
     for round in ["moved", "failing", "silent"] {
         cluster.node(2).start().expect("the program starts");
-        // With two nodes, each needs the other. Calls through both need connections in both directions.
+        // A quorum needs both nodes, so calls through each of them require connections in both directions.
         for number in [1, 2] {
             let (api, id) = (Api::once(&cluster.address(number)), format!("{round}-{number}"));
             until(&id, RECOVERY_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;

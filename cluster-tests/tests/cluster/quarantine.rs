@@ -42,7 +42,7 @@ use super::{done, json, refused};
 const TIME: Duration = Duration::from_secs(60);
 /// Longer than the store's limit on keys.
 const TOO_LONG: usize = 17_000;
-/// No protobuf message.
+/// Not a valid protobuf message.
 const GARBAGE: [u8; 3] = [0xFF; 3];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,11 +62,11 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
         RegisterNamespaceRequest { namespace: long.clone(), workflow_execution_retention_period: seconds(3 * 86_400) }
     );
 
-    // From a client: rejected.
+    // An oversized step caused by a client is rejected.
     let error = api.start("typed", &long, "queue", &(), "once").await.expect_err("its index key is too long");
     assert!(error.code() == Code::InvalidArgument && error.message().contains("storage limit"), "{error}");
 
-    // From an outbox: the sender records the rejection.
+    // If an outbox message causes it, the sender records the rejection.
     create_schedule(&api, "poison", &long, true).await;
     until("the end of the backfill", TIME, || async {
         let described = call!(
@@ -82,7 +82,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     call!(api, delete_schedule, DeleteScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "poison".into() })
         .expect("deleted");
 
-    // From a timer: quarantined, again after a release.
+    // If a timer causes it, the workflow is quarantined, and quarantined again after a release.
     start_quarantined(&api, "delayed").await;
     expect_quarantined(&cluster, &["delayed"]).await;
     let health = done(&cluster.cli(1, &["health"]));
@@ -107,7 +107,7 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
     for workflow_id in WORKFLOWS {
         runs.push(start(&api, NAMESPACE, workflow_id, workflow_id).await.expect("started"));
     }
-    // Its message stays in the outbox, because the receiver is quarantined.
+    // The signal stays in the sender's outbox, because the receiver is quarantined.
     start_quarantined(&api, "receiver").await;
     complete(&api, NAMESPACE, poll_workflow(&api, NAMESPACE, "bad-outbox").await.task_token, vec![signal("receiver")])
         .await;
@@ -151,7 +151,7 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = patient(&Api::new(&cluster.addresses()));
-    // The outbox is read when the shard starts, so its sender is found without a call.
+    // The shard reads the outbox on startup, so it quarantines the sender without any call.
     expect_quarantined(&cluster, &["bad-outbox", "receiver"]).await;
 
     let task = poll_activity(&api, NAMESPACE, "shared").await;
@@ -218,7 +218,7 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
     })
     .await;
     expect_quarantined(&cluster, &[]).await;
-    // Only the counter of the run whose visibility record was corrupt is off.
+    // The only remaining mismatch is the counter for the run whose visibility record was corrupt.
     let found = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 2)["found"].take();
     for fault in ["missing", "different", "superfluous", "unindexed", "misindexed", "unreadable"] {
         assert_eq!(found[fault], 0, "{found}");
@@ -297,8 +297,8 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
     assert!(matches!(last, Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(_))), "{last:?}");
 }
 
-/// Gives "hoarder" more activities than a shard offers at once, and a workflow of the same slot one behind them.
-/// Returns the id of the latter.
+/// Gives "hoarder" more activities than a shard offers at one time, and queues one activity of another workflow in the
+/// same slot behind them. Returns that workflow's id.
 async fn fill_offer_window(api: &Api) -> String {
     let namespace_id = api.namespace_id().await.expect("it exists");
     let shares_slot = |id: &String| slot_of(&namespace_id, id) == slot_of(&namespace_id, "hoarder");
@@ -311,7 +311,7 @@ async fn fill_offer_window(api: &Api) -> String {
     bystander
 }
 
-/// With the default limit on ids, no request reaches the store's limit on keys.
+/// Starts a node with a raised id length limit. With the default, no request can reach the store's key size limit.
 async fn start_with_long_ids(name: &str) -> Cluster {
     let mut cluster = Cluster::unstarted(name, 1);
     cluster.node(1).flags = vec!["--set".into(), "limit.maxIDLength=20000".into()];
@@ -320,7 +320,7 @@ async fn start_with_long_ids(name: &str) -> Cluster {
     cluster
 }
 
-/// Starts a workflow whose first task, written by a timer, has too long a key.
+/// Starts a workflow that gets quarantined, because a timer schedules its first task with an oversized key.
 async fn start_quarantined(api: &Api, workflow_id: &str) {
     call!(
         api,
@@ -348,7 +348,7 @@ async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
     .await;
 }
 
-/// Waits until `cluster quarantined` lists exactly these.
+/// Waits until `cluster quarantined` lists exactly the `expected` ids.
 async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
     until("the list of quarantined workflows", TIME, || async {
         let listed = json(&cluster.cli(1, &["quarantined", "-o", "json"]), 0);
@@ -376,7 +376,7 @@ async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
     );
 }
 
-/// A paused schedule of every minute, with a backfill of an hour if asked for.
+/// Creates a paused schedule with a one-minute interval, optionally with a one-hour backfill.
 async fn create_schedule(api: &Api, schedule_id: &str, workflow_type: &str, backfills: bool) {
     let action = NewWorkflowExecutionInfo {
         workflow_id: "scheduled".into(),
@@ -426,7 +426,7 @@ fn signal(workflow_id: &str) -> Command {
     }
 }
 
-/// An outbox row as an earlier version wrote it for a child that failed with 98 causes.
+/// Returns an outbox row as an earlier version wrote it for a child that failed with 98 nested causes.
 fn nested_too_deeply(send: Send) -> Vec<u8> {
     let failed = WorkflowExecutionFailedEventAttributes { failure: Some(failure(99)), ..Default::default() };
     let attributes = Some(Attributes::WorkflowExecutionFailedEventAttributes(failed));

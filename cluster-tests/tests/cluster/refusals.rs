@@ -1,4 +1,4 @@
-//! Other clusters, other nodes' directories, and bytes that mean nothing.
+//! A node rejects peers from other clusters, other nodes' data directories, and garbage on its ports.
 
 use std::fs;
 use std::io::Write;
@@ -25,7 +25,7 @@ async fn a_node_of_another_cluster() {
     super::refused(&output, "");
     assert!(!super::stderr(&output).is_empty());
 
-    // Its data directory does not help either.
+    // Restarting it with the other cluster as its seed fails too.
     other.node(1).stop().await;
     other.node(1).set_start_mode(StartMode::Join { seeds: vec![seed] });
     other.node(1).start().expect("the program starts");
@@ -40,19 +40,19 @@ async fn an_address_that_another_cluster_took_over() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
     ours.node(3).kill();
-    // An empty directory founds nothing there: the disk of ours may not be mounted.
+    // A node with an empty directory must not bootstrap at this address: it could be ours with its disk unmounted.
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
     assert_eq!(other.node(1).wait_for_exit(TIME).await.code(), Some(1));
     assert!(other.node(1).log().contains("is expected at this address"), "{}", other.node(1).log());
-    // One that was founded elsewhere may move there.
+    // A cluster that was bootstrapped elsewhere may move to the address.
     other.node(1).location = Location::local();
     other.node(1).start().expect("the program starts");
     other.wait_healthy().await;
     other.node(1).stop().await;
     other.node(1).location = location;
     other.node(1).start().expect("the program starts");
-    // Nodes of the one dial the other, and both say why nothing comes of it.
+    // Our nodes dial the other cluster's node, and both sides log why the connection is rejected.
     for (cluster, number) in [(&mut ours, 1), (&mut other, 1)] {
         until("a refusal in the log", TIME, || {
             let log = cluster.node(number).log();
@@ -71,7 +71,7 @@ async fn an_address_that_another_cluster_took_over() {
 async fn data_directories_of_others() {
     let mut cluster = Cluster::start("dirs", 3).await;
 
-    // In use.
+    // A directory that is in use.
     let twin = cluster.create(Location::local(), StartMode::Unjoined);
     let taken = cluster.node(2).data_dir();
     cluster.node(twin).set_data_dir(taken.clone());
@@ -79,7 +79,7 @@ async fn data_directories_of_others() {
     assert_eq!(cluster.node(twin).wait_for_exit(TIME).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("another process uses"), "{}", cluster.node(twin).log());
 
-    // A copy of it, brought to life beside the original: the cluster talks to one of them only.
+    // A copy that runs alongside the original. The cluster talks to only one of them.
     cluster.node(2).stop().await;
     let copied = cluster.node(twin).dir.join("copy");
     copy_dir(&taken, &copied);
@@ -98,7 +98,7 @@ async fn data_directories_of_others() {
     .await;
     cluster.node(twin).kill();
 
-    // No node's directory at all, and one whose identity is gone.
+    // A directory that has files but no identity.
     let stranger = cluster.node(twin).dir.join("stranger");
     fs::create_dir_all(stranger.join("log")).expect("made");
     fs::write(stranger.join("log").join("notes.txt"), "mine").expect("written");
@@ -121,11 +121,11 @@ async fn bytes_that_mean_nothing() {
             for length in [1, 9, 1_000, 100_000] {
                 let mut bytes = vec![0; length];
                 random.fill_bytes(&mut bytes);
-                // The other side may hang up at any byte.
+                // The node may close the connection at any point.
                 let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(&bytes));
                 drop(sent);
             }
-            // A frame, or a header, that announces more than anybody may send.
+            // A frame or header whose declared length exceeds every limit.
             let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(&[0xff; 64]));
             drop(sent);
             let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(b"GET / HTTP/1.1\r\n\r\n"));
@@ -157,7 +157,7 @@ fn copy_dir(from: &Path, to: &Path) {
 
 #[test]
 fn a_reader_that_is_gone() {
-    // `bristlecone … | head` ends quietly.
+    // `bristlecone … | head` must exit without an error.
     let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());
     let command = command.args(["debug", "rpcs"]).stdout(std::process::Stdio::piped());
     let mut process = command.stderr(std::process::Stdio::piped()).spawn().expect("it starts");

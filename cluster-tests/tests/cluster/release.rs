@@ -1,4 +1,4 @@
-//! `bristlecone cluster release`: a workflow that is out of service goes on.
+//! `bristlecone cluster release` lets a quarantined workflow continue.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ async fn a_workflow_that_is_out_of_service_is_released() {
     api.signal("w", "s", &1, "second").await.expect("it goes on");
 }
 
-/// Writes what a shard writes when steps of a chain have failed.
+/// Marks an entity as quarantined, as a shard does after its steps have failed.
 fn quarantine(state: &Path, namespace_id: &str, workflow_id: &str, reason: &str) {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node has stopped");
     let key = Key::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row: EntityRow::Record };

@@ -1,4 +1,4 @@
-//! Logs, configuration files and the environment cannot stop a node.
+//! Problems with log output, configuration files or environment variables cannot stop a node.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 
 use super::{done, refused};
 
-/// A node that is not started yet, with a metrics port.
+/// Creates an unstarted single-node cluster, and returns it with its metrics port.
 fn single(name: &str) -> (Cluster, u16) {
     let (mut cluster, port) = (Cluster::unstarted(name, 1), free_port());
     fs::create_dir_all(&cluster.node(1).dir).expect("created");
@@ -47,7 +47,7 @@ async fn wait_logged(node: &Node, text: &str) {
     until(text, RECOVERY_TIMEOUT, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
 }
 
-/// A pipe in which the next write blocks, as on a stopped terminal.
+/// Returns a full pipe. The next write blocks, as it would on a stopped terminal.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
     fcntl_setfl(&writer, OFlags::NONBLOCK).expect("set");
@@ -80,7 +80,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
         };
         let (mut cluster, port) = single("output");
         let node = cluster.node(1);
-        // Each of these prints something.
+        // Each of these flags causes some output.
         node.flags.extend(["--log-level=info", "--log-config", "--ui-port=1", "--unknown"].map(String::from));
         node.start_command(node.dev_command(), redirect).expect("the program starts");
         assert_serves(node, "w").await;
@@ -100,7 +100,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
 async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     let (mut cluster, port) = single("stalled-log");
     let node = cluster.node(1);
-    // Each unknown key is a warning; together they are more than the buffer holds.
+    // Each unknown key logs a warning, and together they overflow the log buffer.
     let keys: String = (0..10_000).map(|number| format!("k{number}: []\n")).collect();
     let file = node.dir.join("dynamic.yaml");
     fs::write(&file, keys).expect("written");
@@ -155,7 +155,7 @@ async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
         let (mut cluster, port) = single("reload");
         let node = cluster.node(1);
         let path = node.dir.join("dynamic.yaml");
-        // Always the same length and time, as in a store of immutable files.
+        // Keep the length and modification time constant, as a store of immutable files does.
         let write = |bytes| {
             let fresh = path.with_extension("new");
             fs::write(&fresh, limit(bytes)).expect("written");
@@ -189,7 +189,7 @@ async fn a_configuration_file_that_hangs_or_never_ends_does_not_hold_a_start() {
     make_fifo(&path);
     node.flags = vec![format!("--dynamic-config={}", path.display())];
     node.start().expect("the program starts");
-    // Succeeds once the node has it open, and keeps its read waiting.
+    // Opening succeeds once the node has opened the FIFO. Holding it open keeps the node's read blocked.
     let open = || async { rustix::fs::open(&path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) };
     let _writer = until("a reader", RECOVERY_TIMEOUT, open).await;
     assert!(node.stop().await.success());
@@ -256,7 +256,7 @@ fn an_invalid_variable_is_named() {
     for (words, name, value) in cases {
         let mut command = Command::new(server_binary());
         command.args(words.split(' ')).env_clear().env(name, OsStr::from_bytes(value));
-        // A start that overlooks the variable fails on this directory.
+        // If the node ignores the variable, this directory makes it fail instead of running forever.
         command.env("BRISTLECONE_DATA_DIR", "/dev/null/data").env("BRISTLECONE_BOOTSTRAP", "true");
         refused(&command.output().expect("the program runs"), name);
     }

@@ -1,4 +1,4 @@
-//! Expensive requests do not stall other namespaces or cause elections, and waiting calls end alike on every node.
+//! Expensive requests neither stall other namespaces nor cause elections, and queries time out alike on every node.
 
 #![allow(deprecated, reason = "clients still send exclusions as calendar strings")]
 
@@ -38,7 +38,7 @@ use super::isolation::{poll_activity, poll_workflow, register, schedule_activity
 
 const TIME: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
-/// Scheduled starts per second that the cluster is limited to.
+/// The cluster's limit on scheduled starts per second.
 const RATE: f64 = 2.0;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn expensive_and_waiting_requests() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
-    // The queries take 30 s by definition, so everything else runs meanwhile.
+    // The queries take 30 s to time out, so run everything else concurrently.
     tokio::join!(unanswered_queries(&cluster, &api), query_without_poller(&api), async {
         scheduled_starts_keep_to_the_rate(&api).await;
         others_are_served_beside_expensive_requests(&cluster, &api).await;
@@ -64,7 +64,7 @@ async fn expensive_and_waiting_requests() {
     }
 }
 
-/// A namespace has more queues with a backlog than a node holds for it.
+/// Gives one namespace more task queues with a backlog than a node keeps in memory for it.
 async fn queues_beyond_the_limit_are_served() {
     const WORKFLOWS: usize = 26;
     const ACTIVITIES: usize = 2_000;
@@ -82,7 +82,7 @@ async fn queues_beyond_the_limit_are_served() {
         metric(metrics_port, "task_queue_offers_not_held").await.filter(|count| *count > 0.0).ok_or("none")
     })
     .await;
-    // The last workflow's queues were not held, or evicted those of the first.
+    // The last workflow's queues either were not admitted, or evicted those of the first.
     for name in [0, WORKFLOWS - 1]
         .into_iter()
         .flat_map(|workflow| [0, ACTIVITIES - 1].map(|number| format!("{workflow}-{number}")))
@@ -209,11 +209,11 @@ async fn scheduled_starts_keep_to_the_rate(api: &Api) {
     .await;
 }
 
-/// A worker takes the queries and never answers them.
+/// Checks the error for queries that a worker receives and never answers.
 async fn unanswered_queries(cluster: &Cluster, api: &Api) {
     start_and_complete(api, "silent", Vec::new()).await;
     let queries = cluster.addresses().into_iter().map(async |address| {
-        // No timeout at all: the client's own timer would come first.
+        // Set no timeout, because the client's timer would fire before the server's.
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
         let mut client = WorkflowServiceClient::new(channel);
         client.query_workflow(query("silent")).await.expect_err("it times out")
@@ -226,7 +226,7 @@ async fn unanswered_queries(cluster: &Cluster, api: &Api) {
     }
 }
 
-/// The caller would wait for 125 s.
+/// Checks that a query without a poller fails well before the caller's 125 s deadline.
 async fn query_without_poller(api: &Api) {
     start_and_complete(api, "deserted", Vec::new()).await;
     let api = api.clone().with_timeouts(Duration::from_secs(125), Duration::ZERO);
@@ -279,7 +279,7 @@ async fn create_schedule(
     api.call(request, |mut c, r| async move { c.create_schedule(r).await }).await.map(drop)
 }
 
-/// Up to and including the first second of 2021.
+/// Returns a spec that matches every second up to and including the first of 2021.
 fn every_second_of_2020() -> ScheduleSpec {
     let interval = vec![IntervalSpec { interval: seconds(1), phase: None }];
     ScheduleSpec { interval, end_time: in_2020(366 * 86_400), ..Default::default() }

@@ -1,4 +1,4 @@
-//! Planned stops and restarts are invisible to users, and signals do nothing by surprise.
+//! Planned stops and restarts are invisible to users, and Unix signals have no surprising effects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,11 +38,11 @@ use super::isolation::{queue, update_request};
 use super::{done, stdout};
 
 const TIME: Duration = Duration::from_secs(60);
-/// Several, so that every node brokers some.
+/// Enough task queues that every node is the broker for some.
 const QUEUES: usize = 6;
 const POLLERS: usize = 60;
 const BACKLOG: usize = 240;
-/// A response of the gRPC health service, encoded.
+/// Encoded responses of the gRPC health service.
 const SERVING: &[u8] = &[8, 1];
 const NOT_SERVING: &[u8] = &[8, 2];
 
@@ -88,7 +88,7 @@ fn assert_no_warnings(cluster: &mut Cluster) {
     }
 }
 
-/// Activities with a single attempt and a timeout of an hour, and workers that only note what they receive.
+/// Activities with a single attempt and a one-hour timeout, and workers that only record what they receive.
 struct Backlog {
     addresses: Vec<String>,
     started: usize,
@@ -97,7 +97,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Starts a backlog, and returns once polls through `first` are in the middle of taking it.
+    /// Adds a backlog, and returns while pollers that prefer the nodes in `first` are draining it.
     async fn begin(&mut self, first: &[usize]) {
         let api = Api::new(&self.addresses);
         let start = |number: usize| {
@@ -151,7 +151,7 @@ impl Backlog {
         .await;
         assert!(self.received.lock().values().all(|times| *times == 1), "an attempt was delivered twice");
         self.pollers.shutdown().await;
-        // A task that met a cancelled poll on its way out would be lost by this test, not by the stop.
+        // Wait for the polls to end. A task dispatched to a cancelled poll would be lost, and blamed on the next stop.
         until("the end of the polls", TIME, || async {
             let status = cluster.status().await?;
             ensure!(status.nodes.values().flat_map(|reply| &reply.node).all(|node| node.polls == 0));
@@ -167,8 +167,8 @@ async fn no_kind_of_stop_strands_an_activity() {
     let mut backlog =
         Backlog { addresses: cluster.addresses(), started: 0, received: Arc::default(), pollers: JoinSet::new() };
 
-    // The other nodes are slow for a moment, so that claims for the stopping node's polls are under way. It leads
-    // nothing, so it has no other reason to wait for them.
+    // Pause the other nodes briefly, so that claims for the stopping node's polls are in flight. The node is drained,
+    // so it has no other reason to wait for its peers.
     done(&cluster.cli(1, &["drain", "n1"]));
     backlog.begin(&[1]).await;
     cluster.node(2).pause();
@@ -183,7 +183,7 @@ async fn no_kind_of_stop_strands_an_activity() {
     done(&cluster.cli(2, &["undrain", "n1"]));
     cluster.wait_healthy().await;
 
-    // A node that leads, brokers and holds polls.
+    // Stop a node that is a leader and a broker, and has parked polls.
     for round in 0..if is_full() { 12 } else { 1 } {
         let (victim, other) = (round % 3 + 1, (round + 1) % 3 + 1);
         let logged = cluster.node(other).log().len();
@@ -197,7 +197,7 @@ async fn no_kind_of_stop_strands_an_activity() {
         assert!(!log.contains("ready=false"), "the readiness of another node flapped: {log}");
     }
 
-    // All nodes at once, and then one after another, so that the last has no quorum.
+    // Stop all nodes simultaneously, and then sequentially so that the last one has no quorum.
     for at_once in [true, false] {
         backlog.begin(&[1, 2, 3]).await;
         for number in 1..=3 {
@@ -218,7 +218,7 @@ async fn no_kind_of_stop_strands_an_activity() {
         }
     }
 
-    // Removed through another node, and through itself.
+    // Remove one node through a peer, and have another leave by itself.
     for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2"])] {
         backlog.begin(&[victim]).await;
         done(&tokio::task::block_in_place(|| cluster.cli(through, command)));
@@ -229,7 +229,7 @@ async fn no_kind_of_stop_strands_an_activity() {
     }
 }
 
-/// A client for raw messages that is ready for a call.
+/// Returns a client for raw messages that is ready to make a call.
 async fn raw(channel: &Channel) -> Grpc<Channel> {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.expect("connected");
@@ -303,7 +303,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     assert!(unready.contains("503") && unready.ends_with("the node is stopping"), "{unready}");
     get(ports[0], "/healthz").await.expect("alive");
     Api::once(&address).start("late", "W", "q", &(), "late").await.expect("it serves new connections during the delay");
-    // Supervisors repeat it.
+    // Supervisors may send the signal again.
     cluster.node(1).signal(Signal::TERM);
 
     until("a closed port", TIME, || async { TcpStream::connect(&address).await.err().ok_or("it is open") }).await;
@@ -339,7 +339,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     let applied = |group| leader_of(&before, group).expect("a leader").1.applied_index;
 
     cluster.node(3).start().expect("the program starts");
-    // Whichever says so first.
+    // Neither readiness nor cluster health may be reported early.
     until("readiness or health", RECOVERY_TIMEOUT, || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
         if is_ready || stdout(&cluster.cli(1, &["health"])) == "healthy\n" { Ok(()) } else { Err("neither") }
@@ -350,7 +350,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
         assert!(group.applied_index >= applied(group.group_id), "{group:?} is behind {}", applied(group.group_id));
     }
 
-    // Without a quorum it says why it is not ready, and still stops in order.
+    // Without a quorum, the node reports why it is not ready and still stops cleanly.
     cluster.node(1).kill();
     cluster.node(2).kill();
     until("the reason", TIME, || async {
@@ -387,7 +387,7 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     let unjoined = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.start_all();
 
-    // While starting: one node cannot reach its seed, and one waits to be told a seed.
+    // Signal two nodes during startup: one cannot reach its seed, and the other has not been given one.
     for number in [joining, unjoined] {
         let address = cluster.address(number);
         until("an open port", TIME, || TcpStream::connect(&address)).await;
@@ -408,7 +408,7 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     wait_for_log(cluster.node(1), "the dynamic configuration has changed").await;
     Api::once(&cluster.address(1)).start("w", "W", "q", &(), "w").await.expect("it serves");
 
-    // The stop would take an hour, which Ctrl-C cuts short.
+    // The stop would take an hour. Ctrl-C forces an immediate exit.
     cluster.node(1).signal(Signal::QUIT);
     wait_for_log(cluster.node(1), "delay=3600s").await;
     until("a stopping node", TIME, || async {

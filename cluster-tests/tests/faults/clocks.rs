@@ -1,4 +1,4 @@
-//! A node whose wall clock is off, or jumps to and fro: it leads nothing, says why, and no timer fires early.
+//! A node whose wall clock is skewed or jumps gives up leadership and logs why, and no timer fires early.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const HOUR: i64 = 3_600;
 const SAYS: &str = "clock skew: the wall clock";
-/// Timers that are under way while the clock is wrong: in the API's clock they must never be early.
+/// The number of timers pending while the clock is skewed. None may fire early.
 const TIMERS: usize = 60;
 const TIMER: Duration = Duration::from_secs(8);
-/// By how much a timer may be late here: failovers, on a machine that is busy.
+/// How late a timer may fire. It allows for failovers on a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(10);
-/// Strobes, and how long each lasts.
+/// The number of clock jumps, and the time between them.
 const STROBES: u32 = 20;
 const STROBE: Duration = Duration::from_millis(200);
 
-/// Workflows that time out: how much later than they had to, by a clock that nobody changes.
+/// Starts workflows with a run timeout, and returns how late each timed out according to the test's clock.
 async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
     let mut under_way = JoinSet::new();
     for number in 0..TIMERS {
@@ -60,7 +60,7 @@ async fn f13_a_clock_is_wrong() {
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         let elected = stage.terms().await - terms;
-        // Once for each shard, and the metadata; the node is not handed any of them again.
+        // The bound covers the node's shards and the meta group. Leadership must not bounce back to the node.
         assert!(elected <= 2 * (led.len() as u64 + 1), "{elected} elections for {led:?}");
         assert!(stage.cluster.node(victim).log().matches(SAYS).count() > said, "the node says why");
         for strobe in 0..STROBES {

@@ -1,5 +1,4 @@
-//! Nodes that are cut off from the rest, in both directions or in one, again and again or in part, while clients still
-//! reach them.
+//! Network faults between nodes: full, one-way and flapping partitions, and packet loss. Clients reach all nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,22 +14,22 @@ use tonic::Code;
 
 use super::{BASELINE, FAILOVER_TARGET, PROGRESS, Stage, WELL_AGAIN, rounds};
 
-/// How soon whoever asks the minority must be told that it cannot help.
+/// How quickly a node in the minority must reject a call.
 const REFUSED_WITHIN: Duration = Duration::from_secs(5);
-/// How long a node is mute.
+/// How long a node can receive but not send.
 const MUTE: Duration = Duration::from_secs(6);
-/// Terms that a group may go through for one such fault.
+/// The maximum number of terms that a group may advance during a one-way partition.
 const LEADER_CHANGES_MAX: u64 = 2;
 
-/// How long a connection holds, and is cut, in turn.
+/// The range of durations for the connected and partitioned phases.
 const FLAP_MS: std::ops::RangeInclusive<u64> = 1_000..=5_000;
-/// Workflows that are started a second, however long they take.
+/// Workflow starts per second of the open-loop load.
 const OFFERED: u32 = 8;
-/// Of packets between nodes, and how late they are at most.
+/// The share of packets between nodes that are lost or duplicated, and their maximum delay.
 const LOST: f64 = 0.05;
 const DOUBLED: f64 = 0.01;
 const LATE_MS: u32 = 20;
-/// How long one round of that is.
+/// The duration of one round of packet loss.
 const ROUGH_FOR: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,7 +43,7 @@ async fn f6_a_leader_is_cut_off() {
         let namespace = api.namespace_id().await.expect("it exists");
         let status = stage.cluster.status().await.expect("answered");
 
-        // A workflow whose shard the node leads that will be cut off.
+        // Start a workflow on a shard that the victim leads.
         let led = stage.led_by(victim).await;
         let group = *led.first().expect("leaders are spread");
         let mut ids =
@@ -58,7 +57,7 @@ async fn f6_a_leader_is_cut_off() {
         stage.note(&led);
         stage.load.wait_for(PROGRESS).await;
         api.signal(&id, "s", &1, "after-the-cut").await.expect("the majority takes it");
-        // The minority serves nothing that may be stale, and says so instead of hanging.
+        // The minority must fail fast instead of hanging or serving stale data.
         let minority = Api::once(&stage.cluster.address(victim)).with_timeouts(REFUSED_WITHIN, Duration::ZERO);
         for writes in [false, true] {
             let begun = Instant::now();
@@ -77,7 +76,7 @@ async fn f6_a_leader_is_cut_off() {
         stage.times.add("healed, it answers after", healed.elapsed());
         stage.recover().await;
 
-        // What the majority took is there, whoever is asked.
+        // Every node has the signal that the majority accepted, and only that one.
         for address in stage.cluster.addresses() {
             let events = within("a history", WELL_AGAIN, Api::new(&[address]).history(&id, "")).await.expect("there");
             let signals =
@@ -102,7 +101,7 @@ async fn f5_a_leader_is_heard_by_nobody() {
         stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
         let elected = stage.terms_by_group().await;
-        // The length of the fault: a node that hears others and is not heard must not disturb them.
+        // While the fault lasts, a node that receives but cannot send must not disrupt the others.
         sleep_for(MUTE).await;
         stage.load.wait_for(PROGRESS).await;
         let muted = stage.terms_by_group().await;
@@ -120,11 +119,11 @@ async fn f5_a_leader_is_heard_by_nobody() {
     stage.clear("F-5 a leader is heard by nobody", rounds).await;
 }
 
-/// What writers that wait come to is a matter of latency; this is what the cluster does when it is asked for as much.
-fn of_offered(before: f64, during: f64) -> String {
+/// Formats the throughput of the open-loop load. Closed-loop throughput would only reflect latency.
+fn format_open_loop(before: f64, during: f64) -> String {
     let share = during / before * 100.0;
     format!(
-        "of {OFFERED} more that were started a second, {before:.1} a second were completed before, {during:.1} under it: {share:.0} %"
+        "open-loop load of {OFFERED} workflows/s: {before:.1}/s completed before, {during:.1}/s during ({share:.0} %)"
     )
 }
 
@@ -161,7 +160,7 @@ async fn f7_a_connection_flaps() {
     stage.recover().await;
     stage.remarks.push(format!("before: {before}"));
     stage.remarks.push(format!(
-        "under it: {during:.1} workflows/s, {:.0} % of that; {idle} of {rounds} connected spells without a completed \
+        "during: {during:.1} workflows/s ({:.0} % of before); {idle} of {rounds} connected phases without a completed \
          workflow; {elections} elections",
         during / before.workflows * 100.0
     ));

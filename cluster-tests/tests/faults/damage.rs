@@ -1,4 +1,4 @@
-//! Disks that bring back other bytes: a torn end of the log is cut off, a changed bit is found and refused.
+//! Disk corruption: a torn write at the end of the log is discarded, and a bit flip is detected.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -11,10 +11,10 @@ use rand::RngExt;
 use super::{Stage, rounds};
 
 const TIME: Duration = Duration::from_secs(30);
-/// What a node logs when it finds a part of a batch at the end of its log.
+/// The message that a node logs when it finds a partial batch at the end of its log.
 const DISCARDED: &str = "discarding a torn batch";
 
-/// The file of the log that was written last, and where its data end.
+/// Returns the newest log segment that has data, and the offset at which the data ends.
 fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
     let written = |path: PathBuf| {
         let bytes = fs::read(&path).expect("readable");
@@ -40,7 +40,7 @@ async fn f11_the_end_of_the_log_is_torn() {
         stage.measure();
         let node = stage.cluster.node(victim);
         let discarded = node.log().matches(DISCARDED).count();
-        // Each node meets each part in turn.
+        // Rotate so that each node sees each kind of torn write.
         faults[victim - 1].tear_next(TornWrite::PARTS[(round + round / 3) % 3]);
         assert!(!node.wait_for_exit(TIME).await.success());
         node.start().expect("the program starts");
@@ -59,14 +59,14 @@ async fn f12_a_bit_flips() {
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let id = stage.cluster.id_of(victim).await;
-        // A stop flushes the rows.
+        // A graceful stop flushes the state store.
         assert!(stage.cluster.node(victim).stop().await.success());
         let data_dir = stage.cluster.node(victim).data_dir();
         let (file, end) = match round % 2 {
             0 => end_of_log(&data_dir),
             _ => {
                 let (file, end) = largest_table(&data_dir);
-                // Behind the rows stand the filters: a damaged one is not used, and nothing else comes of it.
+                // Avoid the filter blocks after the rows: a corrupt filter is ignored and has no other effect.
                 (file, end / 2)
             }
         };
@@ -80,7 +80,7 @@ async fn f12_a_bit_flips() {
     stage.clear("F-12 a bit of the log or of a table flips, all detected", rounds).await;
 }
 
-/// Flips one of the bits in the first so many bytes; which.
+/// Flips a random bit in the first `bytes` bytes of `file`, and returns its position.
 pub(super) fn flip_a_bit(file: &Path, bytes: u64) -> u64 {
     let at = rand::rng().random_range(0..bytes * 8);
     let open = OpenOptions::new().read(true).write(true).open(file).expect("there");

@@ -1,4 +1,4 @@
-//! kill -9 of one and of all, and a node that hangs.
+//! Process faults: SIGKILL of one node or all nodes, and SIGSTOP of a leader.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use bristlecone_cluster_tests::wait::sleep_for;
 
 use super::{FAILOVER_TARGET, PROGRESS, Stage, WELL_AGAIN, rounds};
 
-/// In the log of one node, for one kill.
+/// The maximum number of warnings that one node may log per kill.
 const WARNINGS_MAX: usize = 25;
-/// Workflows that are open when all nodes die.
+/// The number of open workflows when all nodes are killed.
 const OPEN: usize = 10_000;
-/// How long a node hangs: the first for the short form.
+/// How long a node is paused in each round. The short form uses only the first.
 const PAUSES: [Duration; 5] = [
     Duration::from_secs(20),
     Duration::from_millis(200),
@@ -31,7 +31,7 @@ async fn f1_each_node_is_killed_in_turn() {
         stage.cluster.node(victim).kill();
         stage.probes.wait_until_responsive(WELL_AGAIN).await;
         stage.note(&led);
-        // Two nodes are enough to go on.
+        // The two remaining nodes make progress.
         stage.load.wait_for(1).await;
         stage.cluster.node(victim).start().expect("the program starts");
         stage.recover().await;
@@ -70,7 +70,7 @@ async fn f4_a_leader_hangs() {
         let led = stage.led_by(victim).await;
         stage.measure();
         stage.cluster.node(victim).pause();
-        // The length of the fault, not a wait for something: others have to take over meanwhile.
+        // This is the duration of the fault. The other nodes must take over during it.
         sleep_for(length).await;
         if length >= Duration::from_secs(5) {
             stage.note(&led);

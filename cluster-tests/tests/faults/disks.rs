@@ -1,4 +1,4 @@
-//! Disks that fill up: their nodes shed load, say so, and recover by themselves.
+//! A node with a full disk sheds load, reports it, and recovers without a restart.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const BACK_WITHIN: Duration = Duration::from_secs(10);
 
-/// One disk, and all three, in turn.
+/// Rounds alternate between filling one disk and all three.
 #[tokio::test(flavor = "multi_thread")]
 async fn f9_disks_fill_up() {
     let mut stage = Stage::on_machines("full").await;

@@ -1,8 +1,9 @@
-//! Nodes that die, hang, are cut off, filled up and replaced, while SDK workers and clients go on.
+//! Fault injection against real nodes, under load from SDK workers and clients.
 //!
-//! Every test holds the same: load flowed before, during and after the fault; nothing that was acknowledged is lost;
-//! no workflow is stuck; no read is stale; all replicas come to the same. Each prints its figures in the end. A test is a
-//! row of the table of faults (`scripts/faults` runs one row); `BRISTLECONE_ROUNDS` says how often the fault is done.
+//! Every test checks that load flows before, during and after the fault, that no acknowledged write is lost, that no
+//! workflow is stuck, that no read is stale, and that all replicas converge. It then prints its measurements.
+//!
+//! The `fN_` prefix is the test's number in `scripts/faults`. `BRISTLECONE_ROUNDS` sets how often the fault is injected.
 
 mod clocks;
 mod cuts;
@@ -40,20 +41,20 @@ use tokio::time::Instant;
 
 const QUEUE: &str = "load";
 const PYTHON_QUEUE: &str = "load-python";
-/// How long is measured before a fault.
+/// How long throughput is measured before a fault.
 const BASELINE: Duration = Duration::from_secs(6);
 const UNAVAILABLE: &str = "unavailable";
 /// The target for how long a shard is unavailable when it loses its leader.
 const FAILOVER_TARGET: Duration = Duration::from_secs(2);
 /// Workflows that must complete before a fault, and again after it.
 const PROGRESS: u32 = 6;
-/// How long the shards may take to answer steadily again, whatever happened: far beyond what is expected.
+/// How long the shards may take to respond steadily again after any fault. Far longer than expected.
 const WELL_AGAIN: Duration = Duration::from_secs(40);
 
-/// A cluster at work.
+/// A cluster under load, and the measurements taken from it.
 struct Stage {
     times: Times,
-    /// What else the row prints.
+    /// Extra lines for the report.
     remarks: Vec<String>,
     /// Latency and throughput targets, and whether each was met.
     targets: Vec<(String, bool)>,
@@ -65,17 +66,17 @@ struct Stage {
 }
 
 impl Stage {
-    /// Three nodes, with workers of the Rust SDK on nodes 1 and 2, and one of the Python SDK on node 2.
+    /// Starts three nodes, with Rust SDK workers on nodes 1 and 2 and a Python SDK worker on node 2.
     async fn set(name: &str) -> Self {
         Self::at_work(name, three_nodes(name)).await
     }
 
-    /// The same for a fault of the network or of a disk. Skips the test where nodes cannot have machines of their own.
+    /// Like [`Self::start`], for network and disk faults. Skips the test if the nodes cannot be isolated.
     async fn on_machines(name: &str) -> Self {
         Self::at_work(name, Cluster::on_machines(name, 3).unwrap_or_else(|error| skip(error))).await
     }
 
-    /// The same with a library preloaded into each node. Skips the test where that is not possible.
+    /// Like [`Self::start`], with a library preloaded into each node. Skips the test if that is not possible.
     async fn preloaded<T>(name: &str, install: fn(&mut Node) -> T) -> (Self, [T; 3]) {
         if !cfg!(target_os = "linux") {
             skip("libraries are preloaded on Linux only");
@@ -85,14 +86,14 @@ impl Stage {
         (Self::at_work(name, cluster).await, installed)
     }
 
-    /// Starts the nodes, and the work.
+    /// Starts the nodes of `cluster` and the load.
     async fn at_work(name: &str, cluster: Cluster) -> Self {
         let addresses = cluster.addresses();
         let workers = [cluster.address(1), cluster.address(2)];
         Self::at_work_through(name, cluster, &workers, &addresses).await
     }
 
-    /// The same with workers and clients that know these addresses.
+    /// Like [`Self::start_with`], with workers and clients connected to the given addresses.
     async fn at_work_through(name: &str, mut cluster: Cluster, workers: &[String], clients: &[String]) -> Self {
         cluster.start_all();
         cluster.wait_healthy().await;
@@ -128,31 +129,31 @@ impl Stage {
         }
     }
 
-    /// The cluster is healthy again, and work goes on.
+    /// Waits until the cluster is healthy and the load makes progress.
     async fn recover(&mut self) {
         self.cluster.wait_healthy().await;
         self.probes.wait_until_responsive(WELL_AGAIN).await;
         self.load.wait_for(PROGRESS).await;
     }
 
-    /// Notes whether a latency or throughput target was met. The short form only prints that, because it has too few
+    /// Records whether a latency or throughput target was met. The short form only prints it, because it has too few
     /// samples, an unoptimized server and a shared machine. In the long form a missed target fails the test.
     fn target(&mut self, target: &str, is_met: bool) {
         self.targets.push((target.to_owned(), is_met));
     }
 
-    /// The target that shards are unavailable for less than `limit` at the 99th percentile.
+    /// Records the target that shards are unavailable for less than `limit` at the 99th percentile.
     fn target_unavailable(&mut self, limit: Duration) {
         let p99 = self.times.percentile(UNAVAILABLE, 99);
         self.target(&format!("p99 of unavailability under {limit:?}"), p99 < limit);
     }
 
-    /// Begins to measure how long shards do not answer.
+    /// Starts measuring shard outages.
     fn measure(&self) {
         drop(self.probes.take());
     }
 
-    /// Notes how long these shards did not answer since [`Stage::measure`].
+    /// Records the outage of each of these shards since [`Self::begin_outage`].
     fn note(&mut self, groups: &[u64]) {
         let gaps = self.probes.take();
         for gap in groups.iter().filter_map(|group| gaps.get(group)) {
@@ -160,7 +161,7 @@ impl Stage {
         }
     }
 
-    /// What goes through while that time passes.
+    /// Measures throughput and latency for the given time.
     async fn flow(&self, time: Duration) -> Flow {
         drop(self.probes.take_latencies());
         let (done, begun) = (self.load.done(), Instant::now());
@@ -175,7 +176,7 @@ impl Stage {
         }
     }
 
-    /// How often leaders were elected so far: the terms of all groups.
+    /// Returns the sum of all groups' terms, which grows with each election.
     async fn terms(&self) -> u64 {
         self.terms_by_group().await.values().sum()
     }
@@ -190,23 +191,23 @@ impl Stage {
         terms
     }
 
-    /// The most memory that a node uses now, in MiB.
+    /// Returns the resident memory of the largest node, in MiB.
     fn memory(&self) -> u64 {
         self.cluster.memory()
     }
 
-    /// The status, asked for until a node gives it.
+    /// Returns the cluster status, retrying until a node responds.
     async fn status(&self) -> ClusterStatusResponse {
         until("the status", WELL_AGAIN, || self.cluster.status()).await
     }
 
-    /// All shards.
+    /// Returns the group ids of all shards.
     async fn shards(&self) -> Vec<u64> {
         self.status().await.shards.iter().map(|shard| shard.group_id).collect()
     }
 
-    /// Stops everything, checks all that was acknowledged, and prints the figures of the row. What was lost, twice
-    /// there, stuck or stale has ended the test before, with its name.
+    /// Stops the load, verifies every acknowledged write, and prints the report. A lost or duplicated write, stuck
+    /// workflow or stale read panics before the report is printed.
     async fn clear(mut self, row: &str, rounds: usize) -> Times {
         let addresses = self.cluster.addresses();
         let ((signals, reads), workflows) = tokio::join!(self.probes.finish(&addresses), self.load.finish(&addresses));
@@ -233,7 +234,7 @@ impl Stage {
         self.times
     }
 
-    /// Leaves so many workflows open, each with a timer that is due in a day.
+    /// Starts `count` workflows that stay open, each with a timer that is due in a day.
     async fn open_workflows(&self, count: usize) {
         let mut bench = Command::new(server_binary());
         bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
@@ -242,7 +243,7 @@ impl Stage {
         assert!(filled.await.expect("it ends").expect("the program runs").success(), "the cluster was not filled");
     }
 
-    /// They are open still.
+    /// Asserts that the workflows started by [`Self::open_workflows`] are still open.
     async fn assert_open(&self, count: usize) {
         let api = Api::new(&self.cluster.addresses());
         let open = api.count("WorkflowType = 'bench' AND ExecutionStatus = 'Running'").await.expect("counted");
@@ -257,13 +258,13 @@ impl Stage {
         .await;
     }
 
-    /// A member whose process is gone is removed; its machine comes back with an empty disk, as another member.
+    /// Removes a dead member, starts a new member with an empty disk in its place, and waits for recovery.
     async fn replace(&mut self, number: usize, id: u64) {
         self.swap(number, id);
         self.recover().await;
     }
 
-    /// The same without waiting for it.
+    /// Like [`Self::replace`], without waiting for recovery.
     fn swap(&mut self, number: usize, id: u64) {
         let removed = self.cluster.cli(number % 3 + 1, &["remove", &id.to_string()]);
         assert!(removed.status.success(), "{removed:?}");
@@ -271,7 +272,7 @@ impl Stage {
         self.cluster.node(number).start().expect("the program starts");
     }
 
-    /// The shards that a node leads now.
+    /// Returns the shards that a node currently leads.
     async fn led_by(&self, number: usize) -> Vec<u64> {
         let node = self.cluster.id_of(number).await;
         let status = self.status().await;
@@ -280,7 +281,7 @@ impl Stage {
     }
 }
 
-/// Not started yet; each on a machine of its own, where that can be.
+/// Creates three unstarted nodes, each with its own network and file system if the host supports that.
 fn three_nodes(name: &str) -> Cluster {
     Cluster::on_machines(name, 3).unwrap_or_else(|error| {
         println!("the nodes share one network and one file system: {error:#}");
@@ -288,7 +289,7 @@ fn three_nodes(name: &str) -> Cluster {
     })
 }
 
-/// How long things took, by what they are; the shortest first.
+/// Measured durations by label, each list in ascending order.
 #[derive(Debug, Default)]
 struct Times(BTreeMap<&'static str, Vec<Duration>>);
 
@@ -303,7 +304,7 @@ impl Times {
     }
 }
 
-/// What goes through: workflows and signals a second, and how long signals take.
+/// Workflows and signals per second, and signal latency.
 #[derive(Debug, Clone, Copy)]
 struct Flow {
     workflows: f64,
@@ -319,12 +320,12 @@ impl fmt::Display for Flow {
     }
 }
 
-/// How often the fault is done: as often as was asked for, or as the short form has it.
+/// Returns how often to inject the fault: `BRISTLECONE_ROUNDS` if set, otherwise `usual`.
 fn rounds(usual: usize) -> usize {
     std::env::var("BRISTLECONE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(usual)
 }
 
-/// The value below which that share of them lies.
+/// Returns the given percentile of a sorted list, or zero if it is empty.
 fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(index).copied().unwrap_or_default()

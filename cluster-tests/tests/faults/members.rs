@@ -1,4 +1,4 @@
-//! Nodes that are replaced, drained and stopped while everything goes on.
+//! Nodes are replaced, drained and stopped under load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -53,7 +53,7 @@ async fn f17_a_node_is_drained_and_stopped_without_one_failed_request() {
         clients.wait_for_more().await;
         clients.finish().await;
 
-        // A node that is told to stop hands over by itself; those who talk to others notice nothing.
+        // A stopping node transfers its leadership, so clients of the other nodes see no errors.
         let clients = Clients::start(&stage.cluster, &others);
         clients.wait_for_more().await;
         assert!(stage.cluster.node(victim).stop().await.success());
@@ -66,7 +66,7 @@ async fn f17_a_node_is_drained_and_stopped_without_one_failed_request() {
     stage.clear("F-17 drained and stopped", rounds).await;
 }
 
-/// Clients that never try again.
+/// Clients that never retry.
 struct Clients {
     stop: Arc<AtomicBool>,
     answered: Arc<AtomicU32>,

@@ -1,4 +1,4 @@
-//! Shards move, to nodes that join and from nodes that leave: in peace, and while those die who direct it.
+//! Shards move to joining nodes and away from leaving ones, with and without a leader crash during the move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{BASELINE, Stage, WELL_AGAIN, percentile, rounds};
 
-/// Of the two that go, one is a newcomer and one is not: each round replaces a node, too.
+/// One new node and one old node leave, so each round also replaces a node.
 #[tokio::test(flavor = "multi_thread")]
 async fn f18_two_nodes_join_and_two_leave() {
     let rounds = rounds(1);
@@ -35,7 +35,7 @@ async fn f18_two_nodes_join_and_two_leave() {
     stage.clear("F-18 from three nodes to five, and back", rounds).await;
 }
 
-/// Two deaths a round: one while a node joins, one while it leaves.
+/// Each round has two crashes: one while a node joins, and one while it leaves.
 #[tokio::test(flavor = "multi_thread")]
 async fn f26_leaders_die_while_shards_move() {
     let rounds = rounds(1);
@@ -45,7 +45,7 @@ async fn f26_leaders_die_while_shards_move() {
         kill_in_a_move(&mut stage, round % 2 == 0).await;
         wait_at_rest(&mut stage).await;
         let id = stage.cluster.id_of(guest).await;
-        // The node goes on leaving when nobody waits for it.
+        // The node keeps leaving after the command that requested it is killed.
         let mut asking = stage.cluster.spawn_cli(1, &["leave", &id.to_string()]);
         until("a node that leaves", WELL_AGAIN, || async {
             let mut members = stage.status().await.members.into_iter();
@@ -89,7 +89,7 @@ async fn wait_for_move(stage: &Stage) -> u64 {
     until("a shard that moves", WELL_AGAIN, || async { moving(&stage.status().await).ok_or("none does") }).await
 }
 
-/// Every node has a replica, and no shard moves.
+/// Waits until every node has a replica and no shard is moving.
 async fn wait_at_rest(stage: &mut Stage) {
     until("shards at rest", WELL_AGAIN, || async {
         let status = stage.status().await;
@@ -101,7 +101,7 @@ async fn wait_at_rest(stage: &mut Stage) {
     stage.recover().await;
 }
 
-/// Whether a node holds a replica of a shard exactly if the shard map says so.
+/// Returns whether each node holds exactly the replicas that the shard map assigns to it.
 fn replicas_follow_map(status: &ClusterStatusResponse) -> bool {
     status.shards.iter().all(|shard| {
         status.nodes.iter().all(|(node, reply)| {
@@ -110,7 +110,7 @@ fn replicas_follow_map(status: &ClusterStatusResponse) -> bool {
     })
 }
 
-/// A shard whose voters are not those that the map names. Fails the test if two nodes lead a group in one term.
+/// Returns a shard whose voters differ from the shard map. Panics if a group has two leaders in one term.
 fn moving(status: &ClusterStatusResponse) -> Option<u64> {
     let mut leaders = BTreeMap::new();
     for replica in status.nodes.values().flat_map(|reply| &reply.groups).filter(|replica| replica.leader != 0) {

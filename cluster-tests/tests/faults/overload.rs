@@ -1,4 +1,4 @@
-//! More requests than the cluster can do: it does what it can, refuses the rest early, and elects nobody for it.
+//! An overloaded cluster keeps up its goodput, sheds the excess early, and holds no elections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,23 +14,23 @@ use tonic::{Code, Status};
 
 use super::{Stage, WELL_AGAIN, percentile, rounds, three_nodes};
 
-/// Starts at once, when the most is looked for that goes through.
+/// The number of concurrent starts used to measure peak throughput.
 const AT_ONCE: usize = 96;
-/// How many times as much comes then.
+/// The offered load, as a multiple of peak throughput.
 const TIMES: f64 = 10.0;
-/// How long is looked for the most, and how long one round of overload is.
+/// The duration of the peak measurement, and of one round of overload.
 const SPELL: Duration = Duration::from_secs(8);
-/// How long whoever asks waits for an answer.
+/// The deadline of each request.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Requests on their way at once: as many as a generator on the same machine can bear.
+/// The most requests in flight that a load generator on the same machine can sustain.
 const ON_THEIR_WAY_MAX: usize = 8_000;
 /// Connections to each node.
 const CONNECTIONS: usize = 4;
-/// How often requests leave.
+/// The interval at which requests are sent.
 const TICK: Duration = Duration::from_millis(10);
 const MEMORY_LIMIT_MIB: u64 = 512;
 
-/// What became of starts.
+/// The outcomes of start requests.
 #[derive(Debug, Default)]
 struct Outcomes {
     number: AtomicU64,
@@ -39,11 +39,11 @@ struct Outcomes {
     /// The messages of UNAVAILABLE.
     unavailable: Mutex<Vec<String>>,
     unanswered: AtomicU64,
-    /// Refusals that no overload explains.
+    /// Errors that overload does not explain.
     wrong: Mutex<Vec<Status>>,
-    /// The workflow ids of all that were acknowledged.
+    /// The workflow ids of all acknowledged starts.
     acknowledged: Mutex<Vec<String>>,
-    /// How long a refusal took.
+    /// The latency of each shed request.
     shed_after: Mutex<Vec<Duration>>,
 }
 
@@ -79,7 +79,7 @@ fn connections(addresses: &[String]) -> Vec<Api> {
     (0..CONNECTIONS).flat_map(|_| addresses.iter().map(connect)).collect()
 }
 
-/// So many at once, for a while; how many a second were done.
+/// Runs a closed-loop load and returns the successful starts per second.
 async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
     let stop = Arc::new(AtomicBool::new(false));
     let starters: Vec<_> = apis
@@ -105,7 +105,7 @@ async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
     most
 }
 
-/// So many a second, whatever becomes of them; how many could not even leave, and were done a second.
+/// Runs an open-loop load at `rate`. Returns the number of unsent requests and the successful starts per second.
 async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Duration) -> (u64, f64) {
     let room = Arc::new(Semaphore::new(ON_THEIR_WAY_MAX));
     let mut apis = apis.iter().cycle();
@@ -128,7 +128,7 @@ async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Durati
         }
     }
     let done = outcomes.done() / begun.elapsed().as_secs_f64();
-    // Those under way end: their patience is short.
+    // Wait for the requests in flight, whose deadline is short.
     drop(room.acquire_many(ON_THEIR_WAY_MAX as u32).await);
     (kept_back, done)
 }
@@ -161,9 +161,9 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     let unavailable = std::mem::take(&mut *storm.unavailable.lock());
     let count = |value: &AtomicU64| value.load(Ordering::Relaxed);
     stage.remarks.push(format!(
-        "most {most:.0} starts/s; of ten times as many were done {done:.0}/s ({:.0} %), refused {} with \
-         RESOURCE_EXHAUSTED (p99 after {:.0?}), {} with UNAVAILABLE, {} not answered in {PATIENCE:?}, {kept_back} not sent \
-         ({ON_THEIR_WAY_MAX} were on their way)",
+        "peak {most:.0} starts/s; at tenfold load: {done:.0}/s succeeded ({:.0} %), {} RESOURCE_EXHAUSTED \
+         (p99 {:.0?}), {} UNAVAILABLE, {} timed out after {REQUEST_TIMEOUT:?}, {kept_back} not sent \
+         (limit of {IN_FLIGHT_MAX} in flight)",
         done / most * 100.0,
         count(&storm.shed),
         percentile(&shed_after, 99),
@@ -171,7 +171,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
         count(&storm.unanswered),
     ));
     stage.remarks.push(format!(
-        "{elections} elections; memory of a node {memory} MiB before, {memory_then} then; well again after {back:.1?}"
+        "{elections} elections; node memory {memory} MiB before, {memory_then} MiB after; recovered in {back:.1?}"
     ));
     let wrong = std::mem::take(&mut *storm.wrong.lock());
     assert!(wrong.is_empty(), "{} refusals such as {:?}", wrong.len(), wrong.first());
@@ -187,7 +187,7 @@ async fn f19_ten_times_as_much_as_it_can_do() {
     assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB), "peaks of {peaks:?} MiB");
     stage.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
     stage.clear("F-19 ten times too much", rounds).await;
-    // Last, so that a failure comes with the figures.
+    // Assert these last, so that a failure still prints the measurements.
     assert_eq!(unavailable.first(), None, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
     assert_eq!(elections, 0, "overload causes no election");
     assert!(done >= most / 10.0, "goodput has collapsed from {most:.0}/s to {done:.0}/s");

@@ -1,10 +1,10 @@
-//! The power goes, of all machines at once or of one: what no disk was told to keep is lost, and nothing else.
+//! A power failure on one or all nodes loses only unsynced writes.
 
 use bristlecone_cluster_tests::flood::Flood;
 
 use super::{Stage, WELL_AGAIN, rounds};
 
-/// Signals that are acknowledged from one power cut to the next, at least.
+/// The minimum number of signals acknowledged between two power failures.
 const FLOOD: usize = 20_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn f3_the_power_of_all_nodes_goes() {
     stage.clear("F-3 power cut of all", rounds).await;
 }
 
-/// It may have sent entries that its own disk has lost: in its old term it would give their ids to others.
+/// The leader may have replicated entries that its disk then lost. If it kept its term, it would reuse their log ids.
 #[tokio::test(flavor = "multi_thread")]
 async fn f27_a_leader_loses_its_power_and_is_back_at_once() {
     let mut stage = Stage::on_machines("blink").await;

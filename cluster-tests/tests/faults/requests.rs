@@ -1,4 +1,4 @@
-//! Requests that come several times, in another order and through other nodes, or when nobody waits for them any more.
+//! Requests that are duplicated, reordered, sent through other nodes, or delivered after their task has timed out.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{PROGRESS, Stage, rounds, three_nodes};
 
-/// Signals of one round, each of which comes two or three times.
+/// Signals per round. Each is delivered two or three times.
 const FLOOD: usize = 20_000;
-/// Longer than a workflow task may take, and than an activity of the load.
+/// Longer than the load's workflow task and activity timeouts.
 const PAUSE: Duration = Duration::from_secs(14);
 
-/// Relays to all nodes, each with another one first.
+/// Starts one relay per node. Each forwards to all nodes and prefers a different one.
 async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
     let mut relays = Vec::new();
     for number in cluster.numbers() {
@@ -54,7 +54,7 @@ async fn f21_a_worker_hangs_beyond_its_timeouts() {
     for _ in 0..rounds {
         let refused = relay.rejected_completions();
         relay.hold();
-        // The length of the fault: its tasks time out, and go to the other worker.
+        // This is the duration of the fault. The worker's tasks time out and go to the other worker.
         sleep_for(PAUSE).await;
         stage.load.wait_for(PROGRESS).await;
         relay.release();
@@ -65,7 +65,7 @@ async fn f21_a_worker_hangs_beyond_its_timeouts() {
         stage.load.wait_for(PROGRESS).await;
     }
     stage.remarks.push(format!(
-        "one of two workers hung for {PAUSE:?} each time; {} of its late completions were refused, none counted twice",
+        "one of two workers hung for {PAUSE:?} per round; {} late completions were rejected, none counted twice",
         relay.rejected_completions()
     ));
     stage.clear("F-21 a worker that completes too late", rounds).await;

@@ -1,4 +1,4 @@
-//! All nodes begin anew with very many open workflows, of which many are due at once.
+//! All nodes restart with many open workflows and many overdue timers.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use super::{Stage, rounds};
 const OPEN_FULL: usize = 100_000;
 const OPEN_SHORT: usize = 10_000;
 const MEMORY_MIB_MAX: u64 = 2 << 10;
-/// So many more are due while no node runs, this long after the first of them is started.
+/// The number of extra workflows that time out while all nodes are down, and the time from the first start until then.
 const DUE: usize = 10_000;
 const LEAD: Duration = Duration::from_secs(6);
 const STARTERS: usize = 256;
-/// Generous: this machine does other things.
+/// Generous, because the machine may be busy.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const FIRED_WITHIN: Duration = Duration::from_secs(120);
 const FIRED: &str = "ExecutionStatus = 'TimedOut'";
 
-/// Starts workflows that time out at `due`; on a machine that is too slow for that, a second after their start.
+/// Starts workflows that time out at `due`, or one second after their start if the machine is too slow for that.
 async fn start_due(api: &Api, round: usize, due: Instant) {
     let mut starters = JoinSet::new();
     for starter in 0..STARTERS {

@@ -1,4 +1,4 @@
-//! Nodes that are slow and not dead: a disk that takes its time, a processor that others use.
+//! Nodes that are slow but alive: a throttled disk and a starved CPU.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use bristlecone_cluster_tests::wait::sleep_for;
 
 use super::{Stage, rounds};
 
-/// How long is measured, before and under the fault.
+/// How long throughput is measured, before and during the fault.
 const SPELL: Duration = Duration::from_secs(4);
-/// How long a disk may be slow, and a node starved, until it must matter no more.
+/// How long the cluster has to adapt to a slow disk or a starved node.
 const DISK_SETTLES: Duration = Duration::from_secs(10);
 const CPU_SETTLES: Duration = Duration::from_secs(15);
-/// A sync writes twice: so few writes a second make it take 200 ms longer.
+/// A sync takes two writes, so this limit adds 200 ms to it.
 const WRITES_PER_SECOND: u32 = 10;
 const BYTES_PER_SECOND: u32 = 1 << 20;
 const CPU_PERCENT: u32 = 5;
@@ -32,7 +32,7 @@ async fn f24_a_node_is_starved() {
     slowed(Stage::set("starved").await, "F-24 a node with 5 % of a core", limit, CPU_SETTLES).await;
 }
 
-/// One node after the other under a limit: what goes through before, and once it has settled.
+/// Throttles one node per round, and measures latency before the fault and after the cluster has adapted.
 async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Result<Limit>, settles: Duration) {
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -53,8 +53,8 @@ async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Re
         stage.wait_leads_nothing(victim).await;
         stage.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
         drop(limit);
-        // It is spared for a minute, and for twice as long each further time: that is waited for once, in the second
-        // round. A new process forgets it.
+        // A stalled node declines leadership for a minute, and twice as long after each further stall. Wait for that only
+        // in the second round; a restart clears it.
         if round != 1 {
             stage.cluster.node(victim).kill();
             stage.cluster.node(victim).start().expect("the program starts");

@@ -1,4 +1,4 @@
-//! A replica that gets its rows as a snapshot, which is interrupted or damaged on the way.
+//! Snapshot transfers that are interrupted or corrupted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,18 @@ use rand::RngExt;
 use super::damage::flip_a_bit;
 use super::{Stage, WELL_AGAIN, rounds};
 
-/// What the snapshots bring at least: so many workflows, each with so many bytes that cannot be made shorter.
+/// The minimum snapshot content: the number of workflows, and the incompressible bytes in each.
 const WORKFLOWS: usize = 120;
 const BYTES: usize = 192 << 10;
-/// What reaches the node a second: then that takes a while.
+/// The receiver's bandwidth, low enough that a transfer can be interrupted.
 const RATE: &str = "24mbit";
-/// Bytes in which a file of a snapshot comes.
+/// The chunk size of a snapshot transfer, in bytes.
 const CHUNK: u64 = 1 << 20;
-/// Longer than a chunk may take.
+/// Longer than the timeout for a chunk.
 const CUT: Duration = Duration::from_secs(12);
 const SPELL: Duration = Duration::from_secs(4);
 
-/// Waits for a file of a snapshot of which one or two chunks have come to a node, with more to follow.
+/// Waits until a node has received one or two chunks of a snapshot file that is not in `known`, and returns its path.
 async fn wait_for_part(data_dir: &Path, known: &[PathBuf]) -> PathBuf {
     let is_part = |file: &PathBuf| fs::metadata(file).is_ok_and(|found| [CHUNK, 2 * CHUNK].contains(&found.len()));
     until("a part of a snapshot", WELL_AGAIN, || async {
@@ -32,13 +32,13 @@ async fn wait_for_part(data_dir: &Path, known: &[PathBuf]) -> PathBuf {
     .await
 }
 
-/// Files of snapshots that are under way; they may vanish at any time.
+/// Returns the files of snapshot transfers in progress. They may disappear at any time.
 fn received(data_dir: &Path) -> Vec<PathBuf> {
     let within = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     within(data_dir.join("snapshots")).flat_map(within).collect()
 }
 
-/// A cluster at work whose snapshots are large.
+/// Starts a cluster under load whose snapshots are large.
 async fn set(name: &str) -> Stage {
     let stage = Stage::on_machines(name).await;
     let api = Api::new(&stage.cluster.addresses());
@@ -50,7 +50,7 @@ async fn set(name: &str) -> Stage {
     stage
 }
 
-/// A node is replaced, behind a narrow link; a file that is on its way there.
+/// Replaces a node behind a slow link, and returns a snapshot file that it is receiving.
 async fn begin_snapshots(stage: &mut Stage, victim: usize) -> PathBuf {
     let lost = stage.cluster.id_of(victim).await;
     stage.cluster.node(victim).kill();
@@ -59,7 +59,7 @@ async fn begin_snapshots(stage: &mut Stage, victim: usize) -> PathBuf {
     wait_for_part(&stage.cluster.node(victim).data_dir(), &[]).await
 }
 
-/// The node gets the rest, and tells what was acknowledged.
+/// Lets the transfers complete, and checks that the node serves every acknowledged workflow.
 async fn end_snapshots(stage: &mut Stage, victim: usize) {
     stage.cluster.network().restore_bandwidth(victim);
     stage.recover().await;
@@ -75,13 +75,13 @@ async fn f20_a_snapshot_is_cut_off_twice() {
     let mut stage = set("snapshot").await;
     let rounds = rounds(1);
     for round in 0..rounds {
-        // Not the node that the probes talk to: they are to tell of the leaders.
+        // Spare node 1, which the probes use: they should measure the effect on the leaders.
         let victim = 3 - round % 2;
         let before = stage.flow(SPELL).await;
         stage.times.add("p99 of signals before", before.p99);
         let led = stage.led_by(victim).await;
         stage.measure();
-        // Once the cable is pulled, once the receiver dies.
+        // Interrupt the transfer twice: with a partition, then by killing the receiver.
         begin_snapshots(&mut stage, victim).await;
         stage.cluster.network().cut(victim);
         sleep_for(CUT).await;
@@ -102,7 +102,7 @@ async fn f20_a_snapshot_is_cut_off_twice() {
     stage.clear("F-20 a snapshot cut off twice", rounds).await;
 }
 
-/// On the receiver's disk, when the checksums of the way there have been passed.
+/// The bit flips on the receiver's disk, after the transfer's checksums have been verified.
 #[tokio::test(flavor = "multi_thread")]
 async fn f12_a_bit_of_a_snapshot_flips() {
     let mut stage = set("snapshot-flips").await;

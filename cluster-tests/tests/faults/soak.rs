@@ -1,4 +1,4 @@
-//! One fault after another, drawn at random, for as long as is asked for.
+//! A random sequence of faults, one per round.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use rand::RngExt;
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
 const CPU_PERCENT: u32 = 10;
-/// How much a node may grow under this light load, while its caches fill.
+/// How much a node's memory may grow under this light load as its caches fill.
 const GROWTH_MIB_MAX: u64 = 128;
 
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +92,7 @@ async fn f25_one_fault_after_another() {
                 let limit = Limit::cpu(CPU_PERCENT).unwrap_or_else(|error| skip(error));
                 limit.apply_to(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
                 sleep_for(length).await;
-                // Or it may lead nothing for a minute, and for two the next time: F-24 waits for that.
+                // Restart the node, or it may decline leadership for a minute or more. F-24 covers that cooldown.
                 stage.cluster.node(victim).kill();
                 stage.cluster.node(victim).start().expect("the program starts");
             }

@@ -1,4 +1,4 @@
-//! A sync that fails: the node must not go on, because nobody can know what the disk still holds.
+//! A node must exit after a failed fsync, because the contents of its disk are then unknown.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
 
-/// Whose sync fails, round by round: a segment of the log, or a table of the rows, which the short form does not wait for.
+/// The file whose sync fails in each round: a log segment or a RocksDB table. The short form never reaches the table.
 const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
-/// Rows are flushed once a minute.
+/// The state store is flushed once a minute.
 const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! An HTTP/2 client that sends single frames, at the time that a test chooses.
+//! A minimal HTTP/2 client that lets a test control when each frame is sent.
 
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -74,7 +74,7 @@ impl Http2 {
             .await;
     }
 
-    /// Reads to the end of a call; `true` if it returned a message, which a failed call does not.
+    /// Reads to the end of a call and returns whether it succeeded, that is, whether it returned a message.
     pub async fn succeeds(&mut self, stream: u32) -> bool {
         let mut has_message = false;
         while let Some(frame) = self.next().await {
@@ -89,7 +89,7 @@ impl Http2 {
         false
     }
 
-    /// Makes a whole health check.
+    /// Makes a complete health check call and returns whether it succeeded.
     pub async fn is_served(&mut self, stream: u32) -> bool {
         self.begin(stream, HEALTH_CHECK).await;
         self.finish(stream, &()).await;

@@ -1,4 +1,4 @@
-//! Ways to make a node spend memory. Each is large enough to exceed the limit if nothing bounded it.
+//! Attacks on a node's memory. Each is large enough to exceed the limit if the node did not bound it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use super::hostile::{HOSTILE, Hostile, PATIENCE, each, endpoint, path, poll_requ
 /// Just below the limits of a payload and of a request.
 const BLOB_BYTES: usize = 2_000_000;
 const REQUEST_BYTES: usize = 4_000_000;
-/// How long an attack that only holds memory goes on, so that the honest client meets it.
+/// How long an attack holds memory, so that it overlaps with the honest client's requests.
 const HOLD: Duration = Duration::from_secs(1);
 
 fn size(short: usize, full: usize) -> usize {
@@ -69,7 +69,7 @@ pub fn schedule_activity(id: &str, queue_name: &str) -> Command {
     }
 }
 
-/// A few kilobytes of gzip that decode to empty commands: too many for any node, and as many as this node takes.
+/// Sends a few kilobytes of gzip that expand to empty commands: first far too many, then as many as this node accepts.
 pub async fn many_commands(hostile: &Hostile) {
     for (commands, count) in [(2_000_000, 3), (15_000, size(96, 300))] {
         let request = Bytes::from([2 << 3 | 2, 0].repeat(commands));
@@ -78,7 +78,7 @@ pub async fn many_commands(hostile: &Hostile) {
     }
 }
 
-/// Queries that are many times larger once parsed and planned. Some are rejected, and one alone is answered.
+/// Sends queries that grow many times larger when parsed and planned. Some are rejected, but a single one succeeds.
 pub async fn large_queries(hostile: &Hostile) {
     let ids: Vec<String> = (0..60_000).map(|number| format!("'{number}'")).collect();
     let query = format!("WorkflowId IN ({})", ids.join(","));
@@ -98,7 +98,7 @@ pub async fn many_sort_keys(hostile: &Hostile) {
     storm(3, 3, &[Code::Ok, InvalidArgument, ResourceExhausted], |n| hostile.call(n, &list, PATIENCE)).await;
 }
 
-/// Huge ones, then more of a size that is taken than the namespace has room for.
+/// Sends oversized heartbeats, then more acceptable ones than fit into the namespace's budget.
 pub async fn worker_heartbeats(hostile: &Hostile) {
     for bytes in [REQUEST_BYTES, 100_000] {
         let record = |n: usize| async move {
@@ -120,7 +120,7 @@ pub async fn worker_heartbeats(hostile: &Hostile) {
     storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &foreign, PATIENCE)).await;
 }
 
-/// Nine for each run; no worker takes them, and their callers leave.
+/// Sends nine updates to each run. No worker handles them, and their callers time out.
 pub async fn abandoned_updates(hostile: &Hostile) {
     let ids = &hostile.ids("updated", size(30, 80));
     each(ids.len(), 16, |n| async move { hostile.insist(n, &start_request(&ids[n], "updated")).await }).await;
@@ -141,7 +141,7 @@ pub async fn abandoned_updates(hostile: &Hostile) {
     assert!(codes.contains_key(&ResourceExhausted));
 }
 
-/// All are taken. Then all their workflows are needed at once, and readers wait for each of them.
+/// Records a large heartbeat in many workflows, then describes all of them concurrently and long-polls each one.
 pub async fn activity_heartbeats(hostile: &Hostile) {
     let ids = &hostile.ids("beating", size(200, 600));
     let namespace = || HOSTILE.to_owned();
@@ -198,7 +198,7 @@ pub async fn burst_of_starts(hostile: &Hostile) {
     assert!(codes.contains_key(&Code::Ok) && codes.contains_key(&ResourceExhausted));
 }
 
-/// Every page fits into a client's default limit, and the pages together show each run once.
+/// Lists runs with large memos. Every page must fit a client's default size limit, and each run must appear once.
 pub async fn listings_of_memos(hostile: &Hostile) {
     let (large, medium) = (size(20, 400), 60);
     each(large + medium, 2, |n| async move {
@@ -227,7 +227,7 @@ pub async fn listings_of_memos(hostile: &Hostile) {
     assert_eq!(listed.len(), large + medium);
 }
 
-/// Large histories for a client whose flow-control window stays closed.
+/// Requests large histories from a client that keeps its flow-control window closed.
 pub async fn unread_responses(hostile: &Hostile) {
     hostile
         .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("unread", "unread") })
@@ -248,7 +248,7 @@ pub async fn unread_responses(hostile: &Hostile) {
     sleep_for(HOLD).await;
 }
 
-/// Bodies that lack their last byte, on many connections to each node.
+/// Sends request bodies without their last byte, on many connections to each node.
 pub async fn unfinished_requests(hostile: &Hostile) {
     let body = Bytes::from([prefix(REQUEST_BYTES), vec![0; REQUEST_BYTES - 1]].concat());
     let counts = [size(140, 600), 20, 20];
@@ -256,7 +256,7 @@ pub async fn unfinished_requests(hostile: &Hostile) {
     let mut calls = JoinSet::new();
     for address in hostile.addresses.iter().zip(counts).flat_map(|(address, count)| vec![address; count]) {
         let (sent, was_sent) = tokio::sync::oneshot::channel::<()>();
-        // The transport asks for the second part only when it has room for more.
+        // The transport polls for the second part only when it can send more.
         let parts = [body.slice(..body.len() - 1), body.slice(body.len() - 1..)];
         let hang = stream::once(async move {
             drop(sent);
@@ -278,13 +278,13 @@ pub async fn unfinished_requests(hostile: &Hostile) {
         if settled == counts.iter().sum::<usize>() { Ok(()) } else { Err(settled) }
     })
     .await;
-    // A large request has to wait only until the stalled ones may be evicted.
+    // A large request waits only until the stalled ones become eligible for eviction.
     hostile
         .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("late", "late") })
         .await;
 }
 
-/// A tiny input in a request that an unknown field makes huge: the input must not keep the request's buffer alive.
+/// Sends tiny inputs in requests padded with a huge unknown field. The input must not keep the request buffer alive.
 pub async fn padded_requests(hostile: &Hostile) {
     let ids = &hostile.ids("padded", size(140, 600));
     let padding = &vec![0; REQUEST_BYTES];
@@ -297,7 +297,7 @@ pub async fn padded_requests(hostile: &Hostile) {
     .await;
 }
 
-/// Inputs that take a hundred times more memory than they have bytes.
+/// Sends inputs that take a hundred times more space in memory than on the wire.
 pub async fn many_small_payloads(hostile: &Hostile) {
     let ids = &hostile.ids("small", size(130, 600));
     let payload = Payload { metadata: [("k".to_owned(), Bytes::new())].into(), ..Default::default() };
@@ -310,7 +310,7 @@ pub async fn many_small_payloads(hostile: &Hostile) {
     .await;
 }
 
-/// A run whose state is small when encoded, and would take far more than the limit in memory.
+/// Grows a run whose state is small when encoded, but would far exceed the limit in memory.
 pub async fn one_heavy_workflow(hostile: &Hostile) {
     let id = &hostile.ids("heavy", 1)[0];
     let mut rejections = Vec::new();
@@ -330,7 +330,7 @@ pub async fn one_heavy_workflow(hostile: &Hostile) {
     }
 }
 
-/// Backfills whose starts would all be in the outbox at once. They are delayed, and none is lost.
+/// Creates backfills that would put all their starts in the outbox simultaneously. They must be delayed, but not lost.
 pub async fn scheduled_starts(hostile: &Hostile) {
     const MINUTES: i64 = 12;
     const EPOCH: i64 = 1_700_000_000;
@@ -376,7 +376,7 @@ pub async fn scheduled_starts(hostile: &Hostile) {
     .await;
 }
 
-/// Two bytes each on the wire.
+/// Returns empty payloads, which take two bytes each on the wire.
 fn empty_payloads(count: usize) -> Option<Payloads> {
     Some(Payloads { payloads: vec![Payload::default(); count] })
 }
@@ -399,7 +399,7 @@ async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, 
     tokens
 }
 
-/// More than the node keeps; the honest operator still gets a new one.
+/// Opens more connections than the node keeps. An operator must still be able to connect.
 pub async fn idle_connections(hostile: &Hostile) {
     let mut connections = Vec::new();
     for _ in 0..700 {
@@ -411,7 +411,7 @@ pub async fn idle_connections(hostile: &Hostile) {
     sleep_for(HOLD).await;
 }
 
-/// What nodes would remember after the call has ended.
+/// Sends large values that a node would retain after the call has ended.
 pub async fn large_names_and_metadata(hostile: &Hostile) {
     let huge = || "x".repeat(REQUEST_BYTES);
     let namespace = || HOSTILE.to_owned();
@@ -430,7 +430,7 @@ pub async fn large_names_and_metadata(hostile: &Hostile) {
     assert!(codes.get(&Code::Ok) <= Some(&3) && codes.contains_key(&InvalidArgument));
 }
 
-/// What precedes an uncompressed gRPC message of this length.
+/// Returns the header of an uncompressed gRPC message of this length.
 fn prefix(length: usize) -> Vec<u8> {
     [&[0], &u32::try_from(length).expect("small").to_be_bytes()[..]].concat()
 }

@@ -1,4 +1,4 @@
-//! A client that sends whatever it likes, in a namespace of its own.
+//! A hostile client, which sends arbitrary requests in a separate namespace.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const CONNECTIONS: usize = 4;
 
 pub struct Hostile {
     pub addresses: Vec<String>,
-    /// The number of a connection to the leader of the shard that is aimed at.
+    /// The index of a connection to the leader of the targeted shard.
     pub leader: usize,
     channels: Vec<Channel>,
     namespace_id: String,
@@ -61,18 +61,18 @@ impl Hostile {
         hostile
     }
 
-    /// Workflow ids that all belong to one shard, so that one leader has to bear everything.
+    /// Returns workflow ids that all belong to the targeted shard, so that one leader takes the whole load.
     pub fn ids(&self, prefix: &str, count: usize) -> Vec<String> {
         let is_aimed = |id: &String| shard_of(&self.status, &self.namespace_id, id) == self.status.shards[0].group_id;
         (0..).map(|number| format!("{prefix}-{number}")).filter(is_aimed).take(count).collect()
     }
 
-    /// One attempt, on the connection that `number` picks. Takes responses of up to 4 MiB, as clients do by default.
+    /// Makes one attempt on the connection selected by `number`. Accepts responses up to 4 MiB, the client default.
     pub async fn call<Q: Message + Name>(&self, number: usize, request: &Q, time: Duration) -> Result<Bytes, Status> {
         self.send::<Q>(number, request.encode_to_vec().into(), time, false).await
     }
 
-    /// The same with an encoded request.
+    /// Like [`Hostile::call`], with an encoded request.
     pub async fn send<Q: Name>(
         &self,
         number: usize,
@@ -90,7 +90,7 @@ impl Hostile {
         grpc.unary(request, path::<Q>().parse().expect("valid"), Raw).await.map(tonic::Response::into_inner)
     }
 
-    /// Retries until the request is taken: being rejected for memory must be temporary.
+    /// Retries until the request succeeds. A rejection for lack of memory must be temporary.
     pub async fn insist<Q: Message + Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
         A::decode(self.insist_encoded::<Q>(number, request.encode_to_vec().into()).await).expect("a valid response")
     }
@@ -110,8 +110,8 @@ impl Hostile {
     }
 }
 
-/// Runs `count` calls, `at_once` at a time, and counts their status codes. Only `allowed` ones may occur, and those of
-/// an election on a slow machine.
+/// Runs `count` calls, `concurrency` of them in parallel, and counts their status codes. Only the `allowed` codes may
+/// occur, plus UNAVAILABLE, which an election on a slow machine can cause.
 pub async fn storm<W>(count: usize, at_once: usize, allowed: &[Code], call: impl Fn(usize) -> W) -> HashMap<Code, usize>
 where
     W: Future<Output = Result<Bytes, Status>>,
@@ -133,7 +133,7 @@ where
     codes
 }
 
-/// Runs `work` for each number below `count`, `at_once` at a time.
+/// Runs `work` for each number below `count`, with the given concurrency.
 pub async fn each<W: Future<Output = ()>>(count: usize, at_once: usize, work: impl Fn(usize) -> W) {
     stream::iter(0..count).for_each_concurrent(at_once, work).await;
 }
@@ -142,7 +142,7 @@ pub fn endpoint(address: &str) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}")).expect("host and port")
 }
 
-/// The path of the RPC that takes `Q`.
+/// Returns the path of the RPC whose request type is `Q`.
 pub fn path<Q: Name>() -> String {
     format!("/{}.WorkflowService/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"))
 }
@@ -151,7 +151,7 @@ pub fn queue(name: &str) -> Option<TaskQueue> {
     Some(TaskQueue { name: name.to_owned(), ..Default::default() })
 }
 
-/// Starts a workflow whose type and task queue have the name `kind`.
+/// Returns a start request whose workflow type and task queue are both named `kind`.
 pub fn start_request(id: &str, kind: &str) -> StartWorkflowExecutionRequest {
     StartWorkflowExecutionRequest {
         namespace: HOSTILE.to_owned(),

@@ -1,4 +1,4 @@
-//! Task queues that do not fit into memory stay in their rows, and are still served.
+//! Task queues that do not fit into memory are evicted, and are still served from storage.
 
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::{Cluster, until};
