@@ -1,4 +1,4 @@
-//! Workflow executions: start, workflow tasks and their commands, children, updates, resets.
+//! Workflow executions: starting runs, workflow tasks and their commands, child workflows, updates and resets.
 
 pub(crate) mod cancel;
 pub(crate) mod child;

@@ -176,20 +176,20 @@ pub fn settle(
     pending: &mut PendingBatch,
     ready: &mut ReadyQueue,
     entity: &EntityId,
-    news: Vec<UpdateStateChange>,
+    changes: Vec<UpdateStateChange>,
 ) {
     if cached.updates.is_empty() {
         return;
     }
     let last: BTreeMap<(String, String), UpdateStateChange> =
-        news.into_iter().map(|news| ((news.run_id.clone(), news.update_id.clone()), news)).collect();
+        changes.into_iter().map(|change| ((change.run_id.clone(), change.update_id.clone()), change)).collect();
 
-    let news_of =
+    let change_for =
         |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
-    let concerned: Vec<_> = cached.updates.extract_if(.., |waiting| news_of(waiting).is_some()).collect();
-    for waiting in concerned {
-        if let Some(news) = news_of(&waiting) {
-            settle_one(cached, pending, ready, entity, waiting, &news.event);
+    let affected: Vec<_> = cached.updates.extract_if(.., |waiting| change_for(waiting).is_some()).collect();
+    for waiting in affected {
+        if let Some(change) = change_for(&waiting) {
+            settle_one(cached, pending, ready, entity, waiting, &change.event);
         }
     }
 }
@@ -200,10 +200,10 @@ fn settle_one(
     ready: &mut ReadyQueue,
     entity: &EntityId,
     mut waiting: WaitingUpdate,
-    news: &UpdateEvent,
+    event: &UpdateEvent,
 ) {
     let may_retry = waiting.start.is_some() && !waiting.started_its_run();
-    match news {
+    match event {
         UpdateEvent::Accepted => {
             waiting.status.set_stage(Stage::Accepted);
             if waiting.wanted > Stage::Accepted {

@@ -72,7 +72,7 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
             activity.offered = false;
         });
     }
-    fold::activity::note_pauses(draft.run_mut(&run_id));
+    fold::activity::update_pause_info(draft.run_mut(&run_id));
     draft.finish(reply::done())
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn unpause_activity(mut draft: Draft<'_>, request: &UnpauseActivityRe
             }
         });
     }
-    fold::activity::note_pauses(draft.run_mut(&run_id));
+    fold::activity::update_pause_info(draft.run_mut(&run_id));
     draft.finish(reply::done())
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn reset_activity(mut draft: Draft<'_>, request: &ResetActivityReques
             reschedule(activity, at, now);
         });
     }
-    fold::activity::note_pauses(draft.run_mut(&run_id));
+    fold::activity::update_pause_info(draft.run_mut(&run_id));
     draft.finish(reply::done())
 }
 

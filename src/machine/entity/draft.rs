@@ -539,7 +539,7 @@ impl<'a> Draft<'a> {
             self.end_updates(&run_id);
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
-            fold::activity::note_changed_pauses(run);
+            fold::activity::update_pause_info_if_changed(run);
         }
         self.record_search_types();
         self.update_state_sizes();

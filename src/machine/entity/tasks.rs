@@ -42,7 +42,7 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
         let mut runs = entity.runs.values();
         runs.find_map(|run| {
             // A task that was returned directly in a completion response was never offered.
-            let task = run.speculative.as_deref().filter(|_| !workflow_task::went_with_answer(run))?;
+            let task = run.speculative.as_deref().filter(|_| !workflow_task::started_by_completion(run))?;
             Some(of_task(&entity.id.encoded_id, run, task))
         })
     };

@@ -1,9 +1,8 @@
-//! The commands with which a worker completes a workflow task: one file each.
+//! The commands that a worker sends when it completes a workflow task. Each command has its own file.
 //!
 //! # Contract
-//! Commands are applied in order, each by `apply` in its file. The first that is refused ends the
-//! whole completion: its draft is dropped, and the workflow task fails with the command's cause.
-//! Validation messages are those of the API's original server.
+//! Commands are applied in order. The first one that fails aborts the whole completion: the draft is discarded, and
+//! the workflow task fails with that command's cause. Validation messages match Temporal's.
 
 mod cancel_timer;
 mod cancel_workflow;
@@ -41,7 +40,7 @@ use crate::entity::draft::Draft;
 use crate::workflow::{close, event, fold, update};
 use crate::{reply, validate};
 
-/// What the commands of one completion share.
+/// State shared by the commands of one workflow task completion.
 #[derive(Debug)]
 pub(crate) struct CommandContext {
     pub run_id: String,
@@ -49,21 +48,21 @@ pub(crate) struct CommandContext {
     pub completed_event_id: i64,
     /// Identity of the worker.
     pub identity: String,
-    /// Events arrived while the worker was at it: then the run can't be closed.
+    /// Whether events were buffered while the task was running. If so, the run cannot close.
     pub has_buffered: bool,
-    /// An activity was canceled before it started, which the workflow has to hear.
+    /// Whether an activity was canceled before it started. The workflow needs a new task to see that.
     pub activity_canceled: bool,
-    /// Workflow ids of the children that were initiated by earlier commands of this completion.
+    /// Workflow ids of the children initiated by earlier commands of this completion.
     pub children: BTreeSet<String>,
-    /// Scheduled event ids of activities that the worker wants to have at once.
+    /// Scheduled event ids of the activities to dispatch eagerly, in the response.
     pub eager_activities: Vec<i64>,
-    /// What the worker says of updates, as far as no command has named it yet; by id and position.
+    /// Update protocol messages that no command has referenced yet, keyed by message id and position in the request.
     pub messages: BTreeMap<(String, usize), ProtocolMessage>,
     pub cache: CommandCache,
 }
 
-/// Values that are computed when a command first needs them and then kept up to date, so that a completion takes time
-/// linear in its size.
+/// Values that are computed on first use and then updated incrementally, so that a completion takes time linear in its
+/// size.
 #[derive(Debug, Default)]
 pub(crate) struct CommandCache {
     /// Encoded size of the run's memo.
@@ -74,44 +73,49 @@ pub(crate) struct CommandCache {
     closed_activities: Option<BTreeSet<i64>>,
 }
 
-/// Why a command was refused.
+/// The reason that a command failed.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CommandFailure {
     pub cause: Cause,
-    /// Empty when the cause says it all.
+    /// Details of the failure. Empty if the cause is sufficient.
     pub message: String,
-    /// The workflow is terminated besides: what it asked for will never fit.
+    /// Whether to terminate the workflow as well, because it exceeded a size limit and a retry would fail again.
     pub terminate: bool,
-    /// The whole answer is refused with this, and the workflow task stays with its worker.
-    pub refused: Option<Rejection>,
+    /// If set, the request is rejected with this error, and the workflow task stays started instead of failing.
+    pub rejection: Option<Rejection>,
 }
 
 impl CommandFailure {
+    /// Returns a failure that fails the workflow task.
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        Self { cause, message: message.into(), terminate: false, refused: None }
+        Self { cause, message: message.into(), terminate: false, rejection: None }
     }
 
-    /// As [`CommandFailure::new`], for what ends the workflow too.
+    /// Returns a failure that fails the workflow task and terminates the workflow.
     pub fn fatal(cause: Cause, message: impl Into<String>) -> Self {
         Self { terminate: true, ..Self::new(cause, message) }
     }
 
-    /// For what the original server tells the worker without failing its workflow task.
-    pub fn refused(rejection: Rejection) -> Self {
-        Self { refused: Some(rejection), ..Self::new(Cause::Unspecified, "") }
+    /// Returns a failure that only rejects the request, for errors on which Temporal does not fail the workflow task.
+    pub fn rejected(rejection: Rejection) -> Self {
+        Self { rejection: Some(rejection), ..Self::new(Cause::Unspecified, "") }
     }
 
-    /// What the worker and the history are told.
+    /// Returns the message that is sent to the worker and recorded in history.
     pub fn text(&self) -> String {
         let cause = cause_name(self.cause);
         if self.message.is_empty() { cause } else { format!("{cause}: {}", self.message) }
     }
 }
 
-/// Applies one command.
+/// Validates one command and applies it to the draft.
+///
+/// # Errors
+/// Fails if the command is malformed, exceeds a limit, or is not allowed in the run's current state. The caller must
+/// then discard the draft.
 pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &Command) -> Result<(), CommandFailure> {
     let attributes = command.attributes.as_ref().filter(|attributes| type_of(attributes) == command.command_type());
-    let Some(attributes) = attributes else { return Err(without_attributes(command.command_type())) };
+    let Some(attributes) = attributes else { return Err(missing_attributes(command.command_type())) };
     validate::user_metadata(command.user_metadata.as_ref(), draft.ctx().limits)
         .map_err(|text| CommandFailure::new(bad_attributes(command.command_type()), text))?;
     match attributes {
@@ -140,17 +144,23 @@ pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &C
     }
 }
 
-/// Rejects a completion with more commands or messages than one step may handle.
+/// Checks the number of commands and messages in a completion.
+///
+/// # Errors
+/// Returns a message for the worker if either exceeds what one step may process.
 pub(crate) fn check_counts(commands: usize, messages: usize) -> Result<(), String> {
-    for (what, count, most) in [("commands", commands, COMMANDS_MAX), ("messages", messages, MESSAGES_MAX)] {
-        if count > most {
-            return Err(format!("the workflow task completion has {count} {what}; the limit is {most}"));
+    for (what, count, limit) in [("commands", commands, COMMANDS_MAX), ("messages", messages, MESSAGES_MAX)] {
+        if count > limit {
+            return Err(format!("the workflow task completion has {count} {what}; the limit is {limit}"));
         }
     }
     Ok(())
 }
 
-/// A command after one that closes the run, or one that nobody knows: the whole answer is refused.
+/// Checks the types and order of the commands in a completion.
+///
+/// # Errors
+/// Returns a message for the worker if a command has an unknown type or follows one that closes the run.
 pub(crate) fn check_sequence(commands: &[Command]) -> Result<(), String> {
     let mut closed_by = None;
     for command in commands {
@@ -187,17 +197,20 @@ pub(crate) fn check_sequence(commands: &[Command]) -> Result<(), String> {
     Ok(())
 }
 
-/// A run has at most so many pending things of a kind.
-pub(crate) fn pending_limit(pending: usize, most: usize, what: &str, cause: Cause) -> Result<(), CommandFailure> {
-    if most == 0 || pending < most {
+/// Checks that the run can have one more pending item of some kind. A `limit` of 0 means unlimited.
+///
+/// # Errors
+/// Fails with `cause` if `pending` has reached the limit.
+pub(crate) fn check_pending_limit(pending: usize, limit: usize, what: &str, cause: Cause) -> Result<(), CommandFailure> {
+    if limit == 0 || pending < limit {
         return Ok(());
     }
-    let message = format!("the number of {what}, {pending}, has reached the per-workflow limit of {most}");
+    let message = format!("the number of {what}, {pending}, has reached the per-workflow limit of {limit}");
     Err(CommandFailure::new(cause, message))
 }
 
-/// The workflow that a command addresses. An empty namespace name means the run's own; any other needs
-/// `system.enableCrossNamespaceCommands`.
+/// Returns the workflow that a command targets. An empty namespace name means the run's own namespace. Any other
+/// namespace requires `system.enableCrossNamespaceCommands`.
 fn resolve_target(
     draft: &Draft<'_>,
     namespace: &str,
@@ -209,7 +222,7 @@ fn resolve_target(
         return Ok(EntityId { encoded_id: workflow_id.into(), ..own.clone() });
     }
     let Some(namespace_id) = ctx.namespaces.id_of(namespace) else {
-        return Err(CommandFailure::refused(reply::namespace_not_found(namespace)));
+        return Err(CommandFailure::rejected(reply::namespace_not_found(namespace)));
     };
     if !ctx.limits.cross_namespace_commands {
         return Err(CommandFailure::new(cause, "cross namespace commands are not allowed"));
@@ -217,7 +230,7 @@ fn resolve_target(
     Ok(EntityId { namespace_id, encoded_id: workflow_id.into(), namespace: namespace.into() })
 }
 
-/// The id of a timer, or what is wrong with it.
+/// Checks that a timer id is set and within the length limit, and returns it.
 fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Result<&'a str, CommandFailure> {
     if id.is_empty() {
         return Err(CommandFailure::new(cause, format!("TimerId is not set on {command}.")));
@@ -230,13 +243,13 @@ fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Re
     Ok(id)
 }
 
-/// Bytes of names and data.
+/// Returns the total size in bytes of the keys and payload data.
 fn map_bytes(fields: &BTreeMap<String, Payload>) -> usize {
     fields.iter().map(|(name, payload)| name.len() + payload.data.len()).sum()
 }
 
-/// Encoded size of a memo or of search attributes after an upsert, given their size `before`. Reads only the entries
-/// that the upsert names.
+/// Returns the encoded size of a memo or of search attributes after an upsert, given their size `before`. Reads only
+/// the upserted entries.
 fn bytes_after_upsert(
     before: usize,
     fields: Option<&BTreeMap<String, Payload>>,
@@ -252,18 +265,18 @@ fn bytes_after_upsert(
     })
 }
 
-/// Ends the run with this event.
+/// Closes the run with an event that has these attributes.
 fn close(draft: &mut Draft<'_>, ctx: &CommandContext, command: &Command, attributes: EventAttributes) {
     let event = event::new(draft.now(), attributes);
     close::close(draft, &ctx.run_id, HistoryEvent { user_metadata: command.user_metadata.clone(), ..event });
 }
 
-/// A run can't be closed while events wait that the workflow has not seen.
-fn nothing_buffered(ctx: &CommandContext) -> Result<(), CommandFailure> {
+/// Fails if events are buffered: a run cannot close before the workflow has seen them.
+fn check_no_buffered_events(ctx: &CommandContext) -> Result<(), CommandFailure> {
     if ctx.has_buffered { Err(CommandFailure::new(Cause::UnhandledCommand, "")) } else { Ok(()) }
 }
 
-/// The type that goes with the attributes.
+/// Returns the command type that matches the attributes.
 fn type_of(attributes: &A) -> CommandType {
     match attributes {
         A::ScheduleActivityTaskCommandAttributes(_) => CommandType::ScheduleActivityTask,
@@ -288,7 +301,7 @@ fn type_of(attributes: &A) -> CommandType {
     }
 }
 
-fn without_attributes(command_type: CommandType) -> CommandFailure {
+fn missing_attributes(command_type: CommandType) -> CommandFailure {
     let name = type_name(command_type);
     CommandFailure::new(bad_attributes(command_type), format!("{name}CommandAttributes is not set on {name}Command."))
 }
@@ -318,17 +331,17 @@ fn bad_attributes(command_type: CommandType) -> Cause {
     }
 }
 
-/// `StartTimer`, `CompleteWorkflowExecution`.
+/// Returns the command type in PascalCase, such as `StartTimer`.
 fn type_name(command_type: CommandType) -> String {
     camel(command_type.as_str_name().trim_start_matches("COMMAND_TYPE_"))
 }
 
-/// The cause as people read it: `UnhandledCommand`.
+/// Returns the cause in PascalCase, such as `UnhandledCommand`.
 pub(crate) fn cause_name(cause: Cause) -> String {
     camel(cause.as_str_name().trim_start_matches("WORKFLOW_TASK_FAILED_CAUSE_"))
 }
 
-/// `UPPER_SNAKE` as `UpperSnake`.
+/// Converts `UPPER_SNAKE` to `UpperSnake`.
 pub(crate) fn camel(upper_snake: &str) -> String {
     let mut text = String::with_capacity(upper_snake.len());
     for word in upper_snake.split('_') {

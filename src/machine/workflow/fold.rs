@@ -1,14 +1,12 @@
-//! What an event does to a run: the only place where events change state.
+//! Applies history events to a run's state. No other module changes state in response to an event.
 //!
 //! # Contract
-//! A decision adds events to a [`crate::entity::draft::Draft`], which folds each as it arrives; a rebuild folds
-//! a stored history from its first event. Both come to the same state, save what no event tells
-//! (attempts of activities, heartbeats, sticky queues, workflow tasks that are not written yet).
-//! An event that waits in the buffer is folded when it arrives, without an id; [`number`] adds what
-//! follows from its id when the buffer is flushed.
+//! During live execution, a [`crate::entity::draft::Draft`] folds each event as it is added. A rebuild folds a stored
+//! history from its first event. Both reach the same state, except for what history does not record: activity
+//! attempts, heartbeats, sticky queues, and workflow tasks whose events are not written yet.
 //!
-//! # Used by
-//! `draft.rs`, the tests' replay check.
+//! A buffered event is folded on arrival, before it has an id. When the buffer is flushed, [`number`] updates the state
+//! that depends on the id.
 
 pub(crate) mod activity;
 mod builds;
@@ -32,10 +30,10 @@ use crate::entity::Run;
 pub(crate) use deferred::Deferred;
 pub(crate) use fields::{is_nil, merge};
 
-/// Marks the id of something whose event waits in the buffer.
+/// Placeholder for the id of an event that is still buffered.
 pub const BUFFERED_EVENT_ID: i64 = -123;
 
-/// Folds an event of a run that has started. `batch_id` is the id of the first event of its batch.
+/// Applies an event to an existing run. `batch_id` is the id of the first event in the event's batch.
 pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits, deferred: &mut Deferred) {
     let Some(attributes) = &event.attributes else { return };
     match attributes {
@@ -85,7 +83,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowExecutionSignaledEventAttributes(a) => fields::signaled(run, a),
         A::WorkflowExecutionCancelRequestedEventAttributes(_) => run.head.cancel_requested = true,
         A::UpsertWorkflowSearchAttributesEventAttributes(a) => {
-            deferred.builds.forget_upserted(a.search_attributes.as_ref());
+            deferred.builds.discard_upserted(a.search_attributes.as_ref());
             fields::search_attributes(run, a);
         }
         A::WorkflowPropertiesModifiedEventAttributes(a) => fields::memo(run, a),
@@ -105,7 +103,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowExecutionUpdateAcceptedEventAttributes(a) => update::accepted(run, event, a),
         A::WorkflowExecutionUpdateCompletedEventAttributes(a) => update::completed(run, event, a),
 
-        // Nothing of this server writes these yet.
+        // This server does not write these events yet.
         A::WorkflowExecutionUpdateRejectedEventAttributes(_)
         | A::WorkflowPropertiesModifiedExternallyEventAttributes(_)
         | A::ActivityPropertiesModifiedExternallyEventAttributes(_)
@@ -122,7 +120,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
     }
 }
 
-/// Adds what follows from the id of an event that was folded without one.
+/// Records the newly assigned id of an event that was folded while it was buffered.
 pub fn number(run: &mut Run, event: &HistoryEvent) {
     match &event.attributes {
         Some(A::ChildWorkflowExecutionStartedEventAttributes(a)) => child::numbered(run, event, a),

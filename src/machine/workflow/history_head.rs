@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::workflow::workflow_task::answer;
+use crate::workflow::workflow_task::response;
 use crate::{Step, reply};
 
 /// A reader that is to see the workflow task in a worker's hands has its start written first, so that
@@ -44,13 +44,13 @@ fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
 fn virtual_events(run: &Run) -> Vec<HistoryEvent> {
     if let Some(task) = &run.speculative {
         let started = run.soft_start.as_ref().map(|soft| soft.started_event.clone());
-        return [answer::scheduled_event(run, task)].into_iter().chain(started).collect();
+        return [response::scheduled_event(run, task)].into_iter().chain(started).collect();
     }
     let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.attempt > 1) else { return Vec::new() };
     match &task.started_event {
-        Some(started) => vec![answer::scheduled_event(run, task), started.clone()],
+        Some(started) => vec![response::scheduled_event(run, task), started.clone()],
         // The ids of a task that waits are those it would have now.
-        None if task.scheduled_event_id == run.head.next_event_id => vec![answer::scheduled_event(run, task)],
+        None if task.scheduled_event_id == run.head.next_event_id => vec![response::scheduled_event(run, task)],
         None => Vec::new(),
     }
 }

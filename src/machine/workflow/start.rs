@@ -1,16 +1,16 @@
-//! StartWorkflowExecution.
+//! StartWorkflowExecution: starts a run, subject to deduplication and the workflow id policies.
 //!
 //! # Contract
-//! | current run | outcome |
+//! | Current run | Outcome |
 //! |---|---|
-//! | answers to the request id | the same answer again |
+//! | has seen the request id | the request is a retry and gets the original response |
 //! | none | a new run |
 //! | open, conflict policy FAIL | `ALREADY_EXISTS` |
-//! | open, USE_EXISTING | that run; what is to be attached to it is an OptionsUpdated event |
-//! | open, TERMINATE_EXISTING | it is terminated and a new run is started, in one step |
+//! | open, USE_EXISTING | the existing run; an OptionsUpdated event records anything that the request attaches |
+//! | open, TERMINATE_EXISTING | the run is terminated and a new one is started, in one step |
 //! | closed | a new run, if the reuse policy allows it |
 
-mod answer;
+mod response;
 pub(crate) mod policy;
 mod request;
 
@@ -34,10 +34,11 @@ use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, terminate};
 use crate::{Step, payload, reply};
-pub(crate) use answer::{existing, newly_started};
+pub(crate) use response::{existing, newly_started};
 use policy::Decision;
 pub(crate) use request::checked;
 
+/// Handles StartWorkflowExecution.
 pub(crate) fn start(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest) -> Step {
     let mut request = match checked(&draft, request, WorkflowIdConflictPolicy::Fail) {
         Ok(request) => request,
@@ -48,7 +49,7 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartWorkflowExecutionReques
     }
     if let Some(info) = draft.record().and_then(|record| record.request_ids.get(&request.request_id)) {
         let info = *info;
-        return again(draft, &request, info);
+        return respond_to_retry(draft, &request, info);
     }
     match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
         Err(rejection) => draft.reject(rejection),
@@ -58,17 +59,17 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartWorkflowExecutionReques
     }
 }
 
-/// A request that was served before.
-fn again(draft: Draft<'_>, request: &StartWorkflowExecutionRequest, info: record::RequestIdInfo) -> Step {
+/// Responds to a request whose id the current run has already seen.
+fn respond_to_retry(draft: Draft<'_>, request: &StartWorkflowExecutionRequest, info: record::RequestIdInfo) -> Step {
     let reply = if info.event_type == EventType::WorkflowExecutionStarted as i32 {
-        answer::started_before(&draft, request)
+        response::already_started(&draft, request)
     } else {
-        answer::attached(&draft, request)
+        response::attached(&draft, request)
     };
     draft.unchanged(reply)
 }
 
-/// Starts a new run, in the place of an open one if that is named; its id.
+/// Starts a new run and returns its id. If `terminated` is set, terminates that open run first.
 pub(crate) fn create_run(
     draft: &mut Draft<'_>,
     request: StartWorkflowExecutionRequest,
@@ -92,16 +93,16 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
     let run_id = create_run(&mut draft, request, terminated.as_deref());
     let eager = draft.run(&run_id).started.eager_execution_accepted;
     if !eager {
-        let reply = answer::started(&draft, &run_id, None);
+        let reply = response::started(&draft, &run_id, None);
         return draft.finish(reply);
     }
     task_start::start_now(&mut draft, &run_id, &request_id, &identity, None);
     let events = draft.new_events(&run_id).cloned().collect();
-    let reply = answer::started(&draft, &run_id, Some(events));
+    let reply = response::started(&draft, &run_id, Some(events));
     draft.finish(reply)
 }
 
-/// Closes a running run to make room for another one.
+/// Terminates an open run so that a new one can replace it.
 pub(crate) fn terminate_existing(draft: &mut Draft<'_>, existing: &str, new_run_id: &str) {
     let details = payload::texts(&format!("terminated by new runID: {new_run_id}"));
     let terminate = terminate::Terminate {
@@ -113,7 +114,7 @@ pub(crate) fn terminate_existing(draft: &mut Draft<'_>, existing: &str, new_run_
     terminate::run(draft, existing, terminate);
 }
 
-/// A new run as the client asks for it.
+/// Builds the description of a new run from a validated start request. `backoff` is in nanoseconds.
 pub(crate) fn new_run(
     draft: &Draft<'_>,
     request: StartWorkflowExecutionRequest,
@@ -167,7 +168,7 @@ pub(crate) fn new_run(
     }
 }
 
-/// Nanoseconds until the first workflow task: the start delay, or the time to the first cron start.
+/// Returns the nanoseconds until the first workflow task: the start delay, or the time until the first cron start.
 pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> i64 {
     let delay = duration_nanos(request.workflow_start_delay.as_ref());
     if delay > 0 {
@@ -176,20 +177,21 @@ pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionR
     cron::backoff(&request.cron_schedule, draft.now(), draft.now()).unwrap_or(0)
 }
 
-fn callbacks_fit(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
+fn check_callback_count(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
     let run = draft.run(run_id);
-    let most = draft.ctx().limits.callbacks_max;
+    let limit = draft.ctx().limits.callbacks_max;
     let attached = run.started.completion_callbacks.len() + run.head.attached_callbacks.len();
-    if attached + request.completion_callbacks.len() <= most {
+    if attached + request.completion_callbacks.len() <= limit {
         return Ok(());
     }
     let text =
-        format!("cannot attach more than {most} callbacks to a workflow ({attached} callbacks already attached)");
+        format!("cannot attach more than {limit} callbacks to a workflow ({attached} callbacks already attached)");
     Err(reply::failed_precondition(text))
 }
 
-/// Attached request ids and callbacks are stored in the run's head, which every later step writes.
-fn head_has_room(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
+/// Checks that attaching the request keeps the run's head within the state size limit. Attached request ids and
+/// callbacks are stored in the head, which every later step rewrites.
+fn check_head_size(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
     let callbacks: usize = request.completion_callbacks.iter().map(Message::encoded_len).sum();
     let bytes = draft.run(run_id).head.encoded_len() + request.request_id.len() + callbacks;
     let limit = draft.ctx().limits.state_bytes_max;
@@ -201,19 +203,19 @@ fn head_has_room(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecuti
     )))
 }
 
-/// The run that is open already takes what the request wants to attach to it.
+/// Responds with the existing open run, after attaching whatever `on_conflict_options` selects.
 fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, run_id: &str) -> Step {
     let Some(options) = &request.on_conflict_options else {
-        let reply = answer::of(existing(&draft, run_id));
+        let reply = response::to_reply(existing(&draft, run_id));
         return draft.unchanged(reply);
     };
     if options.attach_completion_callbacks
-        && let Err(rejection) = callbacks_fit(&draft, run_id, request)
+        && let Err(rejection) = check_callback_count(&draft, run_id, request)
     {
         return draft.reject(rejection);
     }
     if options.attach_request_id
-        && let Err(rejection) = head_has_room(&draft, run_id, request)
+        && let Err(rejection) = check_head_size(&draft, run_id, request)
     {
         return draft.reject(rejection);
     }
@@ -233,9 +235,9 @@ fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, r
     }
     draft.add_event(run_id, event);
     let reply = if options.attach_request_id {
-        answer::attached(&draft, request)
+        response::attached(&draft, request)
     } else {
-        answer::of(existing(&draft, run_id))
+        response::to_reply(existing(&draft, run_id))
     };
     draft.finish(reply)
 }

@@ -1,25 +1,25 @@
-//! Updates: requests that a worker accepts or rejects, and answers.
+//! Workflow updates: requests that a worker either rejects, or accepts and later completes.
 //!
 //! # Contract
-//! | state | where | by | next |
+//! | State | Stored in | Trigger | Next state |
 //! |---|---|---|---|
-//! | – | | a request | admitted |
-//! | admitted | in memory ([`crate::entity::Admitted`]) | a workflow task that starts | sent |
-//! | admitted, sent | in memory | the worker's rejection, or its silence about a sent one | gone, its caller hears why |
-//! | admitted, sent | in memory | the worker's acceptance (an event) | accepted |
-//! | accepted | a row | the worker's response (an event) | completed |
-//! | admitted, sent | in memory | the end of the run | gone: `NOT_FOUND`, or on to the run that follows |
-//! | accepted | a row | the end of the run | failed for good |
+//! | – | | a request arrives | admitted |
+//! | admitted | memory ([`crate::entity::Admitted`]) | a workflow task starts | sent |
+//! | admitted, sent | memory | the worker rejects it, or ignores a sent update | removed; the caller gets the failure |
+//! | admitted, sent | memory | the worker accepts it (an event) | accepted |
+//! | accepted | a row | the worker responds (an event) | completed |
+//! | admitted, sent | memory | the run closes | removed; `NOT_FOUND`, or the caller retries on the next run |
+//! | accepted | a row | the run closes | failed permanently |
 //!
-//! An update that no worker has accepted leaves no trace: it is lost with the leader's memory, and its
-//! caller asks again under the same id. An admitted update always has a workflow task that carries it,
-//! if need be a speculative one (`draft/speculative.rs`), which is in memory only too.
+//! An update is not persisted until a worker accepts it. If the leader fails before then, the update is lost and the
+//! caller retries with the same update id. Every admitted update has a workflow task to deliver it. If necessary that
+//! is a speculative task (`entity/draft/speculative.rs`), which also exists only in memory.
 //!
-//! The caller waits in the shell; [`crate::Step::news`] says what became of updates.
+//! Callers wait in the shard actor. [`crate::Step::update_changes`] reports how a step changed their updates.
 
 mod admit;
 pub(crate) mod message;
-mod news;
+mod state_change;
 mod with_start;
 
 use alloc::format;
@@ -42,10 +42,10 @@ use crate::entity::draft::Draft;
 use crate::{Step, reply};
 
 pub(crate) use admit::update;
-pub use news::{UpdateEvent, UpdateStateChange};
+pub use state_change::{UpdateEvent, UpdateStateChange};
 pub(crate) use with_start::update_with_start;
 
-/// Where an update stands that may be finished long since.
+/// Handles PollWorkflowExecutionUpdate: returns the status of an update, which may have completed long ago.
 pub(crate) fn poll(draft: Draft<'_>, request: &PollWorkflowExecutionUpdateRequest) -> Step {
     let Some(reference) = &request.update_ref else {
         return draft.reject(reply::invalid_argument("UpdateRef is not set on request."));
@@ -60,7 +60,7 @@ pub(crate) fn poll(draft: Draft<'_>, request: &PollWorkflowExecutionUpdateReques
     }
 }
 
-/// How far the update has come; `None`: the run knows none with this id, or closed before a worker saw it.
+/// Returns the update's status, or `None` if the run has no such update or closed before accepting it.
 pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
     let status = |stage: Stage| UpdateStatus {
         run_id: run.id.clone(),
@@ -83,13 +83,13 @@ pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
     })
 }
 
-/// Updates of the run that are not completed.
+/// Returns the number of the run's updates that have not completed.
 pub(crate) fn in_flight(run: &Run) -> usize {
     run.admitted.len() + run.updates.iter().filter(|(_, update)| update.completed_event_id == 0).count()
 }
 
-/// What goes to the worker with a workflow task that starts: every update that waits for its verdict;
-/// with a task that only keeps the former one alive, those that the worker does not have yet.
+/// Marks admitted updates as sent, and returns their request messages for a starting workflow task. A `heartbeat` task
+/// only continues the previous one, so it omits the updates that were already sent.
 pub(crate) fn send(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -107,7 +107,7 @@ pub(crate) fn send(
     messages
 }
 
-/// As [`send`], for a start that is told again.
+/// Returns the messages that [`send`] has already sent, for a retried task start.
 pub(crate) fn sent(run: &Run, started_event_id: i64) -> Vec<ProtocolMessage> {
     let sent = run.admitted.iter().filter(|update| update.sent);
     sent.map(|update| request_message(&update.id, &*update.request, started_event_id)).collect()
@@ -123,7 +123,7 @@ fn request_message<M: Message + Name>(id: &str, request: &M, started_event_id: i
     }
 }
 
-/// Id of the message that asks the worker.
+/// Returns the id of the message that carries the update request to the worker.
 fn outgoing_id(update_id: &str) -> String {
     format!("{update_id}/request")
 }
@@ -157,7 +157,7 @@ fn server_failure(message: &str, failure_type: &str) -> Failure {
     }
 }
 
-/// What the callers of updates hear that the run's end cut off.
+/// Returns the error for an update whose run closed before accepting it.
 pub(crate) fn aborted_by_closing() -> Rejection {
     reply::not_found("workflow update was aborted by closing workflow")
 }

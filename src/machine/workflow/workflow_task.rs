@@ -1,23 +1,26 @@
-//! The workflow task in a worker's hands: given out, taken back, completed, failed, timed out.
+//! The lifecycle of a workflow task: start, undoing a start, completion, failure and timeout.
 //!
 //! # Contract
-//! | state | by | next |
+//! | State | Trigger | Next state |
 //! |---|---|---|
-//! | scheduled | a poll, nothing else to write | soft start (in memory; no rows) |
+//! | scheduled | a poll that changes nothing else | soft start (in memory; no rows) |
 //! | scheduled | a poll that moves the run to its normal queue | started |
-//! | soft start | its age, any other transition of the run, a read that shows it | started |
-//! | soft start | the poll is gone; the end of the epoch | scheduled |
-//! | soft start, started | its completion | none, or the next one |
-//! | soft start, started | its failure | scheduled, one attempt more (the first on the normal queue is free) |
-//! | started | its timeout | scheduled, likewise |
-//! | scheduled on a sticky queue | its timeout, or no worker listens there | scheduled on the normal queue |
+//! | soft start | its age limit, any other transition of the run, or a read that exposes it | started |
+//! | soft start | the poll is canceled, or the epoch ends | scheduled |
+//! | soft start, started | completion | none, or the next task |
+//! | soft start, started | failure | scheduled as the next attempt (a failure on a sticky queue is not counted) |
+//! | started | timeout | scheduled, as after a failure |
+//! | scheduled on a sticky queue | timeout, or the queue has no poller | scheduled on the normal queue |
 //!
-//! Workflow time *is* the time of the started event, and SDKs read more from it: the bytes that a worker
-//! saw are the bytes that are written, by whichever leader. A token is accepted iff it names the durable
-//! start, or none is durable and the run's transition count is still the token's. Attempts after the
-//! first have virtual events, which are written when one of them completes.
+//! SDKs take workflow time and other values from the started event. The event that is persisted must therefore be
+//! identical to the one that the worker saw, even after a leader change.
+//!
+//! A token is accepted only if it matches the durable start, or if there is no durable start and the run's transition
+//! count still equals the token's.
+//!
+//! Attempts after the first have virtual events, which are written only when an attempt completes.
 
-pub(crate) mod answer;
+pub(crate) mod response;
 pub(crate) mod complete;
 mod fail;
 pub(crate) mod start;
@@ -25,7 +28,7 @@ pub(crate) mod timeout;
 pub(crate) mod token;
 mod undo;
 
-pub(crate) use complete::{complete_workflow_task, went_with_answer};
+pub(crate) use complete::{complete_workflow_task, started_by_completion};
 pub(crate) use fail::fail_workflow_task;
 pub(crate) use start::start_workflow_task;
 pub(crate) use undo::{persist_task_start, reset_sticky, sticky_unavailable, undo_workflow_task_start};

@@ -22,7 +22,7 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use super::Draft;
 use super::task::{current_queue, start_to_close_timeout};
 use crate::time::{duration, timestamp};
-use crate::workflow::workflow_task::answer;
+use crate::workflow::workflow_task::response;
 
 impl Draft<'_> {
     /// Schedules a workflow task if updates are waiting and none is pending. The task is speculative if possible.
@@ -68,7 +68,7 @@ impl Draft<'_> {
             return;
         }
         if let Some(task) = self.soft_mut(run_id).speculative.take() {
-            let event = answer::scheduled_event(self.run(run_id), &task);
+            let event = response::scheduled_event(self.run(run_id), &task);
             self.add_event(run_id, event);
         }
     }

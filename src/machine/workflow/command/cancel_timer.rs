@@ -1,5 +1,5 @@
-//! CANCEL_TIMER: a timer that fired while the worker was at it is canceled all the same, as long as
-//! nobody was told.
+//! CANCEL_TIMER: cancels a timer. A timer that fired during the workflow task can still be canceled, because its fired
+//! event is only buffered and the workflow has not seen it.
 
 use alloc::format;
 
@@ -36,7 +36,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Takes the fired event of the timer out of the buffer; returns the id of its started event.
+/// Removes the timer's fired event from the buffer, and returns the id of its started event.
 fn take_fired(draft: &mut Draft<'_>, run_id: &str, timer_id: &str) -> Option<i64> {
     let is_fired = |event: &Attributes| match event {
         Attributes::TimerFiredEventAttributes(fired) => fired.timer_id == timer_id,

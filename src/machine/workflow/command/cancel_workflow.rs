@@ -1,10 +1,10 @@
-//! CANCEL_WORKFLOW_EXECUTION: the run ends because it was asked to. Nothing follows.
+//! CANCEL_WORKFLOW_EXECUTION: closes the run as canceled. No retry or cron run follows.
 
 use bristlecone_proto::temporal::api::command::v1::{CancelWorkflowExecutionCommandAttributes, Command};
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, close, nothing_buffered};
+use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
 use crate::entity::draft::Draft;
 
 pub(super) fn apply(
@@ -13,7 +13,7 @@ pub(super) fn apply(
     command: &Command,
     attributes: &CancelWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    nothing_buffered(ctx)?;
+    check_no_buffered_events(ctx)?;
     let canceled = WorkflowExecutionCanceledEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
         details: attributes.details.clone(),

@@ -1,11 +1,11 @@
-//! COMPLETE_WORKFLOW_EXECUTION: the run ends well; with a cron schedule the next one follows.
+//! COMPLETE_WORKFLOW_EXECUTION: closes the run as completed, and starts the next run of a cron workflow.
 
 use bristlecone_proto::temporal::api::command::v1::{Command, CompleteWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCompletedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, close, nothing_buffered};
+use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
 use crate::entity::draft::Draft;
 use crate::validate;
 use crate::workflow::successor;
@@ -16,9 +16,9 @@ pub(super) fn apply(
     command: &Command,
     attributes: &CompleteWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    nothing_buffered(ctx)?;
+    check_no_buffered_events(ctx)?;
     if !validate::payloads_fit(attributes.result.as_ref(), draft.ctx().limits) {
-        // The original server names this cause here, and dashboards know it.
+        // The cause looks wrong, but Temporal reports it here and dashboards may depend on it.
         let message = "CompleteWorkflowExecutionCommandAttributes.Result exceeds size limit.";
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }

@@ -1,4 +1,4 @@
-//! CONTINUE_AS_NEW_WORKFLOW_EXECUTION: the run ends and goes on with an empty history.
+//! CONTINUE_AS_NEW_WORKFLOW_EXECUTION: closes the run and starts a new one with an empty history.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::Duration;
 
-use super::{CommandContext, CommandFailure, close, nothing_buffered};
+use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
 use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
@@ -29,35 +29,35 @@ pub(super) fn apply(
     command: &Command,
     attributes: &ContinueAsNewWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    nothing_buffered(ctx)?;
-    let completed = completed(draft.run(&ctx.run_id), attributes, draft.ctx())?;
-    check_sizes(&completed, draft.ctx())?;
+    check_no_buffered_events(ctx)?;
+    let resolved = validated(draft.run(&ctx.run_id), attributes, draft.ctx())?;
+    check_sizes(&resolved, draft.ctx())?;
     let new_run_id = draft.new_run_id();
     let event = WorkflowExecutionContinuedAsNewEventAttributes {
         new_execution_run_id: new_run_id.clone(),
-        workflow_type: completed.workflow_type.clone(),
-        task_queue: completed.task_queue.clone(),
-        input: completed.input.clone(),
-        workflow_run_timeout: completed.workflow_run_timeout,
-        workflow_task_timeout: completed.workflow_task_timeout,
+        workflow_type: resolved.workflow_type.clone(),
+        task_queue: resolved.task_queue.clone(),
+        input: resolved.input.clone(),
+        workflow_run_timeout: resolved.workflow_run_timeout,
+        workflow_task_timeout: resolved.workflow_task_timeout,
         workflow_task_completed_event_id: ctx.completed_event_id,
-        backoff_start_interval: completed.backoff_start_interval,
+        backoff_start_interval: resolved.backoff_start_interval,
         initiator: attributes.initiator,
-        failure: completed.failure.clone(),
-        last_completion_result: completed.last_completion_result.clone(),
-        header: completed.header.clone(),
-        memo: new_run::memo(completed.memo.clone()),
-        search_attributes: new_run::search_attributes(completed.search_attributes.clone()),
-        inherit_build_id: completed.inherit_build_id,
-        initial_versioning_behavior: completed.initial_versioning_behavior,
+        failure: resolved.failure.clone(),
+        last_completion_result: resolved.last_completion_result.clone(),
+        header: resolved.header.clone(),
+        memo: new_run::memo(resolved.memo.clone()),
+        search_attributes: new_run::search_attributes(resolved.search_attributes.clone()),
+        inherit_build_id: resolved.inherit_build_id,
+        initial_versioning_behavior: resolved.initial_versioning_behavior,
     };
     close(draft, ctx, command, Attributes::WorkflowExecutionContinuedAsNewEventAttributes(event));
-    successor::continue_as_new(draft, &ctx.run_id, new_run_id, &completed);
+    successor::continue_as_new(draft, &ctx.run_id, new_run_id, &resolved);
     Ok(())
 }
 
-/// The command with what it leaves out taken from the run, or what is wrong with it.
-fn completed(
+/// Validates the command and returns a copy whose unset fields are inherited from the run.
+fn validated(
     run: &Run,
     attributes: &ContinueAsNewWorkflowExecutionCommandAttributes,
     ctx: &StepContext<'_>,
@@ -84,28 +84,28 @@ fn completed(
             queue.name
         ))
     })?;
-    let within = Within { workflow_type: &name, task_queue: &queue.name };
-    let run_timeout = within.timeout(command.workflow_run_timeout, "WorkflowRunTimeout")?;
-    let task_timeout = within.timeout(command.workflow_task_timeout, "WorkflowTaskTimeout")?;
-    command.backoff_start_interval = within.timeout(command.backoff_start_interval, "BackoffStartInterval")?;
-    let run_timeout = or(run_timeout, started.workflow_run_timeout);
-    let task_timeout = or(task_timeout, started.workflow_task_timeout);
+    let error_ctx = ErrorContext { workflow_type: &name, task_queue: &queue.name };
+    let run_timeout = error_ctx.timeout(command.workflow_run_timeout, "WorkflowRunTimeout")?;
+    let task_timeout = error_ctx.timeout(command.workflow_task_timeout, "WorkflowTaskTimeout")?;
+    command.backoff_start_interval = error_ctx.timeout(command.backoff_start_interval, "BackoffStartInterval")?;
+    let run_timeout = nonzero_or(run_timeout, started.workflow_run_timeout);
+    let task_timeout = nonzero_or(task_timeout, started.workflow_task_timeout);
     let execution = started.workflow_execution_timeout.as_ref();
     let run_timeout = new_run::run_timeout(run_timeout.as_ref(), execution).unwrap_or_default();
     command.workflow_task_timeout = new_run::task_timeout(task_timeout.as_ref(), Some(&run_timeout), ctx.limits);
     command.workflow_run_timeout = Some(run_timeout);
     if let Some(policy) = &command.retry_policy {
         let policy = validate::retry_policy::complete(policy, &ctx.limits.workflow_retries).map_err(|error| {
-            bad(within.text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
+            bad(error_ctx.text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
         })?;
         command.retry_policy = Some(policy);
     }
-    if let (Some(attributes), Some(had)) = (&mut command.search_attributes, &run.fields.search_attributes) {
-        search_attributes::drop_unregistered(attributes, had, ctx);
+    if let (Some(attributes), Some(previous)) = (&mut command.search_attributes, &run.fields.search_attributes) {
+        search_attributes::drop_unregistered(attributes, previous, ctx);
     }
     search_attributes::check(command.search_attributes.as_ref(), ctx).map_err(|error| {
         let text = format!("invalid SearchAttributes on ContinueAsNewWorkflowExecutionCommand: {error}");
-        CommandFailure::new(Cause::BadSearchAttributes, within.text(&text))
+        CommandFailure::new(Cause::BadSearchAttributes, error_ctx.text(&text))
     })?;
     if command.inherit_build_id && queue.name != normal_queue(run) {
         return Err(bad("ContinueAsNew with UseCompatibleVersion cannot run on different task queue.".into()));
@@ -135,17 +135,17 @@ fn bad(message: String) -> CommandFailure {
     CommandFailure::new(CAUSE, message)
 }
 
-fn or(asked: Option<Duration>, default: Option<Duration>) -> Option<Duration> {
-    if duration_nanos(asked.as_ref()) == 0 { default } else { asked }
+fn nonzero_or(requested: Option<Duration>, default: Option<Duration>) -> Option<Duration> {
+    if duration_nanos(requested.as_ref()) == 0 { default } else { requested }
 }
 
-/// Of what a message speaks.
-struct Within<'a> {
+/// The workflow type and task queue that are appended to validation errors.
+struct ErrorContext<'a> {
     workflow_type: &'a str,
     task_queue: &'a str,
 }
 
-impl Within<'_> {
+impl ErrorContext<'_> {
     fn text(&self, message: &str) -> String {
         format!("{message}. WorkflowType={} TaskQueue={}", self.workflow_type, self.task_queue)
     }

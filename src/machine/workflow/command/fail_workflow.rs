@@ -1,11 +1,11 @@
-//! FAIL_WORKFLOW_EXECUTION: the run fails; a retry or the next cron start may follow.
+//! FAIL_WORKFLOW_EXECUTION: closes the run as failed, and starts a retry or the next cron run if there is one.
 
 use bristlecone_proto::temporal::api::command::v1::{Command, FailWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, WorkflowTaskFailedCause as Cause};
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionFailedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, close, nothing_buffered};
+use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
 use crate::entity::draft::Draft;
 use crate::validate;
 use crate::workflow::successor;
@@ -17,7 +17,7 @@ pub(super) fn apply(
     attributes: &FailWorkflowExecutionCommandAttributes,
 ) -> Result<(), CommandFailure> {
     const CAUSE: Cause = Cause::BadFailWorkflowExecutionAttributes;
-    nothing_buffered(ctx)?;
+    check_no_buffered_events(ctx)?;
     let Some(failure) = &attributes.failure else {
         return Err(CommandFailure::new(CAUSE, "Failure is not set on FailWorkflowExecutionCommand."));
     };
@@ -35,7 +35,7 @@ pub(super) fn apply(
     };
     close(draft, ctx, command, Attributes::WorkflowExecutionFailedEventAttributes(failed));
     if let Some(plan) = plan {
-        // The result of the last good run is what cron runs build on; a retry begins anew.
+        // A cron run inherits the last successful result. A retry does not.
         let last_result = match plan.initiator {
             ContinueAsNewInitiator::CronSchedule => draft.run(&ctx.run_id).started.last_completion_result.clone(),
             _ => None,

@@ -1,4 +1,4 @@
-//! MODIFY_WORKFLOW_PROPERTIES: the memo changes.
+//! MODIFY_WORKFLOW_PROPERTIES: upserts fields of the run's memo.
 
 use bristlecone_proto::temporal::api::command::v1::{Command, ModifyWorkflowPropertiesCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;

@@ -1,4 +1,4 @@
-//! RECORD_MARKER: what the SDK wants to find in the history again.
+//! RECORD_MARKER: records data in history for the SDK to read back during replay.
 
 use alloc::format;
 

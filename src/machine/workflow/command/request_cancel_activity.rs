@@ -1,5 +1,5 @@
-//! REQUEST_CANCEL_ACTIVITY_TASK: a worker hears of it with its next heartbeat; an activity that no worker
-//! has is canceled at once.
+//! REQUEST_CANCEL_ACTIVITY_TASK: requests cancellation of an activity. If the activity is running, its worker is
+//! notified in the next heartbeat response. Otherwise it is canceled immediately.
 
 use alloc::format;
 
@@ -26,7 +26,7 @@ pub(crate) fn apply(
     }
     let pending = draft.run(&ctx.run_id).activities.get(&id);
     let (is_pending, not_started) = (pending.is_some(), pending.is_some_and(|a| !activity::is_started(a)));
-    let possible = match pending {
+    let can_cancel = match pending {
         Some(activity) => !activity.cancel_requested,
         None => {
             let buffered = draft.run(&ctx.run_id).buffered.iter();
@@ -34,7 +34,7 @@ pub(crate) fn apply(
             ctx.cache.closed_activities.get_or_insert_with(closed).contains(&id)
         }
     };
-    if !possible {
+    if !can_cancel {
         return Err(CommandFailure::new(
             CAUSE,
             format!(
@@ -59,7 +59,7 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// Scheduled event id of the activity that the event closes, if it closes one.
+/// Returns the scheduled event id of the activity that `event` closes, if any.
 fn closed_activity(event: &Attributes) -> Option<i64> {
     Some(match event {
         Attributes::ActivityTaskCompletedEventAttributes(a) => a.scheduled_event_id,

@@ -1,4 +1,5 @@
-//! REQUEST_CANCEL_EXTERNAL_WORKFLOW_EXECUTION: a message to the other workflow's chain (`external.rs`).
+//! REQUEST_CANCEL_EXTERNAL_WORKFLOW_EXECUTION: sends a cancellation request to another workflow through the outbox.
+//! `external.rs` handles its delivery.
 
 use alloc::format;
 use alloc::string::String;
@@ -10,7 +11,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
+use super::{CommandContext, CommandFailure, check_pending_limit, resolve_target};
 use crate::entity::draft::Draft;
 use crate::entity::ids;
 
@@ -27,7 +28,7 @@ pub(crate) fn apply(
     check(attributes, ctx, limits.id_bytes_max).map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_cancels.len();
     let cause = Cause::PendingRequestCancelLimitExceeded;
-    pending_limit(pending, limits.pending_cancels_max, "pending requests to cancel external workflows", cause)?;
+    check_pending_limit(pending, limits.pending_cancels_max, "pending requests to cancel external workflows", cause)?;
 
     let initiated = RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
@@ -62,7 +63,7 @@ fn check(
     limit: usize,
 ) -> Result<(), String> {
     let (namespace, workflow_id, run_id) = (&attributes.namespace, &attributes.workflow_id, &attributes.run_id);
-    let named = format!("WorkflowId={workflow_id} RunId={run_id} Namespace={namespace}");
+    let details = format!("WorkflowId={workflow_id} RunId={run_id} Namespace={namespace}");
     if workflow_id.is_empty() {
         return Err(format!(
             "WorkflowId is not set on RequestCancelExternalWorkflowExecutionCommand. \
@@ -77,11 +78,11 @@ fn check(
         ));
     }
     if !run_id.is_empty() && !ids::is_uuid(run_id) {
-        return Err(format!("Invalid RunId set on RequestCancelExternalWorkflowExecutionCommand. {named}"));
+        return Err(format!("Invalid RunId set on RequestCancelExternalWorkflowExecutionCommand. {details}"));
     }
     if ctx.children.contains(workflow_id) {
         return Err(format!(
-            "Start and RequestCancel for child workflow is not allowed in same workflow task. {named}"
+            "Start and RequestCancel for child workflow is not allowed in same workflow task. {details}"
         ));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! SCHEDULE_ACTIVITY_TASK: an activity task is offered to workers, or given to the one that asks for it.
+//! SCHEDULE_ACTIVITY_TASK: schedules an activity, either on its task queue or eagerly on the requesting worker.
 
 use alloc::format;
 
@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, pending_limit};
+use super::{CommandContext, CommandFailure, check_pending_limit};
 use crate::entity::draft::Draft;
 use crate::time::duration_nanos;
 use crate::validate;
@@ -24,8 +24,8 @@ pub(crate) fn apply(
     let run_timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
     let workflow_queue = run.started.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
 
-    let asked = with_fairness_of_id(attributes);
-    let activity = validate::activity::complete(&asked, run_timeout, workflow_queue, limits).map_err(bad)?;
+    let requested = with_fairness_from_id(attributes);
+    let activity = validate::activity::complete(&requested, run_timeout, workflow_queue, limits).map_err(bad)?;
     let queue = activity.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
     if activity.use_workflow_build_id && queue != workflow_queue {
         return Err(bad("Activity with UseCompatibleVersion cannot run on different task queue.".into()));
@@ -35,7 +35,7 @@ pub(crate) fn apply(
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }
     let cause = Cause::PendingActivitiesLimitExceeded;
-    pending_limit(run.activities.len(), limits.pending_activities_max, "pending activities", cause)?;
+    check_pending_limit(run.activities.len(), limits.pending_activities_max, "pending activities", cause)?;
     if run.activity_ids.contains(&activity.activity_id) {
         return Err(CommandFailure::new(
             Cause::ScheduleActivityDuplicateId,
@@ -70,8 +70,9 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// An activity id may carry a fairness key and weight: `x-temporal-internal-fairness-key[key:weight]…`.
-fn with_fairness_of_id(attributes: &ScheduleActivityTaskCommandAttributes) -> ScheduleActivityTaskCommandAttributes {
+/// Returns a copy of the attributes with the fairness key and weight taken from the activity id, if the id starts with
+/// `x-temporal-internal-fairness-key[key:weight]`.
+fn with_fairness_from_id(attributes: &ScheduleActivityTaskCommandAttributes) -> ScheduleActivityTaskCommandAttributes {
     let mut attributes = attributes.clone();
     let fairness = attributes
         .activity_id

@@ -1,4 +1,5 @@
-//! SIGNAL_EXTERNAL_WORKFLOW_EXECUTION: a message to the other workflow's chain (`external.rs`).
+//! SIGNAL_EXTERNAL_WORKFLOW_EXECUTION: sends a signal to another workflow through the outbox. `external.rs` handles its
+//! delivery.
 
 use alloc::format;
 use alloc::string::String;
@@ -9,7 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::SignalExternalWorkflowExecutionInitiatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
+use super::{CommandContext, CommandFailure, check_pending_limit, resolve_target};
 use crate::entity::draft::Draft;
 use crate::entity::ids;
 use crate::validate;
@@ -32,7 +33,7 @@ pub(crate) fn apply(
         .map_err(|message| CommandFailure::new(CAUSE, message))?;
     let pending = draft.run(&ctx.run_id).external_signals.len();
     let cause = Cause::PendingSignalsLimitExceeded;
-    pending_limit(pending, limits.pending_signals_max, "pending signals to external workflows", cause)?;
+    check_pending_limit(pending, limits.pending_signals_max, "pending signals to external workflows", cause)?;
     if !validate::payloads_fit(attributes.input.as_ref(), limits) {
         let message = "SignalExternalWorkflowExecutionCommandAttributes.Input exceeds size limit.";
         return Err(CommandFailure::fatal(CAUSE, message));

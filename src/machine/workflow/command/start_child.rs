@@ -1,4 +1,5 @@
-//! START_CHILD_WORKFLOW_EXECUTION: the child is started by a message to its chain (`child.rs`).
+//! START_CHILD_WORKFLOW_EXECUTION: sends a start request to the child's entity through the outbox. `child.rs` handles
+//! its delivery.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -15,7 +16,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use prost_types::Duration;
 
-use super::{CommandContext, CommandFailure, pending_limit, resolve_target};
+use super::{CommandContext, CommandFailure, check_pending_limit, resolve_target};
 use crate::context::{Namespace, StepContext};
 use crate::entity::draft::Draft;
 use crate::entity::{ids, tasks};
@@ -38,7 +39,7 @@ pub(crate) fn apply(
     check_sizes(draft, &attributes)?;
     let pending = draft.run(&ctx.run_id).children.len();
     let cause = Cause::PendingChildWorkflowsLimitExceeded;
-    pending_limit(pending, limits.pending_children_max, "pending child workflow executions", cause)?;
+    check_pending_limit(pending, limits.pending_children_max, "pending child workflow executions", cause)?;
 
     let initiated = initiated(target, ctx, attributes);
     let event = Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(initiated.clone());
@@ -48,7 +49,7 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// Asks the child's chain to start it.
+/// Adds the message that starts the child to the outbox.
 pub(crate) fn send(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -114,7 +115,7 @@ fn initiated(
     }
 }
 
-/// Checks the command and fills in what follows from its parent.
+/// Validates the command, and fills in defaults and the values inherited from the parent.
 fn check(
     draft: &Draft<'_>,
     command: &mut StartChildWorkflowExecutionCommandAttributes,
@@ -126,18 +127,18 @@ fn check(
     let workflow_id = command.workflow_id.clone();
     let workflow_type = command.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
-    let named = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
+    let details = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
     check_ids(&workflow_id, &workflow_type, namespace, step_ctx.limits.id_bytes_max).map_err(bad)?;
 
     let timeout = |value: Option<Duration>, what: &str| {
         validate::duration(value.as_ref())
-            .map_err(|error| bad(format!("Invalid {what} on StartChildWorkflowExecutionCommand: {error}. {named}")))
+            .map_err(|error| bad(format!("Invalid {what} on StartChildWorkflowExecutionCommand: {error}. {details}")))
     };
     command.workflow_execution_timeout = timeout(command.workflow_execution_timeout, "WorkflowExecutionTimeout")?;
     command.workflow_run_timeout = timeout(command.workflow_run_timeout, "WorkflowRunTimeout")?;
     command.workflow_task_timeout = timeout(command.workflow_task_timeout, "WorkflowTaskTimeout")?;
     let invalid =
-        |what: &str, error: String| format!("invalid {what} on StartChildWorkflowExecutionCommand: {error}. {named}");
+        |what: &str, error: String| format!("invalid {what} on StartChildWorkflowExecutionCommand: {error}. {details}");
     if let Some(policy) = &command.retry_policy {
         let policy = validate::retry_policy::complete(policy, &step_ctx.limits.workflow_retries);
         command.retry_policy = Some(policy.map_err(|error| bad(invalid("WorkflowRetryPolicy", error)))?);
@@ -145,7 +146,7 @@ fn check(
     cron::validate(&command.cron_schedule, step_ctx.now)
         .map_err(|error| bad(invalid("CronSchedule", error.text().to_owned())))?;
     check_search_attributes(draft, command, target).map_err(|error| {
-        let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {named}");
+        let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {details}");
         CommandFailure::new(Cause::BadSearchAttributes, message)
     })?;
     validate::versioning_override(command.versioning_override.as_ref(), step_ctx.limits).map_err(bad)?;
@@ -153,9 +154,9 @@ fn check(
 
     let run = draft.run(&ctx.run_id);
     let own_queue = run.started.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
-    let asked = command.task_queue.clone().unwrap_or_default();
-    let queue = validate::inherited_queue(Some(&asked), own_queue, step_ctx.limits)
-        .map_err(|error| bad(format!("{} TaskQueue={}", invalid("TaskQueue", error), asked.name)))?;
+    let requested = command.task_queue.clone().unwrap_or_default();
+    let queue = validate::inherited_queue(Some(&requested), own_queue, step_ctx.limits)
+        .map_err(|error| bad(format!("{} TaskQueue={}", invalid("TaskQueue", error), requested.name)))?;
     if command.inherit_build_id && queue.name != own_queue {
         let message = "StartChildWorkflowExecution with UseCompatibleVersion cannot run on different task queue.";
         return Err(CommandFailure::new(CAUSE, message));
@@ -169,7 +170,7 @@ fn check(
     Ok(())
 }
 
-/// The attributes must be registered in the child's namespace.
+/// Checks that the search attributes are registered in the child's namespace.
 fn check_search_attributes(
     draft: &Draft<'_>,
     command: &StartChildWorkflowExecutionCommandAttributes,

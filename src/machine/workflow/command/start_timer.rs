@@ -1,4 +1,4 @@
-//! START_TIMER.
+//! START_TIMER: starts a durable timer.
 
 use alloc::format;
 

@@ -1,4 +1,4 @@
-//! UPSERT_WORKFLOW_SEARCH_ATTRIBUTES: by what listings find the workflow from now on.
+//! UPSERT_WORKFLOW_SEARCH_ATTRIBUTES: adds, changes or removes search attributes of the run.
 
 use alloc::string::String;
 
@@ -46,8 +46,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Checks the sizes of the attributes after the upsert. `bytes` is their size before it, if an earlier command of this
-/// completion has checked them; then only the upserted ones are read.
+/// Checks the size limits that apply to the attributes after the upsert. `bytes` caches their total size. If an earlier
+/// command of this completion has set it, only the upserted attributes need to be read.
 fn check_merged(
     known: Option<&SearchAttributes>,
     upserted: &SearchAttributes,

@@ -1,4 +1,4 @@
-//! Activities: pending from their scheduled event to the event that closes them.
+//! Folds activity events. An activity is pending from its scheduled event until its close event.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -17,6 +17,7 @@ use crate::entity::Run;
 use crate::entity::tasks;
 use crate::payload;
 
+/// Adds a pending activity, ready to be offered for its first attempt.
 pub fn scheduled(
     run: &mut Run,
     event: &HistoryEvent,
@@ -47,6 +48,7 @@ pub fn scheduled(
     run.activities.put(event.event_id, activity);
 }
 
+/// Marks the activity as started.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskStartedEventAttributes) {
     let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else { return };
     activity.started_time = event.event_time;
@@ -56,32 +58,34 @@ pub fn started(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskStartedEvent
     activity.offered = false;
 }
 
+/// Records that the workflow has requested cancellation of the activity.
 pub fn cancel_requested(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskCancelRequestedEventAttributes) {
     let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else { return };
     activity.cancel_requested = true;
     activity.cancel_requested_event_id = event.event_id;
 }
 
+/// Removes the pending activity.
 pub fn closed(run: &mut Run, scheduled_event_id: i64) {
     if let Some(activity) = run.activities.remove(&scheduled_event_id) {
-        // In the order of history the id may be in use again: its end waited in the buffer meanwhile.
+        // During a rebuild, a newer activity may already have this id: it was reused while the close event was buffered.
         if run.activity_ids.get(&activity.activity_id) == Some(&scheduled_event_id) {
             run.activity_ids.remove(&activity.activity_id);
         }
     }
 }
 
-/// Calls [`note_pauses`] if this step paused an activity or closed a paused one. That reads every pending activity, so
-/// it runs once per step instead of once per activity.
-pub(crate) fn note_changed_pauses(run: &mut Run) {
+/// Calls [`update_pause_info`] if this step changed the set of paused activities. That function scans all pending activities,
+/// so it runs once per step instead of once per activity.
+pub(crate) fn update_pause_info_if_changed(run: &mut Run) {
     let is_paused = |activity: Option<&record::Activity>| activity.is_some_and(|activity| activity.paused);
     if run.activities.changes().any(|(_, before, now)| is_paused(before) != is_paused(now)) {
-        note_pauses(run);
+        update_pause_info(run);
     }
 }
 
-/// Whether the run is paused, and which types of activities are, shows in listings.
-pub(crate) fn note_pauses(run: &mut Run) {
+/// Updates the `TemporalPauseInfo` search attribute, which lists the run's own pause and the paused activity types.
+pub(crate) fn update_pause_info(run: &mut Run) {
     const PAUSE_INFO: &str = "TemporalPauseInfo";
     let mut entries: Vec<String> = Vec::new();
     if let Some(pause) = &run.head.pause {
@@ -95,19 +99,19 @@ pub(crate) fn note_pauses(run: &mut Run) {
         paused.map(|(_, activity)| format!("property:activityType={}", activity.activity_type)).collect();
     entries.extend(types);
     let entries: Vec<&str> = entries.iter().map(String::as_str).collect();
-    let noted = (!entries.is_empty()).then(|| payload::keyword_list(&entries));
+    let value = (!entries.is_empty()).then(|| payload::keyword_list(&entries));
     let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(PAUSE_INFO));
-    if known == noted.as_ref() {
+    if known == value.as_ref() {
         return;
     }
     let attributes = Arc::make_mut(&mut run.fields).search_attributes.get_or_insert_default();
-    match noted {
-        Some(noted) => attributes.indexed_fields.insert(PAUSE_INFO.into(), noted),
+    match value {
+        Some(value) => attributes.indexed_fields.insert(PAUSE_INFO.into(), value),
         None => attributes.indexed_fields.remove(PAUSE_INFO),
     };
 }
 
-/// Tasks of these activities that were offered already are not started any more.
+/// Increments the stamp of the selected activities, which invalidates their outstanding offers.
 pub fn restamp(run: &mut Run, which: impl Fn(&record::Activity) -> bool) {
     let ids: Vec<i64> = run.activities.iter().filter(|(_, activity)| which(activity)).map(|(id, _)| *id).collect();
     for id in ids {

@@ -1,9 +1,8 @@
-//! Which builds of its worker have run a workflow, and which deployment it follows, in the search attributes by which
-//! they are found.
+//! Maintains the search attributes that record which worker builds have run a workflow and which deployment it uses.
 //!
 //! # Contract
-//! `BuildIds` begins with `unversioned` as long as no deployment has the workflow, and with `pinned:` and the version
-//! while it stays on one. A list that grows too long loses its oldest entries.
+//! The first entry of `BuildIds` is a sentinel: `unversioned` while the workflow has no deployment, or
+//! `pinned:<version>` while it is pinned. A list that exceeds the size limit drops its oldest entries.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -29,42 +28,42 @@ const USED_VERSIONS: &str = "TemporalUsedWorkerDeploymentVersions";
 const BEHAVIOR: &str = "TemporalWorkflowVersioningBehavior";
 const UNVERSIONED: &str = "unversioned";
 
-/// Changes to these attributes that are not written to the run yet, so that a list is decoded and encoded once for
-/// any number of events.
+/// Pending changes to these attributes. Batching them means that each list is decoded and encoded only once, however
+/// many events change it.
 #[derive(Debug, Default)]
 pub struct Builds {
-    build_ids: Option<List>,
-    used_versions: Option<List>,
-    /// Name, version and versioning behavior.
+    build_ids: Option<KeywordList>,
+    used_versions: Option<KeywordList>,
+    /// Deployment name, deployment version and versioning behavior.
     deployment: Option<[String; 3]>,
     checksums: Option<Vec<String>>,
 }
 
 impl Builds {
-    /// Adds the build that completed a workflow task, and its deployment.
-    pub(super) fn note_build(&mut self, run: &Run, completed: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
-        self.note_worker(run, completed.worker_version.as_ref(), &completed.worker_deployment_name, limits);
-        let Some(version) = completed.deployment_version.as_ref().map(text) else { return };
-        let used = self.used_versions.get_or_insert_with(|| List::of(run, USED_VERSIONS));
-        if !used.words.contains(&version) {
+    /// Records the build and deployment of the worker that completed a workflow task.
+    pub(super) fn record_build(&mut self, run: &Run, completed: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
+        self.record_worker(run, completed.worker_version.as_ref(), &completed.worker_deployment_name, limits);
+        let Some(version) = completed.deployment_version.as_ref().map(version_string) else { return };
+        let used = self.used_versions.get_or_insert_with(|| KeywordList::of(run, USED_VERSIONS));
+        if !used.entries.contains(&version) {
             used.extend_ends(None, Some(version), limits);
         }
     }
 
-    /// A versioning override has changed which workers the workflow is for.
-    pub(super) fn note_override(&mut self, run: &Run, limits: &Limits) {
-        self.note_worker(run, None, "", limits);
+    /// Updates the attributes after the run's versioning override has changed.
+    pub(super) fn record_override(&mut self, run: &Run, limits: &Limits) {
+        self.record_worker(run, None, "", limits);
     }
 
-    /// Lists the checksums of the points to which the workflow can be reset.
-    pub(super) fn note_checksums(&mut self, run: &Run) {
+    /// Sets `BinaryChecksums` to the checksums of the run's reset points.
+    pub(super) fn record_checksums(&mut self, run: &Run) {
         let points = run.head.auto_reset_points.iter().flat_map(|points| &points.points);
         let checksums = points.map(|point| &point.binary_checksum).filter(|checksum| !checksum.is_empty());
         self.checksums = Some(checksums.cloned().collect());
     }
 
-    /// Drops the changes to attributes that an upsert overwrites.
-    pub(super) fn forget_upserted(&mut self, upserted: Option<&SearchAttributes>) {
+    /// Discards pending changes to the attributes that an upsert overwrites.
+    pub(super) fn discard_upserted(&mut self, upserted: Option<&SearchAttributes>) {
         let has = |name| upserted.is_some_and(|upserted| upserted.indexed_fields.contains_key(name));
         self.build_ids.take_if(|_| has(BUILD_IDS));
         self.checksums.take_if(|_| has(BINARY_CHECKSUMS));
@@ -73,13 +72,13 @@ impl Builds {
     /// Writes the changes to the run's search attributes.
     pub(super) fn store(&mut self, run: &mut Run) {
         for (name, list) in [(BUILD_IDS, &mut self.build_ids), (USED_VERSIONS, &mut self.used_versions)] {
-            if let Some(List { words, is_changed: true, .. }) = list.take() {
-                put(run, name, (!words.is_empty()).then(|| encode(&words)));
+            if let Some(KeywordList { entries, is_changed: true, .. }) = list.take() {
+                put(run, name, (!entries.is_empty()).then(|| encode(&entries)));
             }
         }
-        if let Some(words) = self.deployment.take() {
-            for (name, word) in [DEPLOYMENT, DEPLOYMENT_VERSION, BEHAVIOR].into_iter().zip(words) {
-                put(run, name, (!word.is_empty()).then(|| payload::keyword(&word)));
+        if let Some(entries) = self.deployment.take() {
+            for (name, entry) in [DEPLOYMENT, DEPLOYMENT_VERSION, BEHAVIOR].into_iter().zip(entries) {
+                put(run, name, (!entry.is_empty()).then(|| payload::keyword(&entry)));
             }
         }
         if let Some(checksums) = self.checksums.take() {
@@ -87,17 +86,17 @@ impl Builds {
         }
     }
 
-    /// `deployment` is the deployment of a worker that takes part in no versioning.
-    fn note_worker(&mut self, run: &Run, stamp: Option<&WorkerVersionStamp>, deployment: &str, limits: &Limits) {
+    /// Updates `BuildIds` and the deployment attributes. `deployment` is the name to record if the run has no version.
+    fn record_worker(&mut self, run: &Run, stamp: Option<&WorkerVersionStamp>, deployment: &str, limits: &Limits) {
         let (behavior, version) = effective(run.head.versioning.as_ref());
         let uses_versions = stamp.is_some_and(|stamp| stamp.use_versioning);
         let sentinel = match (behavior, &version) {
             (VersioningBehavior::Unspecified, _) => (!uses_versions).then(|| UNVERSIONED.to_string()),
-            (VersioningBehavior::Pinned, Some(version)) => Some(format!("pinned:{}", text(version))),
+            (VersioningBehavior::Pinned, Some(version)) => Some(format!("pinned:{}", version_string(version))),
             _ => None,
         };
-        let list = self.build_ids.get_or_insert_with(|| List::of(run, BUILD_IDS));
-        let new = stamp.map(word_of).filter(|new| !list.words.contains(new));
+        let list = self.build_ids.get_or_insert_with(|| KeywordList::of(run, BUILD_IDS));
+        let new = stamp.map(build_entry).filter(|new| !list.entries.contains(new));
         if new.is_some() || !list.has_only_sentinel(sentinel.as_ref()) {
             list.remove_sentinels();
             list.extend_ends(sentinel, new, limits);
@@ -106,62 +105,62 @@ impl Builds {
         let name = version.as_ref().map_or(deployment, |version| &version.deployment_name).to_string();
         let behavior =
             if behavior == VersioningBehavior::Unspecified { String::new() } else { format!("{behavior:?}") };
-        self.deployment = Some([name, version.as_ref().map(text).unwrap_or_default(), behavior]);
+        self.deployment = Some([name, version.as_ref().map(version_string).unwrap_or_default(), behavior]);
     }
 }
 
 /// A decoded keyword list, oldest entry first.
 #[derive(Debug)]
-struct List {
-    words: VecDeque<String>,
-    /// Length of its JSON, unless it is empty.
+struct KeywordList {
+    entries: VecDeque<String>,
+    /// Length in bytes of the JSON encoding. Not exact for an empty list.
     bytes: usize,
     is_changed: bool,
 }
 
-impl List {
+impl KeywordList {
     fn of(run: &Run, name: &str) -> Self {
         let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
-        let words = known.map(payload::words).unwrap_or_default();
-        let bytes = 1 + words.iter().map(|word| payload::list_entry_len(word)).sum::<usize>();
-        Self { words: words.into(), bytes, is_changed: false }
+        let entries = known.map(payload::words).unwrap_or_default();
+        let bytes = 1 + entries.iter().map(|entry| payload::list_entry_len(entry)).sum::<usize>();
+        Self { entries: entries.into(), bytes, is_changed: false }
     }
 
-    /// Whether the list starts with this sentinel, if one is given, and has no other.
+    /// Returns whether `sentinel`, if given, is the first entry, and no other entry is a sentinel.
     fn has_only_sentinel(&self, sentinel: Option<&String>) -> bool {
-        let mut words = self.words.iter();
-        (sentinel.is_none() || words.next() == sentinel) && !words.any(|word| is_sentinel(word))
+        let mut entries = self.entries.iter();
+        (sentinel.is_none() || entries.next() == sentinel) && !entries.any(|entry| is_sentinel(entry))
     }
 
     fn remove_sentinels(&mut self) {
-        self.words.retain(|word| {
-            let goes = is_sentinel(word);
-            self.bytes -= if goes { payload::list_entry_len(word) } else { 0 };
-            !goes
+        self.entries.retain(|entry| {
+            let is_removed = is_sentinel(entry);
+            self.bytes -= if is_removed { payload::list_entry_len(entry) } else { 0 };
+            !is_removed
         });
     }
 
-    /// Adds a first and a last word, then drops the oldest ones until the list fits into a search attribute.
+    /// Prepends `first` and appends `last`, then drops the oldest entries until the list fits in a search attribute.
     fn extend_ends(&mut self, first: Option<String>, last: Option<String>, limits: &Limits) {
         self.is_changed = true;
-        self.bytes += first.iter().chain(&last).map(|word| payload::list_entry_len(word)).sum::<usize>();
+        self.bytes += first.iter().chain(&last).map(|entry| payload::list_entry_len(entry)).sum::<usize>();
         if let Some(first) = first {
-            self.words.push_front(first);
+            self.entries.push_front(first);
         }
-        self.words.extend(last);
+        self.entries.extend(last);
         while self.bytes > limits.search_attribute_bytes_max {
-            let keeps_first = self.words.len() > 1 && self.words.front().is_some_and(|first| is_sentinel(first));
-            let Some(oldest) = self.words.remove(usize::from(keeps_first)) else { break };
+            let keeps_first = self.entries.len() > 1 && self.entries.front().is_some_and(|first| is_sentinel(first));
+            let Some(oldest) = self.entries.remove(usize::from(keeps_first)) else { break };
             self.bytes -= payload::list_entry_len(&oldest);
         }
     }
 }
 
-fn is_sentinel(word: &str) -> bool {
-    word == UNVERSIONED || word.starts_with("assigned:") || word.starts_with("pinned:")
+fn is_sentinel(entry: &str) -> bool {
+    entry == UNVERSIONED || entry.starts_with("assigned:") || entry.starts_with("pinned:")
 }
 
-fn word_of(stamp: &WorkerVersionStamp) -> String {
+fn build_entry(stamp: &WorkerVersionStamp) -> String {
     match (stamp.build_id.as_str(), stamp.use_versioning) {
         ("", _) => UNVERSIONED.to_string(),
         (build_id, true) => format!("versioned:{build_id}"),
@@ -169,15 +168,15 @@ fn word_of(stamp: &WorkerVersionStamp) -> String {
     }
 }
 
-fn encode<'a>(words: impl IntoIterator<Item = &'a String>) -> Payload {
-    payload::keyword_list(&words.into_iter().map(String::as_str).collect::<Vec<_>>())
+fn encode<'a>(entries: impl IntoIterator<Item = &'a String>) -> Payload {
+    payload::keyword_list(&entries.into_iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn text(version: &WorkerDeploymentVersion) -> String {
+fn version_string(version: &WorkerDeploymentVersion) -> String {
     format!("{}:{}", version.deployment_name, version.build_id)
 }
 
-/// Without a value the attribute goes.
+/// Sets a search attribute, or removes it if `value` is `None`.
 fn put(run: &mut Run, name: &str, value: Option<Payload>) {
     let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
     if known == value.as_ref() {

@@ -1,4 +1,4 @@
-//! Child workflows: pending from their initiated event to the event that closes them.
+//! Folds child workflow events. A child is pending from its initiated event until its close event.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use super::BUFFERED_EVENT_ID;
 use crate::entity::Run;
 
+/// Adds a pending child.
 pub fn initiated(
     run: &mut Run,
     event: &HistoryEvent,
@@ -27,6 +28,7 @@ pub fn initiated(
     run.children.put(event.event_id, child);
 }
 
+/// Marks the child as started and records its run id.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &ChildWorkflowExecutionStartedEventAttributes) {
     let Some(child) = run.children.get_mut(&a.initiated_event_id) else { return };
     child.started_event_id = if event.event_id == 0 { BUFFERED_EVENT_ID } else { event.event_id };
@@ -38,12 +40,14 @@ pub fn started(run: &mut Run, event: &HistoryEvent, a: &ChildWorkflowExecutionSt
     }
 }
 
+/// Records the id assigned to the child's buffered started event.
 pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &ChildWorkflowExecutionStartedEventAttributes) {
     if let Some(child) = run.children.get_mut(&a.initiated_event_id) {
         child.started_event_id = event.event_id;
     }
 }
 
+/// Removes the pending child.
 pub fn closed(run: &mut Run, initiated_event_id: i64) {
     run.children.remove(&initiated_event_id);
 }

@@ -1,8 +1,8 @@
-//! The events that end a run: nothing happens to it any more.
+//! Folds the events that close a run.
 //!
 //! # Contract
-//! Activities, children and a workflow task that nobody has stay as they were, for whoever asks what the run had
-//! waited for. Workers are offered none of them.
+//! Pending activities, pending children and an unstarted workflow task are kept, so that callers can still see what the
+//! run was waiting for. None of their tasks is offered to workers.
 
 use alloc::vec::Vec;
 
@@ -16,26 +16,32 @@ use bristlecone_proto::temporal::api::history::v1::{
 use crate::entity::Run;
 use crate::entity::rows::Rows;
 
+/// Closes the run as completed.
 pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionCompletedEventAttributes) {
     close(run, event, Status::Completed, &a.new_execution_run_id);
 }
 
+/// Closes the run as failed.
 pub fn failed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionFailedEventAttributes) {
     close(run, event, Status::Failed, &a.new_execution_run_id);
 }
 
+/// Closes the run as timed out.
 pub fn timed_out(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionTimedOutEventAttributes) {
     close(run, event, Status::TimedOut, &a.new_execution_run_id);
 }
 
+/// Closes the run as terminated.
 pub fn terminated(run: &mut Run, event: &HistoryEvent) {
     close(run, event, Status::Terminated, "");
 }
 
+/// Closes the run as canceled.
 pub fn canceled(run: &mut Run, event: &HistoryEvent) {
     close(run, event, Status::Canceled, "");
 }
 
+/// Closes the run as continued-as-new.
 pub fn continued_as_new(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionContinuedAsNewEventAttributes) {
     close(run, event, Status::ContinuedAsNew, &a.new_execution_run_id);
 }

@@ -1,13 +1,13 @@
-//! Effects of events that take time in proportion to the run, and are therefore applied once for many events.
+//! Event effects whose cost grows with the size of the run. They are collected and applied once for many events.
 //!
-//! A reset folds tens of thousands of events in one step. Each of them must cost time in proportion to its own size.
+//! A reset folds tens of thousands of events in one step, so the cost of folding an event must depend only on its size.
 
-use super::activity::{note_pauses, restamp};
+use super::activity::{update_pause_info, restamp};
 use super::builds::Builds;
 use super::pause::end_exemptions;
 use crate::entity::Run;
 
-/// What the events folded so far have left to do. The run is incomplete until [`Deferred::finish`] is called.
+/// The pending effects of the events folded so far. The run is incomplete until [`Deferred::finish`] is called.
 #[derive(Debug, Default)]
 pub struct Deferred {
     pub(super) pause_changed: bool,
@@ -25,7 +25,7 @@ impl Deferred {
         if core::mem::take(&mut self.pause_changed) {
             restamp(run, |_| true);
             end_exemptions(run);
-            note_pauses(run);
+            update_pause_info(run);
         }
         self.builds.store(run);
     }

@@ -1,4 +1,5 @@
-//! Signals to, and cancellations of, other workflows: pending until their answer is recorded.
+//! Folds the events of signals and cancellation requests sent to other workflows. Each is pending until its outcome is
+//! recorded.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -9,6 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 
 use crate::entity::Run;
 
+/// Adds a pending external signal.
 pub fn signal_initiated(
     run: &mut Run,
     event: &HistoryEvent,
@@ -18,10 +20,12 @@ pub fn signal_initiated(
     run.external_signals.put(event.event_id, external);
 }
 
+/// Removes an external signal that was delivered or has failed.
 pub fn signal_done(run: &mut Run, initiated_event_id: i64) {
     run.external_signals.remove(&initiated_event_id);
 }
 
+/// Adds a pending external cancellation request.
 pub fn cancel_initiated(
     run: &mut Run,
     event: &HistoryEvent,
@@ -31,6 +35,7 @@ pub fn cancel_initiated(
     run.external_cancels.put(event.event_id, external);
 }
 
+/// Removes an external cancellation request that was delivered or has failed.
 pub fn cancel_done(run: &mut Run, initiated_event_id: i64) {
     run.external_cancels.remove(&initiated_event_id);
 }

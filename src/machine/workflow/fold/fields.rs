@@ -1,4 +1,4 @@
-//! Timers, signals, search attributes and memo.
+//! Folds timer, signal, search attribute and memo events.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use crate::entity::Run;
 use crate::time::{duration_nanos, nanos, timestamp};
 
+/// Adds a pending timer.
 pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes) {
     let started = event.event_time.as_ref().map_or(0, nanos);
     let due = started.saturating_add(duration_nanos(a.start_to_fire_timeout.as_ref()));
@@ -23,12 +24,14 @@ pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventA
     run.timers.put(event.event_id, timer);
 }
 
+/// Removes a timer that has fired or was canceled.
 pub fn timer_closed(run: &mut Run, started_event_id: i64) {
     if let Some(timer) = run.timers.remove(&started_event_id) {
         run.timer_ids.remove(&timer.timer_id);
     }
 }
 
+/// Counts the signal and records its request id for deduplication.
 pub fn signaled(run: &mut Run, a: &WorkflowExecutionSignaledEventAttributes) {
     run.head.signal_count += 1;
     if !a.request_id.is_empty() {
@@ -36,32 +39,34 @@ pub fn signaled(run: &mut Run, a: &WorkflowExecutionSignaledEventAttributes) {
     }
 }
 
+/// Merges upserted search attributes into the run's.
 pub fn search_attributes(run: &mut Run, a: &UpsertWorkflowSearchAttributesEventAttributes) {
     let Some(upserted) = &a.search_attributes else { return };
     let fields = Arc::make_mut(&mut run.fields);
-    let now = fields.search_attributes.get_or_insert_with(SearchAttributes::default);
-    merge(&mut now.indexed_fields, &upserted.indexed_fields);
+    let current = fields.search_attributes.get_or_insert_with(SearchAttributes::default);
+    merge(&mut current.indexed_fields, &upserted.indexed_fields);
 }
 
+/// Merges upserted memo fields into the run's.
 pub fn memo(run: &mut Run, a: &WorkflowPropertiesModifiedEventAttributes) {
     let Some(upserted) = &a.upserted_memo else { return };
     let fields = Arc::make_mut(&mut run.fields);
-    let now = fields.memo.get_or_insert_with(Memo::default);
-    merge(&mut now.fields, &upserted.fields);
+    let current = fields.memo.get_or_insert_with(Memo::default);
+    merge(&mut current.fields, &upserted.fields);
 }
 
-/// Puts each payload under its name; one that says nothing removes the name.
-pub(crate) fn merge(now: &mut BTreeMap<String, Payload>, upserted: &BTreeMap<String, Payload>) {
+/// Inserts each upserted payload under its name. A nil payload removes the entry instead.
+pub(crate) fn merge(current: &mut BTreeMap<String, Payload>, upserted: &BTreeMap<String, Payload>) {
     for (name, payload) in upserted {
         if is_nil(payload) {
-            now.remove(name);
+            current.remove(name);
         } else {
-            now.insert(name.clone(), payload.clone());
+            current.insert(name.clone(), payload.clone());
         }
     }
 }
 
-/// Whether the payload stands for «no value»: the data of an encoded nothing or of an empty list.
+/// Returns whether the payload means "no value": its data is empty or an empty JSON list.
 pub(crate) fn is_nil(payload: &Payload) -> bool {
     payload.data.is_empty() || *payload.data == *b"[]"
 }

@@ -1,4 +1,4 @@
-//! Options that are changed while the run is open, and requests that are attached to it.
+//! Folds the event that changes an open run's options or attaches a start request to it.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -9,6 +9,7 @@ use crate::context::Limits;
 use crate::entity::Run;
 use crate::workflow::options::{effective, in_new_fields};
 
+/// Applies the event's attached request id and callbacks, versioning override and priority.
 pub fn updated(
     run: &mut Run,
     event: &HistoryEvent,
@@ -33,28 +34,28 @@ pub fn updated(
     } else if let Some(wanted) = &a.versioning_override {
         run.head.versioning.get_or_insert_default().versioning_override = Some(in_new_fields(wanted));
     }
-    let moves = effective(run.head.versioning.as_ref()) != before;
-    if moves {
-        // Its tasks are for other workers now.
+    let version_changed = effective(run.head.versioning.as_ref()) != before;
+    if version_changed {
+        // The run's tasks now go to different workers.
         run.head.sticky = None;
         if let Some(versioning) = &mut run.head.versioning {
             versioning.deployment_transition = None;
             versioning.version_transition = None;
         }
-        deferred.builds.note_override(run, limits);
+        deferred.builds.record_override(run, limits);
     }
-    let ranks = a.priority.is_some() && a.priority != run.head.priority;
-    if ranks {
+    let priority_changed = a.priority.is_some() && a.priority != run.head.priority;
+    if priority_changed {
         run.head.priority.clone_from(&a.priority);
-        // What waits for a worker is ranked by it, too.
+        // Activities that are waiting for a worker inherit the new priority.
         deferred.priority_changed = true;
     }
-    if moves || ranks {
+    if version_changed || priority_changed {
         offer_again(run);
     }
 }
 
-/// A workflow task that waits goes back into the backlog, as it would be offered now.
+/// Invalidates the offer of an unstarted workflow task, so that it is offered again with the current queue and priority.
 fn offer_again(run: &mut Run) {
     let queue = crate::entity::draft::current_queue(run);
     let priority = run.head.priority.clone();
@@ -68,6 +69,7 @@ fn offer_again(run: &mut Run) {
     run.head.workflow_task_stamp = run.head.workflow_task_stamp.wrapping_add(1);
 }
 
+/// Records the id assigned to a buffered event that attached a request.
 pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionOptionsUpdatedEventAttributes) {
     if let Some(info) = run.head.request_ids.get_mut(&a.attached_request_id) {
         info.event_id = event.event_id;

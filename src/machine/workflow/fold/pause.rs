@@ -1,4 +1,4 @@
-//! A run that is paused: no task of it is handed out until it goes on.
+//! Folds pause and unpause events. A paused run's tasks are not dispatched.
 
 use alloc::vec::Vec;
 
@@ -9,7 +9,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionPauseInfo;
 use super::Deferred;
 use crate::entity::Run;
 
-/// Tasks that were offered already are not started any more: their stamps are of before.
+/// Pauses the run. Outstanding offers become stale, because the stamps of its tasks change.
 pub fn paused(
     run: &mut Run,
     event: &HistoryEvent,
@@ -29,6 +29,7 @@ pub fn paused(
     deferred.pause_changed = true;
 }
 
+/// Resumes the run.
 pub fn unpaused(run: &mut Run, deferred: &mut Deferred) {
     run.head.status = Status::Running.into();
     run.head.pause = None;
@@ -36,7 +37,7 @@ pub fn unpaused(run: &mut Run, deferred: &mut Deferred) {
     deferred.pause_changed = true;
 }
 
-/// An activity's exemption lasts for one pause of its run.
+/// Clears the activities' exemptions from the workflow pause. An exemption lasts for only one pause.
 pub(super) fn end_exemptions(run: &mut Run) {
     let exempt = run.activities.iter().filter(|(_, activity)| activity.exempt_from_workflow_pause);
     for id in exempt.map(|(id, _)| *id).collect::<Vec<i64>>() {

@@ -1,4 +1,4 @@
-//! The first event: a run comes into being.
+//! Creates a run from its WorkflowExecutionStarted event.
 
 use alloc::string::ToString;
 use alloc::sync::Arc;
@@ -18,8 +18,8 @@ use crate::entity::tasks;
 use crate::time::{duration_nanos, nanos, timestamp};
 use crate::workflow::event;
 
-/// The run that a first event opens. The event is not counted yet: `next_event_id` is 1. `None` when it
-/// is no first event.
+/// Returns the run that `event` starts, or `None` if it is not a WorkflowExecutionStarted event. The event is not
+/// counted yet, so `next_event_id` is 1.
 pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
     let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &event.attributes else { return None };
     let start_time = event.event_time.as_ref().map_or(0, nanos);
@@ -44,13 +44,14 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
     let mut run = assemble(id, event, head.into(), Arc::new(fields))?;
     if started.versioning_override.is_some() {
         let mut builds = Builds::default();
-        builds.note_override(&run, limits);
+        builds.record_override(&run, limits);
         builds.store(&mut run);
     }
     Some(run)
 }
 
-/// A run from its first event and its two scalar rows, with nothing pending.
+/// Builds a run with nothing pending from its first event and its head and fields rows. Returns `None` if `event` is
+/// not a WorkflowExecutionStarted event.
 pub fn assemble(
     id: &str,
     event: &HistoryEvent,
@@ -84,7 +85,7 @@ pub fn assemble(
     })
 }
 
-/// The first event of a run, as it was written.
+/// Reconstructs the run's first event as it was written.
 pub fn first_event(run: &Run) -> HistoryEvent {
     let attributes = Attributes::WorkflowExecutionStartedEventAttributes((*run.started).clone());
     HistoryEvent {

@@ -1,4 +1,4 @@
-//! Updates as history tells of them: admitted (by a reset), accepted, completed.
+//! Folds update events: admitted (written only by a reset), accepted and completed.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -10,6 +10,7 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use super::BUFFERED_EVENT_ID;
 use crate::entity::Run;
 
+/// Records that an update was admitted.
 pub fn admitted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAdmittedEventAttributes) {
     let Some(id) = update_id(a.request.as_ref()) else { return };
     let mut update = run.updates.get(&id.into()).copied().unwrap_or_default();
@@ -17,19 +18,21 @@ pub fn admitted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdate
     run.updates.put(id.into(), update);
 }
 
-/// The event of an admitted update got its id.
+/// Records the id assigned to an update's buffered admitted event.
 pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAdmittedEventAttributes) {
     if let Some(update) = update_id(a.request.as_ref()).and_then(|id| run.updates.get_mut(&id.into())) {
         update.admitted_event_id = event.event_id;
     }
 }
 
+/// Records that the worker accepted an update.
 pub fn accepted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAcceptedEventAttributes) {
-    // That it had been admitted tells nothing any more: it may have been rejected, and sent anew, since.
+    // Drop any admitted event id: the update may have been rejected and resubmitted since that event.
     let update = record::Update { accepted_event_id: event.event_id, ..record::Update::default() };
     run.updates.put(a.protocol_instance_id.clone(), update);
 }
 
+/// Records that an update has completed.
 pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateCompletedEventAttributes) {
     let Some(meta) = &a.meta else { return };
     let mut update = run.updates.get(&meta.update_id).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The workflow task: scheduled, started, then completed, failed or timed out.
+//! Folds workflow task events: scheduled, started, and then completed, failed or timed out.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -21,6 +21,7 @@ use crate::entity::Run;
 use crate::payload;
 use crate::workflow::command::camel;
 
+/// Sets the run's pending workflow task.
 pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledEventAttributes) {
     let sticky = a.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     run.head.first_task_backoff_until = None;
@@ -42,6 +43,7 @@ pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledE
     });
 }
 
+/// Marks the pending workflow task as started.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskStartedEventAttributes) {
     let Some(task) = &mut run.head.workflow_task else { return };
     task.started_event_id = event.event_id;
@@ -51,6 +53,7 @@ pub fn started(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskStartedEvent
     task.started_event = Some(event.clone());
 }
 
+/// Clears the pending workflow task and its failure counters, and records the worker's build.
 pub fn completed(
     run: &mut Run,
     event: &HistoryEvent,
@@ -66,17 +69,17 @@ pub fn completed(
     head.close_attempted = false;
     head.previous_started_event_id = a.started_event_id;
     head.worker_version.clone_from(&a.worker_version);
-    take_versioning(head, a);
-    forget_problem(run);
+    copy_versioning(head, a);
+    clear_reported_problem(run);
     let is_new_build = add_reset_point(run, event, a, limits);
-    builds.note_build(run, a, limits);
+    builds.record_build(run, a, limits);
     if is_new_build && !a.binary_checksum.is_empty() {
-        builds.note_checksums(run);
+        builds.record_checksums(run);
     }
 }
 
-/// The behaviour and deployment that the worker reported become those of the run.
-fn take_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
+/// Copies the versioning behavior and deployment that the worker reported to the run.
+fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
     if a.versioning_behavior == VersioningBehavior::Unspecified as i32 {
         if let Some(versioning) = &mut head.versioning {
             versioning.behavior = a.versioning_behavior;
@@ -88,12 +91,12 @@ fn take_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttrib
     let versioning = head.versioning.get_or_insert_default();
     versioning.behavior = a.versioning_behavior;
     versioning.deployment_version.clone_from(&a.deployment_version);
-    // Older tools show this one.
+    // Older tools display this deprecated field.
     let version = a.deployment_version.as_ref();
     versioning.version = version.map(|v| format!("{}.{}", v.deployment_name, v.build_id)).unwrap_or_default();
 }
 
-/// The first completion by each build is a point to which the run can be reset. Whether this is one.
+/// Adds a reset point if this is the first completion by the worker's build. Returns whether it added one.
 fn add_reset_point(
     run: &mut Run,
     event: &HistoryEvent,
@@ -124,13 +127,14 @@ fn add_reset_point(
     true
 }
 
+/// Folds a WorkflowTaskFailed event.
 pub fn failed_event(run: &mut Run, a: &WorkflowTaskFailedEventAttributes, limits: &Limits) {
     let cause = camel(a.cause().as_str_name().trim_start_matches("WORKFLOW_TASK_FAILED_CAUSE_"));
     run.head.last_problem = format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{cause}");
     failed(run, a.cause(), limits);
 }
 
-/// A workflow task failed, whether or not an event was written for it.
+/// Applies a workflow task failure, whether or not an event was written for it.
 pub fn failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
     not_completed(run, true, limits);
     match cause {
@@ -142,6 +146,7 @@ pub fn failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
     }
 }
 
+/// Folds a WorkflowTaskTimedOut event.
 pub fn timed_out_event(run: &mut Run, a: &WorkflowTaskTimedOutEventAttributes, limits: &Limits) {
     if a.timeout_type() == TimeoutType::StartToClose {
         run.head.last_problem = "category=WorkflowTaskTimedOut,cause=WorkflowTaskTimedOutCauseStartToClose".into();
@@ -149,8 +154,10 @@ pub fn timed_out_event(run: &mut Run, a: &WorkflowTaskTimedOutEventAttributes, l
     not_completed(run, a.timeout_type() != TimeoutType::ScheduleToStart, limits);
 }
 
-/// The workflow task failed or timed out. On a sticky queue the next attempt is again a first one, on
-/// the normal queue; otherwise it is counted up (and no event is written for it until it completes).
+/// Clears a workflow task that failed or timed out, and sets the attempt number of the next one.
+///
+/// If the run was sticky or `count_attempt` is false, the next task is attempt 1 on the normal queue. Otherwise the
+/// attempt number increases, and that attempt's events are not written until it completes.
 pub fn not_completed(run: &mut Run, count_attempt: bool, limits: &Limits) {
     let head = &mut run.head;
     let Some(task) = head.workflow_task.take() else { return };
@@ -165,8 +172,8 @@ pub fn not_completed(run: &mut Run, count_attempt: bool, limits: &Limits) {
     } else {
         head.next_workflow_task_attempt = 1;
     }
-    let least = limits.problems_reported_from;
-    if least > 0 && head.workflow_task_problems >= least {
+    let threshold = limits.problems_reported_from;
+    if threshold > 0 && head.workflow_task_problems >= threshold {
         report_problem(run);
     }
 }
@@ -183,7 +190,7 @@ fn report_problem(run: &mut Run) {
     }
 }
 
-fn forget_problem(run: &mut Run) {
+fn clear_reported_problem(run: &mut Run) {
     let reported = |a: &SearchAttributes| a.indexed_fields.contains_key(REPORTED_PROBLEMS);
     if run.fields.search_attributes.as_ref().is_some_and(reported)
         && let Some(attributes) = &mut Arc::make_mut(&mut run.fields).search_attributes

@@ -1,5 +1,5 @@
-//! What happens when the workflow id is taken: the conflict policy says it while its run is open, the
-//! reuse policy once it is closed.
+//! Decides the outcome of a start whose workflow id may be in use. The conflict policy applies if the current run is
+//! open, and the reuse policy applies if it is closed.
 
 use alloc::format;
 use alloc::string::String;
@@ -14,7 +14,7 @@ use crate::entity::draft::Draft;
 use crate::reply;
 use crate::time::nanos;
 
-/// What a start comes to. The run ids are those of the open run.
+/// The action to take for a start request. Each run id is that of the open run.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Decision {
     Create,
@@ -22,7 +22,12 @@ pub(crate) enum Decision {
     TerminateExisting(String),
 }
 
-/// Both policies must have been completed and checked against each other.
+/// Applies the policies to the current run. The caller must have filled in their defaults and checked that they are
+/// compatible.
+///
+/// # Errors
+/// Fails with `ALREADY_EXISTS` if a policy forbids the start, and with a busy-workflow error if the current run started
+/// too recently.
 pub(crate) fn decide(
     draft: &Draft<'_>,
     reuse: WorkflowIdReusePolicy,
@@ -77,17 +82,17 @@ pub(crate) fn decide(
     }
 }
 
-/// Whether a start may follow that of the current run so soon.
+/// Checks that the minimum interval between starts of one workflow id has passed.
 fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Result<(), Rejection> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let limits = draft.ctx().limits;
-    let least = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
-    let passed = draft.now().saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
-    if !limits.starts_are_spaced || least == 0 || least < passed {
+    let interval_min = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
+    let elapsed = draft.now().saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
+    if !limits.starts_are_spaced || interval_min == 0 || interval_min < elapsed {
         return Ok(());
     }
-    let (workflow_id, passed) = (&draft.id().encoded_id, passed / NANOS_PER_MS);
-    Err(reply::busy_workflow(format!("Too many {what} for workflow {workflow_id}. Time since last start: {passed} ms")))
+    let (workflow_id, elapsed) = (&draft.id().encoded_id, elapsed / NANOS_PER_MS);
+    Err(reply::busy_workflow(format!("Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms")))
 }
 
 fn already_started(record: &record::Entity, message: String) -> Rejection {

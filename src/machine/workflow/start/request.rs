@@ -1,4 +1,4 @@
-//! What a start request has to satisfy, in the order in which the original server looks at it.
+//! Validates start requests. The checks run in the same order as Temporal's.
 
 use alloc::format;
 use alloc::string::String;
@@ -15,8 +15,12 @@ use crate::schedule::cron;
 use crate::workflow::new_run;
 use crate::{reply, validate};
 
-/// The request with its defaults filled in, or why it is refused. The request id may be empty: then it
-/// gets one.
+/// Validates the request and returns a copy with its defaults filled in. An empty request id is allowed, and is left
+/// for the caller to generate.
+///
+/// # Errors
+/// Fails with `INVALID_ARGUMENT` if a field is invalid or too large, and with `UNIMPLEMENTED` if a callback has an
+/// unknown variant.
 pub(crate) fn checked(
     draft: &Draft<'_>,
     request: &StartWorkflowExecutionRequest,
@@ -24,8 +28,8 @@ pub(crate) fn checked(
 ) -> Result<StartWorkflowExecutionRequest, Rejection> {
     let limits = draft.ctx().limits;
     let mut request = request.clone();
-    complete_policies(&mut request, default_conflict);
-    check_texts(&mut request, draft)?;
+    set_default_policies(&mut request, default_conflict);
+    check_basic_fields(&mut request, draft)?;
     check_timeouts(&mut request, limits)?;
     check_policies(&request)?;
     check_attached(&mut request, draft)?;
@@ -38,7 +42,7 @@ pub(crate) fn checked(
     Ok(request)
 }
 
-fn complete_policies(request: &mut StartWorkflowExecutionRequest, default_conflict: WorkflowIdConflictPolicy) {
+fn set_default_policies(request: &mut StartWorkflowExecutionRequest, default_conflict: WorkflowIdConflictPolicy) {
     if request.workflow_id_reuse_policy() == WorkflowIdReusePolicy::Unspecified {
         request.set_workflow_id_reuse_policy(WorkflowIdReusePolicy::AllowDuplicate);
     }
@@ -49,7 +53,7 @@ fn complete_policies(request: &mut StartWorkflowExecutionRequest, default_confli
     }
 }
 
-fn check_texts(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
+fn check_basic_fields(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
     let limits = draft.ctx().limits;
     let invalid = |text: String| reply::invalid_argument(text);
     validate::required(&request.workflow_id, "WorkflowId", limits).map_err(invalid)?;
@@ -110,7 +114,7 @@ fn check_policies(request: &StartWorkflowExecutionRequest) -> Result<(), Rejecti
     Ok(())
 }
 
-/// Search attributes, priority, user metadata, callbacks and links.
+/// Validates the search attributes, priority, versioning override, user metadata, callbacks and links.
 fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>) -> Result<(), Rejection> {
     let ctx = draft.ctx();
     let invalid = |text: String| reply::invalid_argument(text);
@@ -121,7 +125,7 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
     check_callbacks(&mut request.completion_callbacks, ctx.limits)?;
     let from_callbacks = request.completion_callbacks.iter().flat_map(|callback| &callback.links);
-    // Each link is compared with those of all callbacks, so too many of these are rejected without that.
+    // Deduplication is quadratic. Skip it if the callbacks alone have too many links, as validation will fail anyway.
     if from_callbacks.clone().count() <= ctx.limits.links_max {
         request.links = distinct_links(&request.links, &request.completion_callbacks);
     }
@@ -138,9 +142,9 @@ fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Re
         match &mut callback.variant {
             Some(callback::Variant::Nexus(nexus)) => {
                 validate::callback_url::check(&nexus.url, limits).map_err(reply::invalid_argument)?;
-                let most = limits.callback_header_bytes_max;
-                if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > most {
-                    let message = format!("invalid header: header size longer than max allowed size of {most}");
+                let limit = limits.callback_header_bytes_max;
+                if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > limit {
+                    let message = format!("invalid header: header size longer than max allowed size of {limit}");
                     return Err(reply::invalid_argument(message));
                 }
                 let header = core::mem::take(&mut nexus.header);
@@ -153,7 +157,7 @@ fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Re
     Ok(())
 }
 
-/// Links that a Nexus callback carries already are not kept twice.
+/// Returns the links that no Nexus callback already carries.
 fn distinct_links(links: &[Link], callbacks: &[Callback]) -> Vec<Link> {
     let nexus = |callback: &&Callback| matches!(callback.variant, Some(callback::Variant::Nexus(_)));
     let is_known = |link: &Link| callbacks.iter().filter(nexus).any(|callback| callback.links.contains(link));

@@ -1,4 +1,4 @@
-//! UpdateWorkflowExecution: the request is checked and waits for a worker.
+//! UpdateWorkflowExecution: validates an update and holds it in memory for a worker.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -16,6 +16,7 @@ use crate::entity::draft::Draft;
 use crate::entity::{Admitted, Run};
 use crate::{Step, reply, validate};
 
+/// Handles UpdateWorkflowExecution.
 pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionRequest) -> Step {
     let first_run_id = &request.first_execution_run_id;
     let admitted = draft.find(request.workflow_execution.as_ref()).and_then(|run_id| {
@@ -30,7 +31,11 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionRequ
     }
 }
 
-/// Takes the update, unless the run knows it already. Afterwards a workflow task carries it.
+/// Admits the update, ensures that a workflow task will deliver it, and returns its status. Idempotent by update id.
+///
+/// # Errors
+/// Fails if the request is invalid, an update limit is reached, the run is closed, closing or paused, or its workflow
+/// task keeps failing.
 pub(super) fn admit(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -65,29 +70,32 @@ pub(super) fn admit(
 }
 
 fn check_limits(run: &Run, request: &Request, limits: &Limits) -> Result<(), Rejection> {
-    let most = limits.updates_in_flight_max;
-    if most > 0 && in_flight(run) >= most {
-        let text = format!("limit on number of concurrent in-flight updates has been reached ({most})");
+    let limit = limits.updates_in_flight_max;
+    if limit > 0 && in_flight(run) >= limit {
+        let text = format!("limit on number of concurrent in-flight updates has been reached ({limit})");
         return Err(too_many(text));
     }
     check_total(run, limits)?;
-    let most = limits.updates_in_flight_bytes_max;
+    let limit = limits.updates_in_flight_bytes_max;
     let bytes = run.admitted.iter().map(|update| update.id.len() + update.request.encoded_len()).sum::<usize>();
-    if most > 0 && bytes + request.encoded_len() >= most {
-        let text = format!("limit on total payload size of in-flight updates has been reached ({most} bytes)");
+    if limit > 0 && bytes + request.encoded_len() >= limit {
+        let text = format!("limit on total payload size of in-flight updates has been reached ({limit} bytes)");
         return Err(too_many(text));
     }
     Ok(())
 }
 
-/// So many updates may one run have, finished ones too.
+/// Checks the limit on a run's total number of updates, including completed ones.
+///
+/// # Errors
+/// Fails with `FAILED_PRECONDITION` if the limit is reached.
 pub(super) fn check_total(run: &Run, limits: &Limits) -> Result<(), Rejection> {
-    let most = limits.updates_max;
-    if most == 0 || run.admitted.len() + run.updates.len() < most {
+    let limit = limits.updates_max;
+    if limit == 0 || run.admitted.len() + run.updates.len() < limit {
         return Ok(());
     }
     Err(reply::failed_precondition(format!(
-        "The limit on the total number of distinct updates in this workflow has been reached ({most}). Make sure any \
+        "The limit on the total number of distinct updates in this workflow has been reached ({limit}). Make sure any \
          duplicate updates share an Update ID so the server can deduplicate them, and consider rejecting updates that \
          you aren't going to process. You can also Continue-as-New to avoid this; we recommend you check \
          Continue-as-New Suggested in your Workflow."

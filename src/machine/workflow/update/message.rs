@@ -1,9 +1,9 @@
-//! What a worker says of updates when it completes a workflow task: accepted, rejected, answered.
+//! Applies the update protocol messages in a workflow task completion: acceptances, rejections and responses.
 //!
 //! # Contract
-//! A message is taken where a command names it, or after the commands. One that makes no sense fails the
-//! workflow task; one about an update that the server has lost (its leader died) is taken if it carries
-//! the request.
+//! A message is applied at the position of the command that references it, or else after all commands. An invalid
+//! message fails the workflow task. A message about an update that was lost in a leader change is still applied if it
+//! includes the original request.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -35,7 +35,10 @@ enum Body {
     Response(Response),
 }
 
-/// The message that a command names.
+/// Removes the message that a ProtocolMessage command references from `ctx`, and applies it.
+///
+/// # Errors
+/// Fails if there is no message with that id, or if [`apply`] fails.
 pub(crate) fn take(draft: &mut Draft<'_>, ctx: &mut CommandContext, message_id: &str) -> Result<(), CommandFailure> {
     if message_id.is_empty() {
         return Err(bad("MessageID is not set on ProtocolMessageCommand."));
@@ -48,19 +51,23 @@ pub(crate) fn take(draft: &mut Draft<'_>, ctx: &mut CommandContext, message_id: 
     }
 }
 
+/// Applies one protocol message to its update.
+///
+/// # Errors
+/// Fails if the message is malformed or too large, or is not valid in the update's current state.
 pub(crate) fn apply(draft: &mut Draft<'_>, run_id: &str, message: &ProtocolMessage) -> Result<(), CommandFailure> {
     let id = &message.protocol_instance_id;
     let body = read(message, draft)?;
     let mut state = state(draft, run_id, id);
     if state == State::Unknown {
-        resurrect(draft, run_id, id, &body)?;
+        readmit(draft, run_id, id, &body)?;
         state = State::Admitted;
     }
     if !draft.run(run_id).is_running() && !matches!(body, Body::Rejection(_)) {
-        // The run closed by a command of the same answer: an update that the worker has seen does not go on to
-        // the next run.
-        if forget(draft, run_id, id).is_some() {
-            draft.tell(run_id, id, UpdateEvent::Aborted(aborted_by_closing()));
+        // A command in this completion closed the run. The worker has already seen the update, so abort it instead of
+        // letting the caller retry it on the next run.
+        if remove_admitted(draft, run_id, id).is_some() {
+            draft.report_update(run_id, id, UpdateEvent::Aborted(aborted_by_closing()));
         }
         return Ok(());
     }
@@ -71,7 +78,7 @@ pub(crate) fn apply(draft: &mut Draft<'_>, run_id: &str, message: &ProtocolMessa
     }
 }
 
-/// Whether the message rejects an update: then it leaves no trace.
+/// Returns whether the message rejects an update. A rejection writes no event.
 pub(crate) fn is_rejection(message: &ProtocolMessage) -> bool {
     message.body.as_ref().is_some_and(is::<Rejection>)
 }
@@ -96,13 +103,13 @@ fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFai
         return Err(bad(format!("unsupported protocol type {protocol}")));
     }
     let value = body.value.as_slice();
-    let unread = |error: prost::DecodeError| bad(format!("unable to unmarshal request: {error}"));
+    let decode_error = |error: prost::DecodeError| bad(format!("unable to unmarshal request: {error}"));
     if is::<Acceptance>(body) {
-        Acceptance::decode(value).map(Body::Acceptance).map_err(unread)
+        Acceptance::decode(value).map(Body::Acceptance).map_err(decode_error)
     } else if is::<Rejection>(body) {
-        Rejection::decode(value).map(Body::Rejection).map_err(unread)
+        Rejection::decode(value).map(Body::Rejection).map_err(decode_error)
     } else if is::<Response>(body) {
-        Response::decode(value).map(Body::Response).map_err(unread)
+        Response::decode(value).map(Body::Response).map_err(decode_error)
     } else {
         Err(bad(format!("Message type *update.{message_type} not supported")))
     }
@@ -113,9 +120,10 @@ enum State {
     Unknown,
     Admitted,
     Sent,
-    /// By this very answer, as [`State::ProvisionallyCompleted`].
+    /// Accepted earlier in this completion.
     ProvisionallyAccepted,
     Accepted,
+    /// Completed earlier in this completion.
     ProvisionallyCompleted,
     Completed,
 }
@@ -136,8 +144,9 @@ fn state(draft: &Draft<'_>, run_id: &str, id: &str) -> State {
     }
 }
 
-/// The leader that sent the update may be gone, and its memory with it; the worker has the request.
-fn resurrect(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result<(), CommandFailure> {
+/// Admits an unknown update again from the request in the worker's message. The leader that sent the update may have
+/// failed and lost it.
+fn readmit(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result<(), CommandFailure> {
     let request = match body {
         Body::Acceptance(acceptance) => acceptance.accepted_request.clone(),
         Body::Rejection(rejection) => rejection.rejected_request.clone(),
@@ -151,7 +160,7 @@ fn resurrect(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Resu
     };
     // The id becomes part of a key, and this request has not been through admission.
     validate::length(id, "UpdateId", draft.ctx().limits).map_err(bad)?;
-    check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::refused)?;
+    check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::rejected)?;
     draft.soft_mut(run_id).admitted.push(Admitted { id: id.into(), request: Arc::new(request), sent: true });
     Ok(())
 }
@@ -164,7 +173,7 @@ fn accept(
     acceptance: &Acceptance,
 ) -> Result<(), CommandFailure> {
     if !matches!(state, State::Admitted | State::Sent) {
-        return Err(illegal(id, "Acceptance", state));
+        return Err(invalid_transition(id, "Acceptance", state));
     }
     if acceptance.accepted_request_sequencing_event_id == 0 {
         return Err(bad("invalid *update.Acceptance: accepted_request_sequencing_event_id is not set"));
@@ -176,10 +185,10 @@ fn accept(
         protocol_instance_id: id.to_string(),
         accepted_request_message_id: outgoing_id(id),
         accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
-        accepted_request: forget(draft, run_id, id),
+        accepted_request: remove_admitted(draft, run_id, id),
     };
     draft.add(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes));
-    draft.tell(run_id, id, UpdateEvent::Accepted);
+    draft.report_update(run_id, id, UpdateEvent::Accepted);
     Ok(())
 }
 
@@ -191,14 +200,14 @@ fn reject(
     rejection: Rejection,
 ) -> Result<(), CommandFailure> {
     if !matches!(state, State::Admitted | State::Sent) {
-        return Err(illegal(id, "Rejection", state));
+        return Err(invalid_transition(id, "Rejection", state));
     }
-    if forget(draft, run_id, id).is_none() {
-        // History tells that it was admitted, and nothing more will.
+    if remove_admitted(draft, run_id, id).is_none() {
+        // A reset admitted this update, so it has a row. No event records the rejection, so remove the row directly.
         draft.begin_transition(run_id);
         draft.run_mut(run_id).updates.remove(&id.to_string());
     }
-    draft.tell(run_id, id, UpdateEvent::Completed(failed(rejection.failure.unwrap_or_default()).into()));
+    draft.report_update(run_id, id, UpdateEvent::Completed(failed(rejection.failure.unwrap_or_default()).into()));
     Ok(())
 }
 
@@ -210,7 +219,7 @@ fn complete(
     response: Response,
 ) -> Result<(), CommandFailure> {
     if !matches!(state, State::ProvisionallyAccepted | State::Accepted) {
-        return Err(illegal(id, "Response", state));
+        return Err(invalid_transition(id, "Response", state));
     }
     let Some(meta) = &response.meta else { return Err(bad("invalid *update.Response: meta is not set")) };
     if meta.update_id.is_empty() {
@@ -227,26 +236,26 @@ fn complete(
         outcome: Some(outcome.clone()),
     };
     draft.add(run_id, Attributes::WorkflowExecutionUpdateCompletedEventAttributes(attributes));
-    draft.tell(run_id, id, UpdateEvent::Completed(outcome.into()));
+    draft.report_update(run_id, id, UpdateEvent::Completed(outcome.into()));
     Ok(())
 }
 
-/// Takes the update out of memory; its request.
-fn forget(draft: &mut Draft<'_>, run_id: &str, id: &str) -> Option<Request> {
+/// Removes an admitted update from memory and returns its request.
+fn remove_admitted(draft: &mut Draft<'_>, run_id: &str, id: &str) -> Option<Request> {
     let at = draft.run(run_id).admitted.iter().position(|update| update.id == id)?;
     Some(Arc::unwrap_or_clone(draft.soft_mut(run_id).admitted.remove(at).request))
 }
 
-fn illegal(id: &str, message: &str, state: State) -> CommandFailure {
+fn invalid_transition(id: &str, message: &str, state: State) -> CommandFailure {
     bad(format!(
         "invalid state transition attempted for Update {id}: received *update.{message} message while in state \
          {state:?}"
     ))
 }
 
-/// What is no message of any protocol does not fail the workflow task.
+/// Returns the error for a message with no identifiable protocol. It rejects the request without failing the task.
 fn unidentified(message: &str) -> CommandFailure {
-    CommandFailure::refused(reply::invalid_argument(message))
+    CommandFailure::rejected(reply::invalid_argument(message))
 }
 
 fn bad(message: impl Into<String>) -> CommandFailure {

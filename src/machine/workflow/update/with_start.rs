@@ -1,13 +1,13 @@
-//! ExecuteMultiOperation: a workflow is started and updated, or an open one is updated, in one step.
+//! ExecuteMultiOperation (update-with-start): starts a workflow if necessary and admits an update, in one step.
 //!
 //! # Contract
-//! | current run | outcome |
+//! | Current run | Outcome |
 //! |---|---|
-//! | knows the update's outcome | that outcome, open or closed |
-//! | open, and started by this request, or knowing the update, or the conflict policy is USE_EXISTING | it is updated |
-//! | none, closed, or open | what the policies say of a start; the new run is updated |
+//! | has completed the update, whether the run is open or closed | the update's outcome |
+//! | open, and was started by this request, has the update, or the policy is USE_EXISTING | the run is updated |
+//! | any other, or none | the workflow id policies decide, as for a start; the new run is updated |
 //!
-//! Either both operations are carried out or none is; whoever refuses names the operation.
+//! The two operations are atomic. A rejection identifies the one that failed.
 
 use bristlecone_proto::entity::{Rejection, Reply, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowIdConflictPolicy};
@@ -21,6 +21,7 @@ use crate::workflow::start;
 use crate::workflow::start::policy::{self, Decision};
 use crate::{Step, reply};
 
+/// Handles ExecuteMultiOperation.
 pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -> Step {
     let (Some(start), Some(update)) = (&input.start, &input.update) else {
         return draft.reject(reply::invalid_argument("Operations have to be exactly [Start, Update]."));
@@ -43,14 +44,14 @@ pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -
                 status: run.head.status,
                 ..StartWorkflowExecutionResponse::default()
             };
-            return draft.unchanged(answer(start, known));
+            return draft.unchanged(to_reply(start, known));
         }
         let uses_existing = request.workflow_id_conflict_policy() == WorkflowIdConflictPolicy::UseExisting;
         if run.is_running() && (started_by(run, &request) || known.is_some() || uses_existing) {
             return match admit::admit(&mut draft, &run_id, update) {
                 Ok(status) => {
                     let start = start::existing(&draft, &run_id);
-                    draft.finish(answer(start, status))
+                    draft.finish(to_reply(start, status))
                 }
                 Err(rejection) => draft.reject(update_failed(rejection)),
             };
@@ -79,19 +80,19 @@ fn start_and_update(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest
     match admit::admit(&mut draft, &run_id, &update) {
         Ok(status) => {
             let start = start::newly_started(&draft, &run_id);
-            draft.finish(answer(start, status))
+            draft.finish(to_reply(start, status))
         }
         Err(rejection) => draft.reject(update_failed(rejection)),
     }
 }
 
-/// Whether this very request started the run.
+/// Returns whether this request started the run.
 fn started_by(run: &crate::entity::Run, request: &StartWorkflowExecutionRequest) -> bool {
     let info = run.head.request_ids.get(&request.request_id);
     info.is_some_and(|info| info.event_type == EventType::WorkflowExecutionStarted as i32)
 }
 
-fn answer(start: StartWorkflowExecutionResponse, update: UpdateStatus) -> Reply {
+fn to_reply(start: StartWorkflowExecutionResponse, update: UpdateStatus) -> Reply {
     reply::of(Kind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(update) }))
 }
 

@@ -1,10 +1,14 @@
-//! RespondWorkflowTaskCompleted: the worker's commands become events.
+//! RespondWorkflowTaskCompleted: turns the worker's commands into events.
 //!
 //! # Contract
-//! One step, however many commands. Order of the events: what a repeated attempt still owes (scheduled,
-//! started), completed, the commands' events in their order, what waited in the buffer, the next
-//! scheduled (and, when the worker asks for it, started) event. A command that is refused undoes all of
-//! it; then the workflow task fails instead, and the worker hears why.
+//! A completion is one step, however many commands it has. It writes events in this order:
+//! 1. the scheduled and started events, if this is a retried attempt;
+//! 2. the completed event;
+//! 3. the commands' events;
+//! 4. the buffered events;
+//! 5. the next task's scheduled event, and its started event if the worker asked for that task in the response.
+//!
+//! If a command fails, all of this is rolled back. The workflow task fails instead, and the worker gets the reason.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -25,7 +29,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::StickyExecutionAttributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
 use prost_types::Timestamp;
 
-use super::{answer, start, timeout, token};
+use super::{response, start, timeout, token};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
@@ -35,6 +39,7 @@ use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{terminate, update};
 use crate::{Step, activity, reply};
 
+/// Handles RespondWorkflowTaskCompleted.
 pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkflowTask) -> Step {
     let (Some(token), Some(request)) = (&input.token, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
@@ -42,36 +47,37 @@ pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkf
     if let Err(text) = command::check_counts(request.commands.len(), request.messages.len()) {
         return draft.reject(reply::invalid_argument(text));
     }
-    if let Some(completed) = stored_reply(&draft, token) {
+    if let Some(completed) = reply_for_retry(&draft, token) {
         return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
-    if leaves_no_trace(&draft, token, request) {
+    if is_discardable(&draft, token, request) {
         return drop_speculative(draft, token, request);
     }
-    if let Err(rejection) = admit(&mut draft, token, request) {
+    if let Err(rejection) = validate_completion(&mut draft, token, request) {
         return draft.reject(rejection);
     }
     let Some(task) = draft.run(&token.run_id).head.workflow_task.clone() else {
         return draft.reject(reply::workflow_task_not_found());
     };
     let is_heartbeat = is_heartbeat(request);
-    if is_heartbeat && is_overdue(&draft, &task) {
+    if is_heartbeat && heartbeat_limit_exceeded(&draft, &task) {
         return heartbeat_timeout(draft, &token.run_id, request);
     }
-    match carry_out(&mut draft, token, request, &task) {
+    match apply_completion(&mut draft, token, request, &task) {
         Ok(ctx) => {
             let original = if is_heartbeat { task.original_scheduled_time } else { None };
-            conclude(draft, ctx, request, &task.request_id, original)
+            finish_completion(draft, ctx, request, &task.request_id, original)
         }
-        Err(CommandFailure { refused: Some(rejection), .. }) => draft.reject(rejection),
+        Err(CommandFailure { rejection: Some(rejection), .. }) => draft.reject(rejection),
         Err(failure) => fail(draft.restart(), token, request, &task, &failure),
     }
 }
 
-/// What went with the answer to this token, when the worker sends it again because the answer was lost: with its node,
-/// or with the shard's leader. It is in nobody's hands, and would have to time out. A token whose answer had nothing
-/// with it is refused, like every one that comes too late.
-fn stored_reply(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<WorkflowTaskCompleted> {
+/// Reconstructs the response to a completion that the worker is retrying, for example after a node or leader failure.
+///
+/// Without this, the workflow task and eager activities in the lost response would have to time out. Returns `None` if
+/// the response had no tasks. The retry is then rejected like any other stale token.
+fn reply_for_retry(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<WorkflowTaskCompleted> {
     let run = draft.get(&token.run_id).filter(|run| run.is_running())?;
     let start = token.started_event.as_ref().filter(|start| start.event_time.is_some())?;
     let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &start.attributes else { return None };
@@ -80,11 +86,11 @@ fn stored_reply(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<Workflow
         return None;
     }
     let started = match &run.soft_start {
-        Some(soft) => answer::of_soft_start(draft.id(), run, soft).filter(|_| went_with_answer(run)),
+        Some(soft) => response::for_soft_start(draft.id(), run, soft).filter(|_| started_by_completion(run)),
         None => {
             let task = run.head.workflow_task.as_ref();
-            let went = task.is_some_and(|task| task.started_event_id != 0 && task.request_id == NEXT_REQUEST_ID);
-            answer::of_hard_start(draft.id(), run).filter(|_| went)
+            let started_in_response = task.is_some_and(|task| task.started_event_id != 0 && task.request_id == NEXT_REQUEST_ID);
+            response::for_durable_start(draft.id(), run).filter(|_| started_in_response)
         }
     };
     let next = started.map(|started| WorkflowTaskStarted {
@@ -103,8 +109,8 @@ fn stored_reply(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<Workflow
     })
 }
 
-/// Whether the answer is taken at all. Afterwards the start of the task is durable in the draft.
-fn admit(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Result<(), Rejection> {
+/// Validates the token and the request. On success, the task's start is durable in the draft.
+fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Result<(), Rejection> {
     token::accept(draft, token)?;
     let run = draft.run(&token.run_id);
     if run.is_paused() && request.force_create_new_workflow_task {
@@ -121,15 +127,15 @@ fn admit(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) ->
     }
     let used_versions = run.head.worker_version.as_ref().is_some_and(|version| version.use_versioning);
     let uses_versions = request.worker_version_stamp.as_ref().is_some_and(|version| version.use_versioning);
-    let behaves = run.head.versioning.as_ref().is_some_and(|v| v.behavior() != VersioningBehavior::Unspecified);
-    if used_versions && !uses_versions && !is_versioned && !behaves {
+    let has_behavior = run.head.versioning.as_ref().is_some_and(|v| v.behavior() != VersioningBehavior::Unspecified);
+    if used_versions && !uses_versions && !is_versioned && !has_behavior {
         return Err(reply::invalid_argument("Workflow using versioning must continue to use versioning."));
     }
     check_build_names(request, draft.ctx().limits).map_err(reply::invalid_argument)?;
     command::check_sequence(&request.commands).map_err(reply::invalid_argument)
 }
 
-/// These names stay in the run's head and search attributes, which later steps copy.
+/// Limits the length of these names. They are stored in the run's head and search attributes, which later steps copy.
 fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
     let deployment = request.deployment.iter().map(|deployment| (&deployment.series_name, &deployment.build_id));
     let options = request.deployment_options.iter().map(|options| (&options.deployment_name, &options.build_id));
@@ -140,16 +146,18 @@ fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
     validate::length(&request.binary_checksum, "BinaryChecksum", limits)
 }
 
-/// A worker may keep a workflow task alive for so long and no longer.
-fn is_overdue(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
+/// Returns whether the worker has kept the workflow task alive with heartbeats for longer than the limit.
+fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
     const NANOS_PER_MS: i64 = 1_000_000;
-    let most = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
+    let limit = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
     let original = task.original_scheduled_time.as_ref().map_or(0, nanos);
-    original > 0 && draft.now() > original.saturating_add(most)
+    original > 0 && draft.now() > original.saturating_add(limit)
 }
 
-/// The next task goes where the worker says, as after any completion. One that it asked to have with the answer
-/// is started and lost with the error, as by the original server: its timeout brings another.
+/// Times out a task that exceeded the heartbeat limit, and schedules the next one on the queue that the worker chose.
+///
+/// If the worker asked for the next task in the response, that task is started even though the response is an error.
+/// It is then lost until it times out. Temporal behaves the same way.
 fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> Step {
     timeout::start_to_close(&mut draft, run_id);
     set_sticky(&mut draft, run_id, request.sticky_attributes.as_ref());
@@ -162,15 +170,15 @@ fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> S
     draft.finish(reply::of(Kind::WorkflowTaskCompleted(completed.into())))
 }
 
-/// Writes the completion and the commands.
-fn carry_out(
+/// Writes the completed event, then applies the commands and the update messages.
+fn apply_completion(
     draft: &mut Draft<'_>,
     token: &WorkflowTaskToken,
     request: &Request,
     task: &record::WorkflowTask,
 ) -> Result<CommandContext, CommandFailure> {
     let run_id = &token.run_id;
-    let (scheduled_event_id, started_event_id) = write_owed(draft, run_id, task);
+    let (scheduled_event_id, started_event_id) = write_virtual_events(draft, run_id, task);
     let attributes = completed_attributes(request, scheduled_event_id, started_event_id);
     let completed_event_id = draft.add(run_id, Attributes::WorkflowTaskCompletedEventAttributes(attributes));
     set_sticky(draft, run_id, request.sticky_attributes.as_ref());
@@ -197,36 +205,37 @@ fn carry_out(
     for command in &request.commands {
         command::apply(draft, &mut ctx, command)?;
     }
-    let mut unnamed: Vec<_> = core::mem::take(&mut ctx.messages).into_iter().collect();
-    unnamed.sort_unstable_by_key(|((_, at), _)| *at);
-    for (_, message) in unnamed {
+    let mut unreferenced: Vec<_> = core::mem::take(&mut ctx.messages).into_iter().collect();
+    unreferenced.sort_unstable_by_key(|((_, at), _)| *at);
+    for (_, message) in unreferenced {
         update::message::apply(draft, run_id, &message)?;
     }
-    // A worker that wants another task at once may still be at work on what it was sent.
+    // A worker that forces a new task may still be processing the updates that it was sent.
     if !request.force_create_new_workflow_task && draft.run(run_id).is_running() {
         draft.reject_unprocessed_updates(run_id);
     }
     Ok(ctx)
 }
 
-/// Whether a speculative task was completed in vain: it only rejected updates, and the worker forgets it.
-fn leaves_no_trace(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> bool {
+/// Returns whether this completes a speculative task that can be discarded without writing events: it did nothing but
+/// reject updates, and the worker can roll back the events that it received with the task.
+fn is_discardable(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> bool {
     const WORKFLOW_TASK_EVENTS: i64 = 2;
-    let Some(run) = draft.get(&token.run_id).filter(|run| token::names_speculative(run, token)) else { return false };
-    let forgets_events = request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
-    let most = if forgets_events { draft.ctx().limits.speculative_events_max } else { 0 };
+    let Some(run) = draft.get(&token.run_id).filter(|run| token::matches_speculative(run, token)) else { return false };
+    let can_discard_events = request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
+    let limit = if can_discard_events { draft.ctx().limits.speculative_events_max } else { 0 };
     request.commands.is_empty()
         && !request.force_create_new_workflow_task
-        && run.head.next_event_id <= run.head.previous_started_event_id + WORKFLOW_TASK_EVENTS + most
+        && run.head.next_event_id <= run.head.previous_started_event_id + WORKFLOW_TASK_EVENTS + limit
         && request.messages.iter().all(update::message::is_rejection)
 }
 
-/// The worker goes back to where it was before the task.
+/// Discards a speculative task, and instructs the worker to roll back to the previous task's started event.
 fn drop_speculative(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Step {
     let run_id = &token.run_id;
     for message in &request.messages {
         if let Err(mut failure) = update::message::apply(&mut draft, run_id, message) {
-            if let Some(rejection) = failure.refused.take() {
+            if let Some(rejection) = failure.rejection.take() {
                 return draft.reject(rejection);
             }
             let Some(task) = draft.run(run_id).pending_task().cloned() else {
@@ -249,18 +258,18 @@ fn drop_speculative(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &R
     draft.finish(reply::of(Kind::WorkflowTaskCompleted(completed.into())))
 }
 
-/// The worker only wants to keep its task.
+/// Returns whether the completion is only a heartbeat, which keeps the workflow task alive.
 fn is_heartbeat(request: &Request) -> bool {
     request.force_create_new_workflow_task && request.commands.is_empty() && request.messages.is_empty()
 }
 
-/// A repeated attempt gets its scheduled and started events now, as the worker saw them. Returns the ids
-/// of both.
-fn write_owed(draft: &mut Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> (i64, i64) {
+/// Returns the ids of the task's scheduled and started events. For a retried attempt, first writes those events exactly
+/// as the worker saw them.
+fn write_virtual_events(draft: &mut Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> (i64, i64) {
     let Some(started_event) = task.started_event.as_ref().filter(|_| task.attempt > 1) else {
         return (task.scheduled_event_id, task.started_event_id);
     };
-    let scheduled_event = answer::scheduled_event(draft.run(run_id), task);
+    let scheduled_event = response::scheduled_event(draft.run(run_id), task);
     let scheduled = draft.add_event(run_id, scheduled_event);
     let started = draft.add_event(run_id, started_event.clone());
     draft.end_batch(run_id);
@@ -280,13 +289,13 @@ fn completed_attributes(
         (Some(deployment), None) => Some((&deployment.series_name, &deployment.build_id)),
         (None, None) => None,
     };
-    // Some SDKs name the build of a worker that belongs to no deployment.
+    // Some SDKs report a build id for a worker that has no deployment.
     let deployment_version = deployment_version
         .filter(|(name, build_id)| !name.is_empty() && !build_id.is_empty())
         .map(|(name, build_id)| WorkerDeploymentVersion { deployment_name: name.clone(), build_id: build_id.clone() });
     let deployment_name = options.map(|o| &o.deployment_name).filter(|name| !name.is_empty());
     let series_name = request.deployment.as_ref().map(|deployment| &deployment.series_name);
-    // Some SDKs report a default behaviour although their workers are not versioned.
+    // Some SDKs report a default versioning behavior even for an unversioned worker.
     let ignores_behavior = options.is_some() && !is_versioned;
     WorkflowTaskCompletedEventAttributes {
         scheduled_event_id,
@@ -303,8 +312,8 @@ fn completed_attributes(
     }
 }
 
-/// From now on workflow tasks go to the worker's own queue, or to the normal one when it names none. That they
-/// do so already is not written again.
+/// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none. Writes nothing if
+/// the routing is unchanged.
 fn set_sticky(draft: &mut Draft<'_>, run_id: &str, attributes: Option<&StickyExecutionAttributes>) {
     let queue = attributes.and_then(|a| a.worker_task_queue.as_ref()).filter(|queue| !queue.name.is_empty());
     let sticky = queue.map(|queue| record::Sticky {
@@ -317,8 +326,8 @@ fn set_sticky(draft: &mut Draft<'_>, run_id: &str, attributes: Option<&StickyExe
     }
 }
 
-/// Eager activities, the next workflow task, and the answer.
-fn conclude(
+/// Starts the eager activities, schedules the next workflow task if one is needed, and builds the reply.
+fn finish_completion(
     mut draft: Draft<'_>,
     ctx: CommandContext,
     request: &Request,
@@ -355,27 +364,27 @@ fn conclude(
     draft.finish(reply::of(Kind::WorkflowTaskCompleted(completed.into())))
 }
 
-/// With this id the next workflow task is started when it goes with the answer.
+/// The request id of a workflow task that is started in the response to the previous task's completion.
 const NEXT_REQUEST_ID: &str = "request-from-RespondWorkflowTaskCompleted";
 
-/// Whether the workflow task that is started in memory came with the answer to the one before.
-pub(crate) fn went_with_answer(run: &Run) -> bool {
+/// Returns whether the soft-started workflow task was delivered in the response to the previous task's completion.
+pub(crate) fn started_by_completion(run: &Run) -> bool {
     run.soft_start.as_ref().is_some_and(|soft| soft.request_id == NEXT_REQUEST_ID)
 }
 
-/// The worker gets the next workflow task with the answer; it has the history up to this one.
+/// Starts the next workflow task for delivery in the response. It omits the history that the worker already has.
 fn start_next(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> Option<WorkflowTaskStarted> {
     start::start_now(draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request));
     let run = draft.run(run_id);
-    let mut started = answer::of_hard_start(draft.id(), run)?;
+    let mut started = response::for_durable_start(draft.id(), run)?;
     started.first_event_id = run.head.previous_started_event_id + 1;
     let keeps_updates = request.force_create_new_workflow_task;
     started.messages = update::send(draft, run_id, started.started_event_id, keeps_updates);
     Some(started)
 }
 
-/// Updates that came while the worker was at it go with the answer, by a task that is in memory only; a worker
-/// that does not want one gets them by a task like every other.
+/// Schedules a task for the updates that were admitted while the previous task was running. If the worker accepts a
+/// task in the response, returns a speculative one. Otherwise schedules a normal task.
 fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> Option<WorkflowTaskStarted> {
     if draft.run(run_id).admitted.is_empty() {
         return None;
@@ -386,28 +395,30 @@ fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> O
         return None;
     }
     draft.schedule_task_for_updates(run_id);
-    let mut started = start::start_softly(draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request))?;
+    let mut started = start::soft_start(draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request))?;
     started.first_event_id = draft.run(run_id).head.previous_started_event_id + 1;
     Some(started)
 }
 
-/// The build that the worker names, unless it uses versions by build id.
+/// Returns the worker's version stamp, unless it uses build id versioning.
 fn unversioned(request: &Request) -> Option<WorkerVersionStamp> {
     request.worker_version_stamp.clone().filter(|version| !version.use_versioning)
 }
 
-/// Fails the workflow task because of what the worker answered. Beyond the first attempt nothing is
-/// written and the task is left to time out, so that a broken workflow is tried ever more slowly.
+/// Fails the workflow task because of an invalid completion.
+///
+/// After the first attempt, unless the cause is `UnhandledCommand`, nothing is written and the task is left to time
+/// out. This slows down the retries of a broken workflow.
 fn fail(
     mut draft: Draft<'_>,
     token: &WorkflowTaskToken,
     request: &Request,
     task: &record::WorkflowTask,
-    refused: &CommandFailure,
+    command_failure: &CommandFailure,
 ) -> Step {
     let run_id = &token.run_id;
-    let text = refused.text();
-    if task.attempt > 1 && refused.cause != Cause::UnhandledCommand {
+    let text = command_failure.text();
+    if task.attempt > 1 && command_failure.cause != Cause::UnhandledCommand {
         draft.abort_sent_updates(run_id);
         if draft.update_changes.is_empty() {
             return draft.reject(reply::invalid_argument(text));
@@ -419,9 +430,9 @@ fn fail(
     }
     draft.abort_sent_updates(run_id);
     let failure = failure::server(&text, false);
-    draft.fail_workflow_task(run_id, refused.cause, Some(failure), &request.identity, &request.binary_checksum);
-    if refused.terminate {
-        // What the workflow asks for will never fit: it ends.
+    draft.fail_workflow_task(run_id, command_failure.cause, Some(failure), &request.identity, &request.binary_checksum);
+    if command_failure.terminate {
+        // The workflow exceeded a size limit, so a retry would fail again.
         draft.flush_buffer(run_id);
         terminate::by_server(&mut draft, run_id, &text);
     } else {
@@ -429,7 +440,7 @@ fn fail(
     }
     let completed = WorkflowTaskCompleted {
         failed: Some(reply::invalid_argument(text)),
-        another_task: !refused.terminate,
+        another_task: !command_failure.terminate,
         run_id: run_id.clone(),
         ..WorkflowTaskCompleted::default()
     };
@@ -444,7 +455,7 @@ mod tests {
     use bristlecone_proto::temporal::api::deployment::v1::{Deployment, WorkerDeploymentOptions};
 
     #[test]
-    fn a_build_without_a_deployment_is_no_version() {
+    fn deployment_version_requires_name_and_build_id() {
         let version = |deployment: Option<(&str, &str)>, options: Option<(&str, &str, WorkerVersioningMode)>| {
             let request = Request {
                 deployment: deployment

@@ -1,4 +1,4 @@
-//! RespondWorkflowTaskFailed: the worker gives up on a workflow task.
+//! RespondWorkflowTaskFailed: the worker reports that it could not process a workflow task.
 
 use bristlecone_proto::entity::FailWorkflowTask;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
@@ -8,6 +8,7 @@ use crate::entity::draft::Draft;
 use crate::workflow::terminate;
 use crate::{Step, reply, validate};
 
+/// Fails the workflow task and schedules the next attempt. Terminates the run if the cause is `GrpcMessageTooLarge`.
 pub(crate) fn fail_workflow_task(mut draft: Draft<'_>, input: &FailWorkflowTask) -> Step {
     let (Some(token), Some(request)) = (&input.token, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));

@@ -1,8 +1,8 @@
-//! A poll takes the workflow task.
+//! Starts a workflow task for a poll.
 //!
 //! # Contract
-//! A start that changes nothing else is soft: no rows. A repeated claim of the same poll is answered
-//! again; any other claim of a task that is taken is refused, and the broker drops the task.
+//! A start that changes nothing else is soft: it writes no rows. A retried claim for the same poll gets the same
+//! response. Any other claim for a started task is rejected, and the broker drops the task.
 
 use alloc::string::ToString;
 
@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::enums::v1::{SuggestContinueAsNewReason, Ta
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
-use super::answer::{of_hard_start, of_soft_start};
+use super::response::{for_durable_start, for_soft_start};
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
@@ -21,20 +21,21 @@ use crate::time::duration_nanos;
 use crate::workflow::{event, update};
 use crate::{Step, reply};
 
+/// Handles a broker's claim of a workflow task.
 pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -> Step {
     let Some(poll) = &input.poll else { return draft.reject(reply::invalid_argument("Poll is not set.")) };
-    let task = match waiting(&draft, input) {
+    let task = match claimed_task(&draft, input) {
         Ok(task) => task.clone(),
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&input.run_id);
     if let Some(soft) = &run.soft_start {
-        let repeated = (soft.request_id == poll.request_id).then(|| of_soft_start(draft.id(), run, soft)).flatten();
-        return answer_again(draft, &input.run_id, repeated);
+        let original = (soft.request_id == poll.request_id).then(|| for_soft_start(draft.id(), run, soft)).flatten();
+        return respond_to_retry(draft, &input.run_id, original);
     }
     if task.started_event_id != 0 {
-        let repeated = (task.request_id == poll.request_id).then(|| of_hard_start(draft.id(), run)).flatten();
-        return answer_again(draft, &input.run_id, repeated);
+        let original = (task.request_id == poll.request_id).then(|| for_durable_start(draft.id(), run)).flatten();
+        return respond_to_retry(draft, &input.run_id, original);
     }
     let from_sticky = poll.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let polled = poll.queue.as_ref().map_or("", |queue| &queue.name);
@@ -45,13 +46,13 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     }
     let ids_moved = task.attempt > 1 && task.scheduled_event_id != run.head.next_event_id;
     if moves_to_normal_queue || ids_moved {
-        return start_hard(draft, input, poll, &task, ids_moved);
+        return start_durably(draft, input, poll, &task, ids_moved);
     }
-    start_soft(draft, input, poll)
+    start_in_memory(draft, input, poll)
 }
 
-/// The pending task, if it is the one that is claimed.
-fn waiting<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&'a record::WorkflowTask, Rejection> {
+/// Returns the pending task if it matches the claim.
+fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&'a record::WorkflowTask, Rejection> {
     let Some(run) = draft.get(&input.run_id) else {
         return Err(reply::workflow_not_found(&draft.id().encoded_id, &input.run_id));
     };
@@ -66,7 +67,7 @@ fn waiting<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&'a re
     Ok(task)
 }
 
-fn answer_again(draft: Draft<'_>, run_id: &str, started: Option<WorkflowTaskStarted>) -> Step {
+fn respond_to_retry(draft: Draft<'_>, run_id: &str, started: Option<WorkflowTaskStarted>) -> Step {
     match started {
         Some(mut started) => {
             started.messages = update::sent(draft.run(run_id), started.started_event_id);
@@ -76,15 +77,15 @@ fn answer_again(draft: Draft<'_>, run_id: &str, started: Option<WorkflowTaskStar
     }
 }
 
-fn start_soft(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll) -> Step {
-    match start_softly(&mut draft, &input.run_id, &poll.request_id, &poll.identity, version_of(poll)) {
+fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll) -> Step {
+    match soft_start(&mut draft, &input.run_id, &poll.request_id, &poll.identity, version_of(poll)) {
         Some(started) => draft.finish(reply::of(Kind::WorkflowTaskStarted(started.into()))),
         None => draft.reject(reply::workflow_task_not_found()),
     }
 }
 
-/// Starts the pending workflow task in memory, and says what its worker gets.
-pub(crate) fn start_softly(
+/// Starts the pending workflow task in memory only. Returns the worker's response, or `None` if no task is pending.
+pub(crate) fn soft_start(
     draft: &mut Draft<'_>,
     run_id: &str,
     request_id: &str,
@@ -94,12 +95,12 @@ pub(crate) fn start_softly(
     const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
     let run = draft.run(run_id);
-    // A speculative task is written only when it has to be: its worker's silence ends it.
-    let soft_for = match &run.speculative {
+    // A speculative task is persisted as late as possible, so its start stays soft until it times out.
+    let soft_nanos = match &run.speculative {
         Some(task) => duration_nanos(task.start_to_close_timeout.as_ref()),
         None => draft.ctx().limits.soft_start_ms_max.saturating_mul(NANOS_PER_MS),
     };
-    let persist_by = now.saturating_add(soft_for);
+    let persist_by = now.saturating_add(soft_nanos);
     let soft = SoftStart {
         started_event: started_event(draft.ctx(), run, request_id, identity, version),
         request_id: request_id.to_string(),
@@ -108,15 +109,15 @@ pub(crate) fn start_softly(
         persist_by,
         transitions: run.head.transitions,
     };
-    let mut started = of_soft_start(draft.id(), run, &soft)?;
+    let mut started = for_soft_start(draft.id(), run, &soft)?;
     draft.soft_mut(run_id).soft_start = Some(soft);
     started.messages = update::send(draft, run_id, started.started_event_id, false);
     Some(started)
 }
 
-/// The start changes the run besides: it leaves its sticky queue, or a repeated attempt becomes a first
-/// one because other events came between. So the start is written at once.
-fn start_hard(
+/// Persists the start immediately, because it also changes the run: either the run leaves its sticky queue, or a
+/// retried attempt is rescheduled as attempt 1 because other events have taken its event ids.
+fn start_durably(
     mut draft: Draft<'_>,
     input: &StartWorkflowTask,
     poll: &Poll,
@@ -134,12 +135,12 @@ fn start_hard(
         draft.schedule_workflow_task_of(run_id, original);
     }
     start_now(&mut draft, run_id, &poll.request_id, &poll.identity, version_of(poll));
-    let started = hard_answer(&mut draft, run_id);
+    let started = durable_start_reply(&mut draft, run_id);
     draft.finish(started)
 }
 
-fn hard_answer(draft: &mut Draft<'_>, run_id: &str) -> Reply {
-    match of_hard_start(draft.id(), draft.run(run_id)) {
+fn durable_start_reply(draft: &mut Draft<'_>, run_id: &str) -> Reply {
+    match for_durable_start(draft.id(), draft.run(run_id)) {
         Some(mut started) => {
             started.messages = update::send(draft, run_id, started.started_event_id, false);
             reply::of(Kind::WorkflowTaskStarted(started.into()))
@@ -148,8 +149,8 @@ fn hard_answer(draft: &mut Draft<'_>, run_id: &str) -> Reply {
     }
 }
 
-/// Writes the start of the pending workflow task, which ends the batch. A repeated attempt is only
-/// marked.
+/// Persists the start of the pending workflow task, which ends the event batch. A retried attempt is marked as started
+/// without an event.
 pub(crate) fn start_now(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -173,7 +174,7 @@ pub(crate) fn start_now(
     draft.persist_task_start_with(run_id, soft);
 }
 
-/// The started event of the pending workflow task, with the id that it has or will have.
+/// Builds the started event of the pending workflow task, with the id that it will have in history.
 fn started_event(
     ctx: &StepContext<'_>,
     run: &Run,
@@ -192,8 +193,8 @@ fn started_event(
     if run.head.next_event_id >= ctx.limits.history_events_suggest {
         reasons.push(SuggestContinueAsNewReason::TooManyHistoryEvents.into());
     }
-    let most = (ctx.limits.updates_max * ctx.limits.updates_suggest as usize).div_ceil(1_000);
-    if most > 0 && run.admitted.len() + run.updates.len() >= most {
+    let threshold = (ctx.limits.updates_max * ctx.limits.updates_suggest as usize).div_ceil(1_000);
+    if threshold > 0 && run.admitted.len() + run.updates.len() >= threshold {
         reasons.push(SuggestContinueAsNewReason::TooManyUpdates.into());
     }
     let attributes = WorkflowTaskStartedEventAttributes {
@@ -213,7 +214,7 @@ fn started_event(
     }
 }
 
-/// The build that the poller names, unless it is versioned by deployments.
+/// Returns the poller's version stamp, unless it has no build id or uses deployment-based versioning.
 fn version_of(poll: &Poll) -> Option<WorkerVersionStamp> {
     let options = poll.deployment.as_ref();
     let is_versioned = options.is_some_and(|options| {

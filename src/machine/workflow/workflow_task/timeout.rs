@@ -1,4 +1,4 @@
-//! A workflow task that waited, or was worked on, for too long.
+//! Workflow task timeouts.
 
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskTimedOutEventAttributes;
@@ -7,8 +7,8 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use crate::entity::draft::Draft;
 use crate::workflow::fold;
 
-/// Nobody took the task from its sticky queue, or one for updates from whatever queue: another one goes to
-/// the normal queue.
+/// Records a schedule-to-start timeout, which applies to sticky tasks and to tasks that were scheduled for updates. The
+/// next task goes to the normal queue.
 pub(crate) fn schedule_to_start(draft: &mut Draft<'_>, run_id: &str) {
     let Some(task) = &draft.run(run_id).head.workflow_task else { return };
     if task.started_event_id != 0 {
@@ -22,7 +22,7 @@ pub(crate) fn schedule_to_start(draft: &mut Draft<'_>, run_id: &str) {
     draft.add(run_id, Attributes::WorkflowTaskTimedOutEventAttributes(attributes));
 }
 
-/// The worker did not answer in time. Of repeated timeouts history tells the first.
+/// Records a start-to-close timeout. Only a first attempt writes an event.
 pub(crate) fn start_to_close(draft: &mut Draft<'_>, run_id: &str) {
     let Some(task) = &draft.run(run_id).head.workflow_task else { return };
     if task.started_event_id == 0 {

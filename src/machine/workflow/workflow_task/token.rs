@@ -1,4 +1,4 @@
-//! Whether a worker's token still stands for the pending workflow task.
+//! Checks a worker's task token against the pending workflow task.
 
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -8,7 +8,10 @@ use crate::entity::{Run, SoftStart};
 use crate::reply;
 use crate::time::nanos;
 
-/// Accepts the token: afterwards the start that it names is durable. Nothing is changed otherwise.
+/// Accepts the token and makes the start that it describes durable.
+///
+/// # Errors
+/// Fails with `NOT_FOUND`, and changes nothing, if the run is missing or closed or the token is stale.
 pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result<(), Rejection> {
     let run_id = &token.run_id;
     let Some(run) = draft.get(run_id) else {
@@ -18,20 +21,20 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
         return Err(reply::workflow_task_not_found());
     }
     if run.speculative.is_some() {
-        if !names_speculative(run, token) {
+        if !matches_speculative(run, token) {
             return Err(reply::workflow_task_not_found());
         }
         draft.begin_transition(run_id);
         return Ok(());
     }
-    if names_durable_start(run, token) {
+    if matches_durable_start(run, token) {
         draft.begin_transition(run_id);
         return Ok(());
     }
     let soft = soft_start_of(run, token).ok_or_else(reply::workflow_task_not_found)?;
     let run = draft.soft_mut(run_id);
     if run.soft_start.as_ref().is_none_or(|known| known.started_event != soft.started_event) {
-        // What went with another start, this worker has not seen: it goes with the next task.
+        // This worker has not seen updates that were sent with a different start, so resend them with the next task.
         run.admitted.iter_mut().for_each(|update| update.sent = false);
     }
     run.soft_start = Some(soft);
@@ -39,13 +42,13 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
     Ok(())
 }
 
-/// Whether the token is that of the start of the speculative task. One of an earlier leader never is.
-pub(crate) fn names_speculative(run: &Run, token: &WorkflowTaskToken) -> bool {
+/// Returns whether the token matches the start of the speculative task. A token from an earlier leader never does.
+pub(crate) fn matches_speculative(run: &Run, token: &WorkflowTaskToken) -> bool {
     let started = run.soft_start.as_ref().filter(|_| run.speculative.is_some()).map(|soft| &soft.started_event);
     started.is_some() && started == token.started_event.as_ref()
 }
 
-fn names_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
+fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
     let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.started_event_id != 0) else { return false };
     task.scheduled_event_id == token.scheduled_event_id
         && task.attempt == token.attempt
@@ -53,7 +56,7 @@ fn names_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
         && token.started_event == task.started_event
 }
 
-/// The soft start that the token tells of, if nothing happened to the run since.
+/// Reconstructs the soft start from the token, if the run has not changed since the token was issued.
 fn soft_start_of(run: &Run, token: &WorkflowTaskToken) -> Option<SoftStart> {
     let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
     let event = token.started_event.as_ref()?;

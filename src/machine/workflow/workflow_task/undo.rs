@@ -1,17 +1,17 @@
-//! A start is taken back, made durable, or moved to the normal queue.
+//! Undoes or persists the start of a workflow task, and moves tasks from a sticky queue to the normal queue.
 
 use bristlecone_proto::entity::{PersistTaskStart, StickyUnavailable, UndoWorkflowTaskStart};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;
 
-use super::answer;
+use super::response;
 use crate::entity::draft::{Draft, current_queue, normal_queue};
 use crate::time::duration;
 use crate::{Step, reply};
 
-/// The poll is gone. A soft start is forgotten; a repeated attempt that is only marked as started is
-/// offered again; a start that history tells of has to time out.
+/// Undoes a start whose poll has gone away. A soft start is discarded, and a retried attempt, which has no started
+/// event yet, is offered again. A start that is already in history cannot be undone and must time out.
 pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflowTaskStart) -> Step {
     let run_id = &input.run_id;
     let Some(run) = draft.get(run_id) else { return draft.unchanged(reply::done()) };
@@ -50,17 +50,17 @@ pub(crate) fn persist_task_start(mut draft: Draft<'_>, input: &PersistTaskStart)
     draft.finish(reply::done())
 }
 
-/// No worker listens on the sticky queue: the task is offered on the normal queue, without an event.
+/// Moves the task to the normal queue, without an event, because its sticky queue has no poller.
 pub(crate) fn sticky_unavailable(mut draft: Draft<'_>, input: &StickyUnavailable) -> Step {
     let run_id = &input.run_id;
     let Some(run) = draft.get(run_id).filter(|run| run.is_running()) else { return draft.unchanged(reply::done()) };
-    let waits = run.pending_task().is_some_and(|task| {
+    let is_waiting = run.pending_task().is_some_and(|task| {
         task.scheduled_event_id == input.scheduled_event_id
             && task.attempt == input.attempt
             && task.started_event_id == 0
-            && answer::is_sticky(task)
+            && response::is_sticky(task)
     });
-    if !waits || run.soft_start.is_some() {
+    if !is_waiting || run.soft_start.is_some() {
         return draft.unchanged(reply::done());
     }
     if run.speculative.is_some() {
@@ -72,7 +72,7 @@ pub(crate) fn sticky_unavailable(mut draft: Draft<'_>, input: &StickyUnavailable
     draft.finish(reply::done())
 }
 
-/// In memory, as the task itself: the run keeps its sticky queue.
+/// Moves the speculative task in memory only. The run keeps its sticky queue.
 fn offer_speculative_on_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
     const NANOS_PER_MS: i64 = 1_000_000;
     let wait = draft.ctx().limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS);
@@ -83,7 +83,7 @@ fn offer_speculative_on_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
     }
 }
 
-/// ResetStickyTaskQueue: later workflow tasks go to the normal queue.
+/// Handles ResetStickyTaskQueue: routes later workflow tasks to the normal queue.
 pub(crate) fn reset_sticky(mut draft: Draft<'_>, request: &ResetStickyTaskQueueRequest) -> Step {
     let run_id = match draft.find_running(request.execution.as_ref()) {
         Ok(run_id) => run_id,
@@ -97,8 +97,8 @@ pub(crate) fn reset_sticky(mut draft: Draft<'_>, request: &ResetStickyTaskQueueR
     draft.finish(reply::done())
 }
 
-/// Clears the sticky queue, and moves a task that waits there. The time in which it has to be taken goes on:
-/// history tells that nobody came.
+/// Clears the sticky queue and moves an unstarted task to the normal queue. The task keeps its schedule-to-start
+/// timeout, which is still recorded in history if no worker starts it in time.
 fn leave_sticky_queue(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run_mut(run_id);
     run.head.sticky = None;

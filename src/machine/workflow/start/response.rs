@@ -1,4 +1,4 @@
-//! The answers to a start.
+//! Builds the responses to StartWorkflowExecution.
 
 use alloc::string::{String, ToString};
 use alloc::vec;
@@ -19,30 +19,30 @@ use prost::Message;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::workflow::fold;
-use crate::workflow::workflow_task::answer as task_answer;
+use crate::workflow::workflow_task::response as task_response;
 
-/// A run was started; `eager`: the events of its first workflow task, which goes with the answer. The
-/// token in it is the encoded `entity.v1.WorkflowTaskToken`, for the service to seal.
+/// Returns the reply for a newly started run. For an eager start, `eager` holds the history of the first workflow task.
+/// That task's token is an encoded `entity.v1.WorkflowTaskToken`, which the frontend must seal.
 pub fn started(draft: &Draft<'_>, run_id: &str, eager: Option<Vec<HistoryEvent>>) -> Reply {
     let run = draft.run(run_id);
-    of(StartWorkflowExecutionResponse {
+    to_reply(StartWorkflowExecutionResponse {
         run_id: run_id.to_string(),
         first_execution_run_id: run.started.first_execution_run_id.clone(),
         started: true,
         status: WorkflowExecutionStatus::Running.into(),
         eager_workflow_task: eager.and_then(|events| eager_task(draft, run, events)),
-        link: Some(to_first_event(draft, run_id)),
+        link: Some(link_to_first_event(draft, run_id)),
     })
 }
 
-/// The request started the current run earlier. Its first workflow task is given out again while the
-/// worker that asked for it may still have it.
-pub fn started_before(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
+/// Returns the reply for a retry of the request that started the current run. For an eager start, it includes the first
+/// workflow task again if that task is still in progress.
+pub fn already_started(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
     let (run_id, first_run_id, status) = current(draft);
     let run = draft.get(&run_id).filter(|_| request.request_eager_execution);
     let eager = run.and_then(|run| eager_task(draft, run, first_events(run)?));
-    of(StartWorkflowExecutionResponse {
-        link: Some(to_first_event(draft, &run_id)),
+    to_reply(StartWorkflowExecutionResponse {
+        link: Some(link_to_first_event(draft, &run_id)),
         first_execution_run_id: first_run_id,
         run_id,
         started: true,
@@ -51,15 +51,15 @@ pub fn started_before(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest
     })
 }
 
-/// The request is, or was, attached to the current run.
+/// Returns the reply for a request that was attached to the current run, in this step or earlier.
 pub fn attached(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
     let (run_id, first_run_id, status) = current(draft);
     let reference = Reference::RequestIdRef(RequestIdReference {
         request_id: request.request_id.clone(),
         event_type: EventType::WorkflowExecutionOptionsUpdated.into(),
     });
-    of(StartWorkflowExecutionResponse {
-        link: Some(to_event(draft, &run_id, reference)),
+    to_reply(StartWorkflowExecutionResponse {
+        link: Some(link_to_event(draft, &run_id, reference)),
         first_execution_run_id: first_run_id,
         run_id,
         started: false,
@@ -68,7 +68,7 @@ pub fn attached(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> R
     })
 }
 
-/// The open run is what the caller gets.
+/// Returns the response that refers the caller to an existing open run.
 pub fn existing(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionResponse {
     StartWorkflowExecutionResponse {
         run_id: run_id.to_string(),
@@ -76,20 +76,21 @@ pub fn existing(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionRespon
         started: false,
         status: WorkflowExecutionStatus::Running.into(),
         eager_workflow_task: None,
-        link: Some(to_first_event(draft, run_id)),
+        link: Some(link_to_first_event(draft, run_id)),
     }
 }
 
-/// A run was started, and its first workflow task goes to whoever polls.
+/// Returns the response for a newly started run without an eager workflow task.
 pub fn newly_started(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionResponse {
     StartWorkflowExecutionResponse { started: true, ..existing(draft, run_id) }
 }
 
-pub fn of(response: StartWorkflowExecutionResponse) -> Reply {
+/// Wraps the response in a reply.
+pub fn to_reply(response: StartWorkflowExecutionResponse) -> Reply {
     crate::reply::of(reply::Kind::Start(response.into()))
 }
 
-/// Run id, first run id and status of the current run.
+/// Returns the run id, first run id and status of the current run.
 fn current(draft: &Draft<'_>) -> (String, String, i32) {
     draft
         .record()
@@ -97,12 +98,12 @@ fn current(draft: &Draft<'_>) -> (String, String, i32) {
         .unwrap_or_default()
 }
 
-fn to_first_event(draft: &Draft<'_>, run_id: &str) -> Link {
+fn link_to_first_event(draft: &Draft<'_>, run_id: &str) -> Link {
     let event_type = EventType::WorkflowExecutionStarted.into();
-    to_event(draft, run_id, Reference::EventRef(EventReference { event_id: 1, event_type }))
+    link_to_event(draft, run_id, Reference::EventRef(EventReference { event_id: 1, event_type }))
 }
 
-fn to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link {
+fn link_to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link {
     let event = link::WorkflowEvent {
         namespace: draft.ctx().namespace.name.clone(),
         workflow_id: draft.id().encoded_id.clone(),
@@ -112,7 +113,7 @@ fn to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link {
     Link { variant: Some(link::Variant::WorkflowEvent(event)) }
 }
 
-/// The three events of an eager start, while its workflow task is in the worker's hands.
+/// Returns the three events of an eager start, if the first attempt of its workflow task is still in progress.
 fn first_events(run: &Run) -> Option<Vec<HistoryEvent>> {
     const STARTED: i64 = 3;
     let task = run.head.workflow_task.as_ref()?;
@@ -120,11 +121,11 @@ fn first_events(run: &Run) -> Option<Vec<HistoryEvent>> {
         return None;
     }
     let started = task.started_event.clone()?;
-    Some(vec![fold::start::first_event(run), task_answer::scheduled_event(run, task), started])
+    Some(vec![fold::start::first_event(run), task_response::scheduled_event(run, task), started])
 }
 
 fn eager_task(draft: &Draft<'_>, run: &Run, events: Vec<HistoryEvent>) -> Option<PollWorkflowTaskQueueResponse> {
-    let started = task_answer::of_hard_start(draft.id(), run)?;
+    let started = task_response::for_durable_start(draft.id(), run)?;
     let queue = run.head.workflow_task.as_ref()?.queue.clone();
     let id = draft.id();
     Some(PollWorkflowTaskQueueResponse {

@@ -1,4 +1,4 @@
-//! What a worker gets with a workflow task, apart from the history and the queries.
+//! Builds the response that a worker receives for a started workflow task, except for the history and queries.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -14,26 +14,26 @@ use crate::entity::{Run, SoftStart};
 use crate::time::nanos;
 use crate::workflow::event;
 
-/// Of a start that is in memory only.
-pub(crate) fn of_soft_start(entity: &EntityId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {
+/// Returns the response for a soft start, or `None` if no task is pending.
+pub(crate) fn for_soft_start(entity: &EntityId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {
     let task = run.pending_task()?;
-    Some(of(entity, run, task, &soft.started_event, true))
+    Some(build(entity, run, task, &soft.started_event, true))
 }
 
-/// Of a durable start.
-pub(crate) fn of_hard_start(entity: &EntityId, run: &Run) -> Option<WorkflowTaskStarted> {
+/// Returns the response for a durable start, or `None` if there is none.
+pub(crate) fn for_durable_start(entity: &EntityId, run: &Run) -> Option<WorkflowTaskStarted> {
     let task = run.head.workflow_task.as_ref()?;
-    Some(of(entity, run, task, task.started_event.as_ref()?, false))
+    Some(build(entity, run, task, task.started_event.as_ref()?, false))
 }
 
-fn of(
+fn build(
     entity: &EntityId,
     run: &Run,
     task: &record::WorkflowTask,
     started_event: &HistoryEvent,
     is_soft: bool,
 ) -> WorkflowTaskStarted {
-    // A speculative task that left the sticky queue has not moved the run.
+    // The run stays sticky when only its speculative task moves to the normal queue, so check the task as well.
     let is_sticky = run.head.sticky.is_some() && (run.speculative.is_none() || is_sticky(task));
     let token = WorkflowTaskToken {
         namespace_id: entity.namespace_id.clone(),
@@ -63,8 +63,8 @@ fn of(
     }
 }
 
-/// Events of the task that stand in no row: of a repeated attempt or a speculative task both, else the
-/// started event of a soft start.
+/// Returns the task's events that are not stored yet: the scheduled and started events of a retried or speculative
+/// task, or the started event of a soft start.
 fn virtual_events(
     run: &Run,
     task: &record::WorkflowTask,
@@ -80,7 +80,7 @@ fn virtual_events(
     }
 }
 
-/// The scheduled event of a task, as it is or will be written.
+/// Returns the task's scheduled event as it was, or will be, written.
 pub(crate) fn scheduled_event(run: &Run, task: &record::WorkflowTask) -> HistoryEvent {
     let attributes = WorkflowTaskScheduledEventAttributes {
         task_queue: task.queue.clone(),
@@ -95,7 +95,7 @@ pub(crate) fn scheduled_event(run: &Run, task: &record::WorkflowTask) -> History
     }
 }
 
-/// Whether the task waits on, or was taken from, a sticky queue.
+/// Returns whether the task is assigned to a sticky queue.
 pub(crate) fn is_sticky(task: &record::WorkflowTask) -> bool {
     task.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky)
 }

@@ -1,4 +1,4 @@
-//! What becomes of updates in a step, for those who wait; and the ends that they come to by others' doing.
+//! Reports update state changes to waiting callers, and ends updates that the worker did not resolve.
 
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
@@ -11,26 +11,33 @@ use super::{aborted_by_closing, failed, run_closed, unprocessed};
 use crate::entity::draft::Draft;
 use crate::reply;
 
-/// Something happened to an update.
+/// A change to one update during a step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UpdateStateChange {
+    /// The run that the update belongs to.
     pub run_id: String,
+    /// The update's id, which is unique within the run.
     pub update_id: String,
+    /// What happened to the update.
     pub event: UpdateEvent,
 }
 
+/// An event in an update's lifecycle that waiting callers are notified of.
 #[derive(Debug, Clone, PartialEq)]
 pub enum UpdateEvent {
+    /// The worker accepted the update.
     Accepted,
+    /// The update has an outcome. A rejection by the worker is reported as a failed outcome.
     Completed(Box<Outcome>),
-    /// It is gone, and nothing came of it.
+    /// The update was dropped without an outcome. Callers receive this error.
     Aborted(Rejection),
-    /// Its run ended before a worker saw to it, and another follows, which may be asked.
+    /// The run closed before accepting the update, but it has a successor on which the caller can retry.
     Continuing,
 }
 
 impl Draft<'_> {
-    pub(super) fn tell(&mut self, run_id: &str, update_id: &str, event: UpdateEvent) {
+    /// Adds a state change to the step's output.
+    pub(super) fn report_update(&mut self, run_id: &str, update_id: &str, event: UpdateEvent) {
         self.update_changes.push(UpdateStateChange {
             run_id: run_id.to_string(),
             update_id: update_id.to_string(),
@@ -38,7 +45,7 @@ impl Draft<'_> {
         });
     }
 
-    /// The run has ended in this step: so have its updates.
+    /// Fails or aborts the run's unfinished updates if the run closed in this step.
     pub(crate) fn end_updates(&mut self, run_id: &str) {
         let run = self.run(run_id);
         if run.is_running() || !self.was_running(run_id) {
@@ -48,42 +55,42 @@ impl Draft<'_> {
         let accepted = run.updates.iter().filter(|(_, u)| u.accepted_event_id != 0 && u.completed_event_id == 0);
         let accepted: Vec<String> = accepted.map(|(id, _)| id.clone()).collect();
         for id in accepted {
-            self.tell(run_id, &id, UpdateEvent::Completed(failed(run_closed()).into()));
+            self.report_update(run_id, &id, UpdateEvent::Completed(failed(run_closed()).into()));
         }
         let run = self.run(run_id);
-        // History knows those that came with a reset.
+        // Updates that a reset admitted are stored in rows. The others are only in memory.
         let waiting = run.updates.iter().filter(|(_, update)| update.accepted_event_id == 0).map(|(id, _)| id);
         let waiting: Vec<String> = waiting.chain(run.admitted.iter().map(|update| &update.id)).cloned().collect();
         for id in waiting {
             let event = if continues { UpdateEvent::Continuing } else { UpdateEvent::Aborted(aborted_by_closing()) };
-            self.tell(run_id, &id, event);
+            self.report_update(run_id, &id, event);
         }
         if !self.run(run_id).admitted.is_empty() {
             self.soft_mut(run_id).admitted.clear();
         }
     }
 
-    /// The workflow task that carried updates failed by the worker's answer.
+    /// Aborts the sent updates, after an invalid completion of the workflow task that delivered them.
     pub(crate) fn abort_sent_updates(&mut self, run_id: &str) {
         for id in self.take_sent_updates(run_id) {
             let rejection = reply::workflow_not_ready(
                 "Unable to perform workflow execution update due to unexpected workflow task failure.",
             );
-            self.tell(run_id, &id, UpdateEvent::Aborted(rejection));
+            self.report_update(run_id, &id, UpdateEvent::Aborted(rejection));
         }
     }
 
-    /// The worker completed the workflow task and said nothing of updates that it was sent.
+    /// Rejects the updates that the worker received but did not process in its completion.
     pub(crate) fn reject_unprocessed_updates(&mut self, run_id: &str) {
-        // Those that came with a reset were sent by history.
-        let told = self.run(run_id).updates.iter().filter(|(_, update)| update.accepted_event_id == 0);
-        let told: Vec<String> = told.map(|(id, _)| id.clone()).collect();
-        for id in &told {
+        // The worker received the updates that a reset admitted as history events.
+        let from_reset = self.run(run_id).updates.iter().filter(|(_, update)| update.accepted_event_id == 0);
+        let from_reset: Vec<String> = from_reset.map(|(id, _)| id.clone()).collect();
+        for id in &from_reset {
             self.begin_transition(run_id);
             self.run_mut(run_id).updates.remove(id);
         }
-        for id in self.take_sent_updates(run_id).into_iter().chain(told) {
-            self.tell(run_id, &id, UpdateEvent::Completed(failed(unprocessed()).into()));
+        for id in self.take_sent_updates(run_id).into_iter().chain(from_reset) {
+            self.report_update(run_id, &id, UpdateEvent::Completed(failed(unprocessed()).into()));
         }
     }
 
