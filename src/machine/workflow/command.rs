@@ -201,7 +201,12 @@ pub(crate) fn check_sequence(commands: &[Command]) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails with `cause` if `pending` has reached the limit.
-pub(crate) fn check_pending_limit(pending: usize, limit: usize, what: &str, cause: Cause) -> Result<(), CommandFailure> {
+pub(crate) fn check_pending_limit(
+    pending: usize,
+    limit: usize,
+    what: &str,
+    cause: Cause,
+) -> Result<(), CommandFailure> {
     if limit == 0 || pending < limit {
         return Ok(());
     }

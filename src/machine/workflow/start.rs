@@ -10,9 +10,9 @@
 //! | open, TERMINATE_EXISTING | the run is terminated and a new one is started, in one step |
 //! | closed | a new run, if the reuse policy allows it |
 
-mod response;
 pub(crate) mod policy;
 mod request;
+mod response;
 
 use alloc::format;
 use alloc::string::String;
@@ -34,9 +34,9 @@ use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, terminate};
 use crate::{Step, payload, reply};
-pub(crate) use response::{existing, newly_started};
 use policy::Decision;
 pub(crate) use request::checked;
+pub(crate) use response::{existing, newly_started};
 
 /// Handles StartWorkflowExecution.
 pub(crate) fn start(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest) -> Step {
@@ -177,7 +177,11 @@ pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionR
     cron::backoff(&request.cron_schedule, draft.now(), draft.now()).unwrap_or(0)
 }
 
-fn check_callback_count(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
+fn check_callback_count(
+    draft: &Draft<'_>,
+    run_id: &str,
+    request: &StartWorkflowExecutionRequest,
+) -> Result<(), Rejection> {
     let run = draft.run(run_id);
     let limit = draft.ctx().limits.callbacks_max;
     let attached = run.started.completion_callbacks.len() + run.head.attached_callbacks.len();

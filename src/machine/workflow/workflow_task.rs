@@ -20,9 +20,9 @@
 //!
 //! Attempts after the first have virtual events, which are written only when an attempt completes.
 
-pub(crate) mod response;
 pub(crate) mod complete;
 mod fail;
+pub(crate) mod response;
 pub(crate) mod start;
 pub(crate) mod timeout;
 pub(crate) mod token;

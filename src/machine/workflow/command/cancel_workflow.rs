@@ -4,7 +4,7 @@ use bristlecone_proto::temporal::api::command::v1::{CancelWorkflowExecutionComma
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCanceledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
+use super::{CommandContext, CommandFailure, check_no_buffered_events, close};
 use crate::entity::draft::Draft;
 
 pub(super) fn apply(

@@ -5,7 +5,7 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Caus
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCompletedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
+use super::{CommandContext, CommandFailure, check_no_buffered_events, close};
 use crate::entity::draft::Draft;
 use crate::validate;
 use crate::workflow::successor;

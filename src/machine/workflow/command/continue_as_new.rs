@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost_types::Duration;
 
-use super::{CommandContext, CommandFailure, close, check_no_buffered_events};
+use super::{CommandContext, CommandFailure, check_no_buffered_events, close};
 use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
@@ -96,7 +96,8 @@ fn validated(
     command.workflow_run_timeout = Some(run_timeout);
     if let Some(policy) = &command.retry_policy {
         let policy = validate::retry_policy::complete(policy, &ctx.limits.workflow_retries).map_err(|error| {
-            bad(error_ctx.text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
+            bad(error_ctx
+                .text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
         })?;
         command.retry_policy = Some(policy);
     }

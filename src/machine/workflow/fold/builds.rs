@@ -41,7 +41,12 @@ pub struct Builds {
 
 impl Builds {
     /// Records the build and deployment of the worker that completed a workflow task.
-    pub(super) fn record_build(&mut self, run: &Run, completed: &WorkflowTaskCompletedEventAttributes, limits: &Limits) {
+    pub(super) fn record_build(
+        &mut self,
+        run: &Run,
+        completed: &WorkflowTaskCompletedEventAttributes,
+        limits: &Limits,
+    ) {
         self.record_worker(run, completed.worker_version.as_ref(), &completed.worker_deployment_name, limits);
         let Some(version) = completed.deployment_version.as_ref().map(version_string) else { return };
         let used = self.used_versions.get_or_insert_with(|| KeywordList::of(run, USED_VERSIONS));

@@ -2,7 +2,7 @@
 //!
 //! A reset folds tens of thousands of events in one step, so the cost of folding an event must depend only on its size.
 
-use super::activity::{update_pause_info, restamp};
+use super::activity::{restamp, update_pause_info};
 use super::builds::Builds;
 use super::pause::end_exemptions;
 use crate::entity::Run;

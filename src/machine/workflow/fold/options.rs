@@ -55,7 +55,7 @@ pub fn updated(
     }
 }
 
-/// Invalidates the offer of an unstarted workflow task, so that it is offered again with the current queue and priority.
+/// Invalidates the offer of an unstarted workflow task, so it is offered again with the current queue and priority.
 fn offer_again(run: &mut Run) {
     let queue = crate::entity::draft::current_queue(run);
     let priority = run.head.priority.clone();

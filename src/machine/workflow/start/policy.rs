@@ -92,7 +92,9 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
         return Ok(());
     }
     let (workflow_id, elapsed) = (&draft.id().encoded_id, elapsed / NANOS_PER_MS);
-    Err(reply::busy_workflow(format!("Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms")))
+    Err(reply::busy_workflow(format!(
+        "Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms"
+    )))
 }
 
 fn already_started(record: &record::Entity, message: String) -> Rejection {

@@ -89,7 +89,8 @@ fn reply_for_retry(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<Workf
         Some(soft) => response::for_soft_start(draft.id(), run, soft).filter(|_| started_by_completion(run)),
         None => {
             let task = run.head.workflow_task.as_ref();
-            let started_in_response = task.is_some_and(|task| task.started_event_id != 0 && task.request_id == NEXT_REQUEST_ID);
+            let started_in_response =
+                task.is_some_and(|task| task.started_event_id != 0 && task.request_id == NEXT_REQUEST_ID);
             response::for_durable_start(draft.id(), run).filter(|_| started_in_response)
         }
     };
@@ -222,7 +223,8 @@ fn apply_completion(
 fn is_discardable(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> bool {
     const WORKFLOW_TASK_EVENTS: i64 = 2;
     let Some(run) = draft.get(&token.run_id).filter(|run| token::matches_speculative(run, token)) else { return false };
-    let can_discard_events = request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
+    let can_discard_events =
+        request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
     let limit = if can_discard_events { draft.ctx().limits.speculative_events_max } else { 0 };
     request.commands.is_empty()
         && !request.force_create_new_workflow_task
