@@ -68,15 +68,15 @@ pub fn cancel_requested(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskCan
 /// Removes the pending activity.
 pub fn closed(run: &mut Run, scheduled_event_id: i64) {
     if let Some(activity) = run.activities.remove(&scheduled_event_id) {
-        // During a rebuild, a newer activity may already have this id: it was reused while the close event was buffered.
+        // In a rebuild, a newer activity may have this id: it was reused while the close event was buffered.
         if run.activity_ids.get(&activity.activity_id) == Some(&scheduled_event_id) {
             run.activity_ids.remove(&activity.activity_id);
         }
     }
 }
 
-/// Calls [`update_pause_info`] if this step changed the set of paused activities. That function scans all pending activities,
-/// so it runs once per step instead of once per activity.
+/// Calls [`update_pause_info`] if this step changed the set of paused activities. That function scans all pending
+/// activities, so it runs once per step instead of once per activity.
 pub(crate) fn update_pause_info_if_changed(run: &mut Run) {
     let is_paused = |activity: Option<&record::Activity>| activity.is_some_and(|activity| activity.paused);
     if run.activities.changes().any(|(_, before, now)| is_paused(before) != is_paused(now)) {
