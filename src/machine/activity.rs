@@ -1,27 +1,24 @@
-//! Activities: from the command that schedules one to the event that closes it.
+//! The life cycle of an activity, from the command that schedules it to the event that closes it.
 //!
 //! # Contract
-//! | state of the row | offered | started_time | what wakes it |
+//! | State | `offered` | `started_time` | Advanced by |
 //! |---|---|---|---|
-//! | waits for a worker | yes | – | its task row; schedule-to-start, schedule-to-close |
-//! | in a worker's hands | no | set | the worker; start-to-close, heartbeat, schedule-to-close |
-//! | waits for its next attempt | no | – | `scheduled_time`; schedule-to-close |
-//! | paused between attempts | no | – | an operator |
+//! | waiting for a worker | true | unset | a claim of its task; schedule-to-start or schedule-to-close timeout |
+//! | started | false | set | the worker; start-to-close, heartbeat or schedule-to-close timeout |
+//! | in retry backoff | false | unset | reaching `scheduled_time`; schedule-to-close timeout |
+//! | paused between attempts | false | unset | an operator |
 //!
 //! ```text
 //! scheduled ─ offered ─ started ─┬─ completed, canceled ──────────────► closed
 //!                ▲               ├─ failed, timed out ─ no retry ─────► closed
-//!                └── backoff ◄───┘        (also schedule-to-start/close: closed at once)
+//!                └── backoff ◄───┘   (schedule-to-start and schedule-to-close timeouts are never retried)
 //! ```
-//! No event tells of attempts: the started event is written only when the activity closes, just before
-//! the closing event, with the time at which the last attempt really started. An accepted answer of a
-//! worker ends the attempt, so each attempt has at most one.
-//!
-//! # Used by
-//! `lib.rs` (inputs), `wake.rs` ([`wake`]), `command/schedule_activity.rs`,
+//! Individual attempts are not recorded in history. The started event is written just before the closing event, and
+//! carries the start time of the last attempt. Accepting a worker's response ends the attempt, so at most one response
+//! is accepted per attempt.
 //! `command/request_cancel_activity.rs`, `workflow_task/complete.rs` ([`start_eagerly`]).
 
-mod answer;
+mod respond;
 mod heartbeat;
 mod operator;
 mod options;
@@ -46,70 +43,70 @@ use crate::entity::draft::Draft;
 use crate::workflow::event;
 use crate::{payload, reply, validate};
 
-pub(crate) use answer::{cancel_activity, complete_activity, fail_activity};
+pub(crate) use respond::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use heartbeat::heartbeat_activity;
 pub(crate) use operator::{pause_activity, reset_activity, unpause_activity, update_activity_options};
 pub(crate) use start::{start_activity, start_eagerly, started_eagerly, undo_activity_start};
 pub(crate) use timeout::{due, only_offers, wake};
 
-/// Whether the current attempt is in a worker's hands.
+/// Returns whether a worker has started the current attempt.
 pub(crate) fn is_started(activity: &record::Activity) -> bool {
     activity.started_time.is_some()
 }
 
-/// An activity that was found: valid until something changes in the draft.
-struct Found {
+/// A copy of a pending activity, with its run id. The copy is stale once the draft changes.
+struct FoundActivity {
     run_id: String,
     activity: record::Activity,
 }
 
-/// The pending activity that a worker, or a client, with this identity speaks of.
-fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<Found, Rejection> {
-    let Some(wanted) = activity else { return Err(reply::invalid_argument("Request is nil.")) };
+/// Finds the pending activity that a request refers to, by task token or by activity id. Also validates `identity`.
+fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<FoundActivity, Rejection> {
+    let Some(target) = activity else { return Err(reply::invalid_argument("Request is nil.")) };
     validate::length(identity, "Identity", draft.ctx().limits).map_err(reply::invalid_argument)?;
-    let run_id = draft.find_run(&wanted.run_id)?;
+    let run_id = draft.find_run(&target.run_id)?;
     let run = draft.run(&run_id);
     if !run.is_running() {
-        return Err(not_wanted(draft, reply::workflow_completed));
+        return Err(not_pending(draft, reply::workflow_completed));
     }
-    let scheduled_event_id = if wanted.by_id {
-        if wanted.activity_id.is_empty() {
+    let scheduled_event_id = if target.by_id {
+        if target.activity_id.is_empty() {
             return Err(reply::invalid_argument("activityID cannot be empty"));
         }
-        *run.activity_ids.get(&wanted.activity_id).ok_or_else(|| {
-            let id = &wanted.activity_id;
+        *run.activity_ids.get(&target.activity_id).ok_or_else(|| {
+            let id = &target.activity_id;
             reply::not_found(format!(
                 "cannot find pending activity with ActivityID {id}, check workflow execution history for more details"
             ))
         })?
     } else {
-        wanted.scheduled_event_id
+        target.scheduled_event_id
     };
-    let gone = || not_wanted(draft, reply::activity_not_found);
+    let gone = || not_pending(draft, reply::activity_not_found);
     let activity = run.activities.get(&scheduled_event_id).ok_or_else(gone)?.clone();
-    if !wanted.by_id {
-        // A start that was taken back leaves a token of the same attempt; its time tells it apart.
-        let same_start = wanted.started_time.is_none() || wanted.started_time == activity.started_time;
-        if wanted.attempt != activity.attempt || !same_start {
+    if !target.by_id {
+        // An undone start leaves behind a token with the same attempt number. The start time distinguishes it.
+        let same_start = target.started_time.is_none() || target.started_time == activity.started_time;
+        if target.attempt != activity.attempt || !same_start {
             return Err(gone());
         }
     }
-    Ok(Found { run_id, activity })
+    Ok(FoundActivity { run_id, activity })
 }
 
-/// As [`find`], for what only an attempt in a worker's hands can do.
-fn find_started(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<Found, Rejection> {
+/// Like [`find`], but also requires that the current attempt has started.
+fn find_started(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<FoundActivity, Rejection> {
     let found = find(draft, activity, identity)?;
-    if is_started(&found.activity) { Ok(found) } else { Err(not_wanted(draft, reply::activity_not_found)) }
+    if is_started(&found.activity) { Ok(found) } else { Err(not_pending(draft, reply::activity_not_found)) }
 }
 
-/// Why nobody waits for what a worker says: in other words of a workflow than of a standalone activity.
-fn not_wanted(draft: &Draft<'_>, of_workflow: fn() -> Rejection) -> Rejection {
-    if draft.id().kind().is_standalone_activity() { standalone::not_found(draft.id()) } else { of_workflow() }
+/// Returns the rejection for an activity that is no longer pending. Standalone activities use a different message.
+fn not_pending(draft: &Draft<'_>, workflow_rejection: fn() -> Rejection) -> Rejection {
+    if draft.id().kind().is_standalone_activity() { standalone::not_found(draft.id()) } else { workflow_rejection() }
 }
 
-/// Writes the started event of the attempt that is about to close, if it was started.
-fn add_started(
+/// Writes the started event for an activity that is about to close. Does nothing if the attempt has not started.
+fn add_started_event(
     draft: &mut Draft<'_>,
     run_id: &str,
     activity: &record::Activity,
@@ -132,7 +129,7 @@ fn add_started(
     draft.add_event(run_id, HistoryEvent { event_time: activity.started_time, ..event });
 }
 
-/// Closes an activity that is canceled before any worker has it.
+/// Closes an activity as canceled while no worker is running it.
 pub(crate) fn cancel_not_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, identity: &str) {
     let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else { return };
     let details = match &draft.run(run_id).head.standalone {

@@ -1,34 +1,30 @@
-//! Schedules: a chain of its own for each, which starts workflows in theirs at the times that its spec names.
+//! Schedules. Each is an entity that starts workflows at the times that match its spec.
 //!
 //! # Contract
 //! ```text
-//! schedule's chain                        workflow's chain
-//! a time has come ── ScheduledStart ────► a run, if its id is free
-//! counted, listed ◄── answer ────────────
-//!                 ◄── ScheduledClosed ─── the last run of its chain of runs closed
-//! before an overlap is decided:
-//!                 ── ScheduledWatch ────► is it open still?
-//! the buffer goes on ◄── answer ─────────
-//! overlap policy  ── RequestCancel, Terminate ──►
+//! schedule entity                                 workflow entity
+//! an action is due      ── ScheduledStart ──────► starts a run if the id is free
+//! records the action    ◄─ reply ────────────────
+//! records the outcome   ◄─ ScheduledClosed ────── the last run in the chain has closed
+//! checks for an overlap ── ScheduledWatch ──────► reports whether it is still open
+//! drains the buffer     ◄─ reply ────────────────
+//! overlap policy        ── RequestCancel, Terminate ──►
 //! ```
-//! | who wakes a schedule | for |
+//! | Input | Work that it triggers |
 //! |---|---|
-//! | its deadline | the next time of its spec, the rest of a long backfill or downtime, the end of its retention |
-//! | answers, and ends of workflows | the buffer |
-//! | clients | triggers, backfills, updates |
+//! | the schedule's deadline | the next action, the rest of a long backfill or catch-up, or removal |
+//! | a reply, or a workflow closing | starting buffered actions |
+//! | a client request | triggers, backfills and updates |
 //!
-//! A schedule that has nothing to do any more is removed a while after its last action.
-//!
-//! # Used by
-//! `lib.rs`, `wake.rs`, `outbox.rs` (answers), `close.rs` (ends of workflows).
+//! A schedule with no actions left is removed a week after its last action or update.
 
 mod action;
 mod advance;
-mod buffer;
+mod overlap;
 mod calendar;
 pub(crate) mod cron;
 mod parse;
-mod show;
+mod describe;
 mod spec;
 
 use alloc::format;
@@ -57,36 +53,37 @@ use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run;
 use crate::{Step, budget, reply, validate};
 
-pub(crate) use action::{closed, start, started, tell, watch, watched};
+pub(crate) use action::{closed, start, started, notify_closed, watch, watched};
 pub use advance::Missed;
 pub use parse::complete_ranges;
-pub use show::listed;
-pub use show::{LIST_INFO, WORKFLOW_TYPE};
-pub(crate) use show::{describe, listed_in};
-pub use spec::{Next, Search, Spec};
+pub use describe::visibility_record;
+pub use describe::{LIST_INFO, WORKFLOW_TYPE};
+pub(crate) use describe::{describe, visibility_record_charged};
+pub use spec::{ActionTime, Search, Spec};
 
-/// Value of the search attribute that keeps schedules out of the listings of workflows.
+/// The `TemporalNamespaceDivision` value that excludes schedules from workflow visibility queries.
 pub const NAMESPACE_DIVISION: &str = "TemporalScheduler";
-/// Bytes of a note.
+/// Maximum length of a pause or unpause note, in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 
-/// What is added to a workflow id, for checking its length.
+/// A sample of the suffix appended to scheduled workflow ids, used to validate their length.
 const TIME_SUFFIX: &str = "-2009-11-10T23:00:00Z";
 const FIRST_CONFLICT_TOKEN: i64 = 1;
-/// Actions that wait, and backfills that do.
+/// Maximum number of buffered actions, and of pending backfills.
 const BUFFER_MAX: usize = 1_000;
-/// Times that one answer lists.
+/// Maximum number of times in a `ListScheduleMatchingTimes` response.
 const MATCHING_TIMES_MAX: usize = 1_000;
-/// Search budget of a description, or of a list of matching times.
-const READ_LOOKS: usize = 150_000;
-/// Updates and patches by which a repetition is recognised.
+/// Search budget for `DescribeSchedule` and `ListScheduleMatchingTimes`.
+const READ_PROBES: usize = 150_000;
+/// Number of recent update and patch request ids kept to deduplicate retries.
 const REQUEST_IDS_MAX: usize = 32;
 const SECOND: i64 = 1_000_000_000;
 const CATCHUP_WINDOW_DEFAULT: i64 = 365 * 24 * 3_600 * SECOND;
 const CATCHUP_WINDOW_MIN: i64 = 10 * SECOND;
 
-// ---------------------------------------------------------------- what clients ask for
+// ---------------------------------------------------------------- client requests
 
+/// Handles `CreateSchedule`. A retry with the same request id succeeds without effect.
 pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> Step {
     if let Some(existing) = &draft.entity().schedule {
         if existing.definition.request_id == request.request_id {
@@ -106,7 +103,7 @@ pub(crate) fn create(mut draft: Draft<'_>, request: &CreateScheduleRequest) -> S
         }
         apply_patch(&mut draft, patch);
     }
-    advance::go_on(&mut draft);
+    advance::run(&mut draft);
     draft.finish(created())
 }
 
@@ -120,9 +117,9 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
     if request.encoded_len() > limits.blob_bytes_max {
         return Err(reply::invalid_argument(validate::BLOB_TOO_LARGE));
     }
-    let asked = request.schedule.clone().unwrap_or_default();
-    let spec = canonical_spec(&asked)?;
-    let action = completed_action(draft, &asked)?;
+    let requested = request.schedule.clone().unwrap_or_default();
+    let spec = canonical_spec(&requested)?;
+    let action = normalize_action(draft, &requested)?;
     check_fields(draft, request.memo.as_ref(), request.search_attributes.as_ref())?;
     let now = Some(timestamp(draft.now()));
     let definition = record::Schedule {
@@ -131,14 +128,14 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
         request_id: request.request_id.clone(),
         spec: Some(spec),
         action: Some(action),
-        policies: Some(policies(asked.policies)),
+        policies: Some(policies(requested.policies)),
         memo: new_run::memo(request.memo.clone()),
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
         ..record::Schedule::default()
     };
     let head = record::ScheduleHead {
         conflict_token: FIRST_CONFLICT_TOKEN,
-        state: Some(asked.state.unwrap_or_default()),
+        state: Some(requested.state.unwrap_or_default()),
         processed: now,
         create_time: now,
         ..record::ScheduleHead::default()
@@ -147,16 +144,16 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
     Ok(Schedule { definition: Arc::new(definition), head: head.into(), result: Default::default(), spec })
 }
 
-/// Takes the place of what the schedule was; what is buffered or under way stays.
+/// Replaces the schedule's definition and state. Buffered and running actions are kept.
 pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> Step {
-    // What makes no sense is refused whether there is such a schedule or not.
-    let asked = request.schedule.clone().unwrap_or_default();
-    let (action, spec) = match checked_update(&draft, request, &asked) {
+    // Validate first, so that an invalid request is rejected even if the schedule does not exist.
+    let requested = request.schedule.clone().unwrap_or_default();
+    let (action, spec) = match validate_update(&draft, request, &requested) {
         Ok(checked) => checked,
         Err(rejection) => return draft.reject(rejection),
     };
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
-    if is_repeated(schedule, &request.request_id) {
+    if is_retry(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
     if let Err(rejection) = check_token(&request.conflict_token, schedule.head.conflict_token) {
@@ -168,7 +165,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         let definition = Arc::make_mut(&mut schedule.definition);
         definition.spec = Some(spec);
         definition.action = Some(action);
-        definition.policies = Some(policies(asked.policies));
+        definition.policies = Some(policies(requested.policies));
         if request.search_attributes.is_some() {
             definition.search_attributes = new_run::search_attributes(request.search_attributes.clone());
         }
@@ -176,28 +173,29 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
             definition.memo = new_run::memo(request.memo.clone());
         }
         schedule.spec = Spec::of(&schedule.definition).map(Arc::new);
-        schedule.head.state = Some(asked.state.unwrap_or_default());
+        schedule.head.state = Some(requested.state.unwrap_or_default());
         schedule.head.update_time = Some(now);
         schedule.head.conflict_token += 1;
-        remember(schedule, &request.request_id);
+        record_request_id(schedule, &request.request_id);
     }
-    advance::pass_over(&mut draft);
-    advance::go_on(&mut draft);
+    advance::skip_past_times(&mut draft);
+    advance::run(&mut draft);
     draft.finish(reply::done())
 }
 
-fn checked_update(
+fn validate_update(
     draft: &Draft<'_>,
     request: &UpdateScheduleRequest,
-    asked: &ApiSchedule,
+    requested: &ApiSchedule,
 ) -> Result<(ScheduleAction, ScheduleSpec), Rejection> {
-    let action = completed_action(draft, asked)?;
-    let spec = canonical_spec(asked)?;
+    let action = normalize_action(draft, requested)?;
+    let spec = canonical_spec(requested)?;
     check_fields(draft, request.memo.as_ref(), request.search_attributes.as_ref())?;
     fits(request, draft.ctx().limits)?;
     Ok((action, spec))
 }
 
+/// Handles `PatchSchedule`: triggers an action, adds backfills, or pauses or unpauses the schedule.
 pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Step {
     let patch = request.patch.clone().unwrap_or_default();
     if patch.pause.len() > NOTE_BYTES_MAX || patch.unpause.len() > NOTE_BYTES_MAX {
@@ -207,7 +205,7 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
         return draft.reject(rejection);
     }
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
-    if is_repeated(schedule, &request.request_id) {
+    if is_retry(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
     if let Err(rejection) = check_backfills(schedule.head.backfills.len(), &patch) {
@@ -216,13 +214,13 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     advance::catch_up(&mut draft);
     apply_patch(&mut draft, &patch);
     if let Some(schedule) = draft.schedule_mut() {
-        remember(schedule, &request.request_id);
+        record_request_id(schedule, &request.request_id);
     }
-    advance::go_on(&mut draft);
+    advance::run(&mut draft);
     draft.finish(reply::done())
 }
 
-/// Rejects a patch as a whole when its backfills do not fit beside the `pending` ones.
+/// Rejects the whole patch if its backfills and the `pending` ones together exceed the limit.
 fn check_backfills(pending: usize, patch: &SchedulePatch) -> Result<(), Rejection> {
     let added = patch.backfill_request.len();
     if pending + added <= BUFFER_MAX {
@@ -237,12 +235,12 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     let now = draft.now();
     if let Some(trigger) = &patch.trigger_immediately {
         let at = trigger.scheduled_time.as_ref().map_or(now, nanos);
-        advance::buffer(draft, Next { nominal: at, actual: at }, trigger.overlap_policy(), true);
+        advance::buffer(draft, ActionTime { nominal: at, actual: at }, trigger.overlap_policy(), true);
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
     for backfill in &patch.backfill_request {
-        // The spec is asked for times after the start, which belongs to the range.
+        // The range includes its start but a search does not, so start one millisecond earlier.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);
         head.backfills.push(BackfillRequest { start_time: Some(timestamp(start)), ..*backfill });
     }
@@ -256,6 +254,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
 }
 
+/// Handles `ListScheduleMatchingTimes`. Rejects a range that exhausts the search budget.
 pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTimesRequest) -> Step {
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     let (Some(start), Some(end)) = (&request.start_time, &request.end_time) else {
@@ -270,10 +269,10 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
         }
     };
     let seed = seed(&draft, schedule);
-    let mut search = spec.after(&seed, after, READ_LOOKS).until(end);
+    let mut search = spec.after(&seed, after, READ_PROBES).until(end);
     let times = search.by_ref().map(|next| next.actual).take_while(|actual| *actual <= end);
     let times = times.take(MATCHING_TIMES_MAX).map(timestamp).collect();
-    spend(&draft, search.looks());
+    spend(&draft, search.probes());
     if search.is_exhausted() {
         let message = "searching this time range takes too long with the schedule's spec; request a shorter range";
         return draft.reject(reply::invalid_argument(message));
@@ -282,7 +281,7 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
     draft.unchanged(reply::of(Kind::ScheduleMatchingTimes(response)))
 }
 
-/// What it has started goes on.
+/// Deletes the schedule. Workflows that it started keep running.
 pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
     if draft.entity().schedule.is_none() {
         return draft.reject(not_found());
@@ -292,6 +291,7 @@ pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
     draft.finish(reply::done())
 }
 
+/// Advances the schedule if its deadline has been reached.
 pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let now = draft.now();
     let wake = draft.entity().schedule.as_ref().and_then(|schedule| schedule.head.wake);
@@ -299,18 +299,18 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
-    advance::go_on(&mut draft);
+    advance::run(&mut draft);
     if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.wake == wake) {
         draft.continue_later();
     }
     draft.finish(reply::done())
 }
 
-/// What the schedule waits for has something that will wake it.
+/// Checks that the schedule cannot get stuck: everything that it waits for must eventually wake it.
 pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> {
     let head = &schedule.head;
     if let Some(start) = head.starting.iter().find(|start| !entity.sends.contains(&start.action)) {
-        return Err(format!("nobody answers action {}", start.action));
+        return Err(format!("starting action {} has no outbox message", start.action));
     }
     let is_asked = |run: &record::ScheduleRunning| {
         entity.sends.iter().any(|(_, send)| match send.input.as_ref().and_then(|input| input.kind.as_ref()) {
@@ -319,19 +319,19 @@ pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> 
         })
     };
     if let Some(run) = head.running.iter().find(|run| run.asked && !is_asked(run)) {
-        return Err(format!("nobody tells whether run {} is open", run.first_run_id));
+        return Err(format!("watched run {} has no outbox message", run.first_run_id));
     }
     if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() {
-        return Err("actions wait for nothing".to_string());
+        return Err("actions are buffered, but no workflow is running or starting".to_string());
     }
     Ok(())
 }
 
-// ---------------------------------------------------------------- checks and defaults
+// ---------------------------------------------------------------- validation and defaults
 
-fn canonical_spec(asked: &ApiSchedule) -> Result<ScheduleSpec, Rejection> {
+fn canonical_spec(requested: &ApiSchedule) -> Result<ScheduleSpec, Rejection> {
     let invalid = |error: String| reply::invalid_argument(format!("Invalid schedule spec: {error}"));
-    let spec = parse::canonical(&asked.spec.clone().unwrap_or_default()).map_err(invalid)?;
+    let spec = parse::canonical(&requested.spec.clone().unwrap_or_default()).map_err(invalid)?;
     let compiled = Spec::new(&spec).map_err(invalid)?;
     if !spec.timezone_data.is_empty() {
         compiled.check_zone().map_err(invalid)?;
@@ -339,14 +339,14 @@ fn canonical_spec(asked: &ApiSchedule) -> Result<ScheduleSpec, Rejection> {
     Ok(spec)
 }
 
-/// The action as it is kept: the workflow can be started with it, whenever its time comes.
-fn completed_action(draft: &Draft<'_>, asked: &ApiSchedule) -> Result<ScheduleAction, Rejection> {
-    let Some(mut workflow) = start_workflow(asked.action.as_ref()).cloned() else {
+/// Validates and normalizes the action for storage, so that errors surface now instead of when it is due.
+fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<ScheduleAction, Rejection> {
+    let Some(mut workflow) = start_workflow(requested.action.as_ref()).cloned() else {
         return Ok(ScheduleAction::default());
     };
     let limits = draft.ctx().limits;
     let invalid = |text: String| reply::invalid_argument(text);
-    // A base id of nothing makes an id of the time alone.
+    // The base id may be empty, in which case the workflow id is just the time suffix.
     let workflow_id = format!("{}{TIME_SUFFIX}", workflow.workflow_id);
     validate::required(&workflow_id, "WorkflowId", limits).map_err(invalid)?;
     validate::unreserved_workflow_id(&workflow_id).map_err(invalid)?;
@@ -386,7 +386,7 @@ fn check_fields(
     if validate::memo_fits(memo, limits) { Ok(()) } else { Err(reply::invalid_argument(validate::MEMO_TOO_LARGE)) }
 }
 
-/// An update that does not know of the latest change is refused; one without a token does not care.
+/// Rejects a stale conflict token. An update without a token is unconditional.
 fn check_token(token: &[u8], current: i64) -> Result<(), Rejection> {
     let known = token.first_chunk().map_or(0, |bytes| i64::from_be_bytes(*bytes));
     if known == 0 || known == current { Ok(()) } else { Err(reply::failed_precondition("mismatched conflict token")) }
@@ -404,14 +404,14 @@ fn fits(message: &impl Message, limits: &Limits) -> Result<(), Rejection> {
     }
 }
 
-fn policies(asked: Option<SchedulePolicies>) -> SchedulePolicies {
-    let mut policies = asked.unwrap_or_default();
+fn policies(requested: Option<SchedulePolicies>) -> SchedulePolicies {
+    let mut policies = requested.unwrap_or_default();
     if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
         policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
     }
     let window = match &policies.catchup_window {
         None => CATCHUP_WINDOW_DEFAULT,
-        asked => duration_nanos(asked.as_ref()).max(CATCHUP_WINDOW_MIN),
+        requested => duration_nanos(requested.as_ref()).max(CATCHUP_WINDOW_MIN),
     };
     policies.catchup_window = Some(duration(window));
     policies
@@ -423,11 +423,11 @@ fn start_workflow(action: Option<&ScheduleAction>) -> Option<&NewWorkflowExecuti
     }
 }
 
-fn is_repeated(schedule: &Schedule, request_id: &str) -> bool {
+fn is_retry(schedule: &Schedule, request_id: &str) -> bool {
     !request_id.is_empty() && schedule.head.request_ids.iter().any(|known| known == request_id)
 }
 
-fn remember(schedule: &mut Schedule, request_id: &str) {
+fn record_request_id(schedule: &mut Schedule, request_id: &str) {
     if request_id.is_empty() {
         return;
     }
@@ -438,14 +438,14 @@ fn remember(schedule: &mut Schedule, request_id: &str) {
     known.push(request_id.to_string());
 }
 
-/// What jitter depends on, besides the time.
+/// Returns the schedule's jitter seed.
 fn seed(draft: &Draft<'_>, schedule: &Schedule) -> String {
     format!("{}-{}", draft.id().namespace_id, schedule.definition.schedule_id)
 }
 
-/// Charges the looks of a search to the step.
-fn spend(draft: &Draft<'_>, looks: usize) {
-    draft.spend(looks.div_ceil(budget::PROBES_PER_WORK));
+/// Charges a search's probes to the step's work.
+fn spend(draft: &Draft<'_>, probes: usize) {
+    draft.spend(probes.div_ceil(budget::PROBES_PER_WORK));
 }
 
 fn not_found() -> Rejection {

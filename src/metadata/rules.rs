@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::activity::rules::{Compare, Condition, Field, Is, Rule};
+use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -106,7 +106,7 @@ pub fn read(kept: &record::WorkflowRule) -> Option<Rule> {
     let spec = rule.spec.as_ref()?;
     let activity = match &spec.trigger {
         Some(Trigger::ActivityStart(start)) => condition(&start.predicate, About::Activity),
-        None => Condition::Senseless,
+        None => Condition::Invalid,
     };
     Some(Rule {
         id: spec.id.clone(),
@@ -128,7 +128,7 @@ enum About {
 fn condition(text: &str, about: About) -> Condition {
     match Query::parse_predicate(text).map(|query| query.condition) {
         Ok(Some(condition)) => expression(&condition, about),
-        Ok(None) | Err(_) => Condition::Senseless,
+        Ok(None) | Err(_) => Condition::Invalid,
     }
 }
 
@@ -137,8 +137,8 @@ fn expression(expression: &Expr, about: About) -> Condition {
     match expression {
         Expr::And(all) => Condition::And(each(all)),
         Expr::Or(any) => Condition::Or(each(any)),
-        Expr::Not(_) => Condition::Senseless,
-        Expr::Test(test) => tested(test, about).unwrap_or(Condition::Senseless),
+        Expr::Not(_) => Condition::Invalid,
+        Expr::Test(test) => tested(test, about).unwrap_or(Condition::Invalid),
     }
 }
 
@@ -183,9 +183,9 @@ fn tested(test: &Test, about: About) -> Option<Condition> {
     let prefix = matches!(compare, Compare::StartsWith | Compare::NotStartsWith);
     let equality = matches!(compare, Compare::Equal | Compare::NotEqual);
     let is = match field {
-        Field::StartTime | Field::StartedTime if !prefix => Is::Number(compare, time(literal)?),
-        Field::Attempts | Field::BackoffInterval if !prefix => Is::Number(compare, whole(literal)?),
-        Field::ExecutionStatus if equality => Is::Text(compare, text(literal)?),
+        Field::StartTime | Field::StartedTime if !prefix => Predicate::Number(compare, time(literal)?),
+        Field::Attempts | Field::BackoffInterval if !prefix => Predicate::Number(compare, whole(literal)?),
+        Field::ExecutionStatus if equality => Predicate::Text(compare, text(literal)?),
         Field::WorkflowId
         | Field::WorkflowType
         | Field::ActivityId
@@ -194,7 +194,7 @@ fn tested(test: &Test, about: About) -> Option<Condition> {
         | Field::TaskQueue
             if prefix || equality =>
         {
-            Is::Text(compare, text(literal)?)
+            Predicate::Text(compare, text(literal)?)
         }
         _ => return None,
     };
@@ -204,7 +204,7 @@ fn tested(test: &Test, about: About) -> Option<Condition> {
 /// Only times lie between others.
 fn between(field: Field, test: &Test) -> Option<Condition> {
     let [from, to] = test.literals.as_slice() else { return None };
-    let is = Is::Between { from: time(from)?, to: time(to)?, not: test.operator == Operator::NotBetween };
+    let is = Predicate::Between { from: time(from)?, to: time(to)?, not: test.operator == Operator::NotBetween };
     matches!(field, Field::StartTime | Field::StartedTime).then_some(Condition::Test(field, is))
 }
 
@@ -307,9 +307,9 @@ mod tests {
 
     #[test]
     fn conditions_are_read() {
-        use Condition::{And, Or, Senseless, Test};
-        let number = |field, compare, number| Test(field, Is::Number(compare, number));
-        let text = |field, compare, text: &str| Test(field, Is::Text(compare, text.into()));
+        use Condition::{And, Or, Invalid, Test};
+        let number = |field, compare, number| Test(field, Predicate::Number(compare, number));
+        let text = |field, compare, text: &str| Test(field, Predicate::Text(compare, text.into()));
         let of_activity = |text: &str| condition(text, About::Activity);
         assert_eq!(
             of_activity("ActivityType = 'Pay' AND (Attempts >= 3 OR TaskQueue starts_with \"slow\")"),
@@ -323,7 +323,7 @@ mod tests {
         );
         assert_eq!(
             of_activity("StartedTime not between '1970-01-01T00:00:01Z' and 2000000000"),
-            Test(Field::StartedTime, Is::Between { from: SECOND, to: 2 * SECOND, not: true })
+            Test(Field::StartedTime, Predicate::Between { from: SECOND, to: 2 * SECOND, not: true })
         );
         assert_eq!(
             condition("ExecutionStatus != 'Paused'", About::Workflow),
@@ -331,7 +331,7 @@ mod tests {
         );
         assert_eq!(
             of_activity("ActivityAttempt < 2 and Foo = 1"),
-            And(vec![number(Field::Attempts, Compare::Less, 2), Senseless])
+            And(vec![number(Field::Attempts, Compare::Less, 2), Invalid])
         );
         for senseless in [
             "",
@@ -350,7 +350,7 @@ mod tests {
             "TaskQueue between 'a' and 'b'",
             "BackoffInterval is null",
         ] {
-            assert_eq!(of_activity(senseless), Senseless, "{senseless}");
+            assert_eq!(of_activity(senseless), Invalid, "{senseless}");
         }
     }
 
@@ -366,7 +366,7 @@ mod tests {
         let read = read(&kept).expect("it is told of");
         assert_eq!(
             (read.activity, read.workflow, read.pauses),
-            (Condition::Senseless, Some(Condition::Senseless), false)
+            (Condition::Invalid, Some(Condition::Invalid), false)
         );
     }
 }

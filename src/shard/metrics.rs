@@ -50,7 +50,7 @@ impl BatchMetrics {
 /// Registers a namespace's missed-action counters at zero. A series that first appears at 1 shows no increase, so it
 /// would not trigger an alert.
 pub fn announce_counters(namespace: &str) {
-    for reason in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Refused] {
+    for reason in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Rejected] {
         counter(missed_counter(reason), namespace.to_owned()).increment(0);
     }
 }
@@ -77,7 +77,7 @@ fn missed_counter(reason: Missed) -> &'static str {
         Missed::Late => "schedule_missed_catchup_window",
         Missed::Overlap => "schedule_overlap_skipped",
         Missed::BufferFull => "schedule_buffer_overruns",
-        Missed::Refused => "schedule_action_errors",
+        Missed::Rejected => "schedule_action_errors",
     }
 }
 

@@ -1,16 +1,16 @@
-//! A worker tells that it is alive and how far it came.
+//! Activity heartbeats, with which a worker reports liveness and progress.
 
 use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
-use super::{answer, find_started};
+use super::{respond, find_started};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 
-/// Keeps the details for the next attempt and moves the heartbeat timeout. Details that are too large
-/// fail the activity, and the worker is told to stop.
+/// Stores the details for the next attempt and restarts the heartbeat timeout. Oversized details fail the activity,
+/// and the response tells the worker to cancel.
 pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity) -> Step {
     let found = match find_started(&draft, input.activity.as_ref(), &input.identity) {
         Ok(found) => found,
@@ -19,7 +19,7 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
     draft.begin_transition(&found.run_id);
     if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         let failure = failure::server(failure::HEARTBEAT_TOO_LARGE, true);
-        answer::end_failed(&mut draft, &found, Some(failure), &input.identity, None);
+        respond::fail_attempt(&mut draft, &found, Some(failure), &input.identity, None);
         let response = RecordActivityTaskHeartbeatResponse { cancel_requested: true, ..Default::default() };
         return draft.finish(reply::of(ReplyKind::Heartbeat(response)));
     }

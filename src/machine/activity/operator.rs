@@ -1,13 +1,12 @@
-//! What operators do to pending activities: pause them, let them go on, begin them again, change what
-//! was asked for. No event tells of it.
+//! Operator commands for pending activities: pause, unpause, reset and update options. None writes a history event.
 //!
 //! # Contract
-//! | of a paused activity | |
+//! | State when paused | Effect |
 //! |---|---|
-//! | waits for a worker, or for its next attempt | taken out of the backlog; no timeout runs |
-//! | in a worker's hands | goes on; its heartbeats say that it is paused; a failure is not tried again yet |
+//! | waiting for a worker, or in backoff | removed from the backlog; timeouts do not fire |
+//! | started | keeps running; heartbeat responses report the pause; a retry waits until it is unpaused |
 //!
-//! Whatever puts an activity back changes its stamp, so that a task already offered is not started.
+//! Rescheduling an activity changes its stamp, which invalidates any task that was already offered.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -33,20 +32,21 @@ use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{fold, retry};
 use crate::{Step, reply, validate};
 
-/// Which pending activities of a run are meant.
-enum Wanted<'a> {
+/// Selects pending activities of a run.
+enum Selector<'a> {
     Id(&'a str),
     Type(&'a str),
     All,
 }
 
+/// Pauses the selected activities. Those that are already paused are unchanged.
 pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityRequest) -> Step {
     use pause_activity_request::Activity as A;
-    let wanted = request.activity.as_ref().map(|activity| match activity {
-        A::Id(id) => Wanted::Id(id),
-        A::Type(activity_type) => Wanted::Type(activity_type),
+    let selector = request.activity.as_ref().map(|activity| match activity {
+        A::Id(id) => Selector::Id(id),
+        A::Type(activity_type) => Selector::Type(activity_type),
     });
-    let (run_id, mut ids) = match select(&draft, request.execution.as_ref(), wanted) {
+    let (run_id, mut ids) = match select(&draft, request.execution.as_ref(), selector) {
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -76,14 +76,15 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
     draft.finish(reply::done())
 }
 
+/// Unpauses the selected activities, and reschedules those that have not started.
 pub(crate) fn unpause_activity(mut draft: Draft<'_>, request: &UnpauseActivityRequest) -> Step {
     use unpause_activity_request::Activity as A;
-    let wanted = request.activity.as_ref().map(|activity| match activity {
-        A::Id(id) => Wanted::Id(id),
-        A::Type(activity_type) => Wanted::Type(activity_type),
-        A::UnpauseAll(_) => Wanted::All,
+    let selector = request.activity.as_ref().map(|activity| match activity {
+        A::Id(id) => Selector::Id(id),
+        A::Type(activity_type) => Selector::Type(activity_type),
+        A::UnpauseAll(_) => Selector::All,
     });
-    let (run_id, mut ids) = match select(&draft, request.execution.as_ref(), wanted) {
+    let (run_id, mut ids) = match select(&draft, request.execution.as_ref(), selector) {
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -97,12 +98,12 @@ pub(crate) fn unpause_activity(mut draft: Draft<'_>, request: &UnpauseActivityRe
     for id in ids {
         let at = now.saturating_add(draft.random_below(duration_nanos(request.jitter.as_ref())));
         change(&mut draft, &run_id, id, |activity| {
-            go_on(activity);
+            unpause(activity);
             if request.reset_attempts {
                 activity.attempt = 1;
             }
             if request.reset_heartbeat {
-                forget_heartbeat(activity);
+                clear_heartbeat(activity);
             }
             if !is_started(activity) {
                 reschedule(activity, at, now);
@@ -113,16 +114,16 @@ pub(crate) fn unpause_activity(mut draft: Draft<'_>, request: &UnpauseActivityRe
     draft.finish(reply::done())
 }
 
-/// Attempts are counted from 1 again. An attempt in a worker's hands ends as it ends; one that waits is
-/// offered anew.
+/// Resets the attempt count of the selected activities to 1. A started attempt keeps running, and a waiting one is
+/// rescheduled.
 pub(crate) fn reset_activity(mut draft: Draft<'_>, request: &ResetActivityRequest) -> Step {
     use reset_activity_request::Activity as A;
-    let wanted = request.activity.as_ref().map(|activity| match activity {
-        A::Id(id) => Wanted::Id(id),
-        A::Type(activity_type) => Wanted::Type(activity_type),
-        A::MatchAll(_) => Wanted::All,
+    let selector = request.activity.as_ref().map(|activity| match activity {
+        A::Id(id) => Selector::Id(id),
+        A::Type(activity_type) => Selector::Type(activity_type),
+        A::MatchAll(_) => Selector::All,
     });
-    let (run_id, ids) = match select(&draft, request.execution.as_ref(), wanted) {
+    let (run_id, ids) = match select(&draft, request.execution.as_ref(), selector) {
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -135,19 +136,19 @@ pub(crate) fn reset_activity(mut draft: Draft<'_>, request: &ResetActivityReques
             activity.reset_requested = true;
             activity.reset_heartbeats |= request.reset_heartbeat;
             if request.restore_original_options {
-                restore(activity);
+                restore_options(activity);
                 activity.stamp = activity.stamp.wrapping_add(1);
             }
             if is_started(activity) || (activity.paused && request.keep_paused) {
                 return;
             }
             if activity.paused {
-                go_on(activity);
+                unpause(activity);
             } else {
                 activity.stamp = activity.stamp.wrapping_add(1);
             }
             if request.reset_heartbeat {
-                forget_heartbeat(activity);
+                clear_heartbeat(activity);
             }
             reschedule(activity, at, now);
         });
@@ -156,7 +157,7 @@ pub(crate) fn reset_activity(mut draft: Draft<'_>, request: &ResetActivityReques
     draft.finish(reply::done())
 }
 
-/// Changes what the mask names, or everything back to what the workflow asked for.
+/// Updates the options in the mask, or restores the options that the activity was scheduled with.
 pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActivityOptionsRequest) -> Step {
     use update_activity_options_request::Activity as A;
     let paths = options::paths(request.update_mask.as_ref());
@@ -174,12 +175,12 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if given.is_none() && !request.restore_original {
         return draft.reject(reply::invalid_argument("ActivityOptions are not provided"));
     }
-    let wanted = request.activity.as_ref().map(|activity| match activity {
-        A::Id(id) => Wanted::Id(id),
-        A::Type(activity_type) => Wanted::Type(activity_type),
-        A::MatchAll(_) => Wanted::All,
+    let selector = request.activity.as_ref().map(|activity| match activity {
+        A::Id(id) => Selector::Id(id),
+        A::Type(activity_type) => Selector::Type(activity_type),
+        A::MatchAll(_) => Selector::All,
     });
-    let (run_id, ids) = match select(&draft, request.execution.as_ref(), wanted) {
+    let (run_id, ids) = match select(&draft, request.execution.as_ref(), selector) {
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -189,7 +190,7 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if let Err(rejection) = check_copies(&draft, ids.len(), validate::encoded_len(given)) {
         return draft.reject(rejection);
     }
-    let delay = match new_delay(&draft, given, &paths) {
+    let delay = match new_start_delay(&draft, given, &paths) {
         Ok(delay) => delay,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -199,36 +200,36 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     for id in ids {
         let run = draft.run(&run_id);
         let Some(activity) = run.activities.get(&id) else { continue };
-        let wanted = match given {
-            None => activity.original_options.clone().unwrap_or_else(|| of(activity)),
-            Some(given) => match options::merged(of(activity), given, &paths)
-                .and_then(|merged| options::checked(activity, merged, normal_queue(run), limits))
+        let updated = match given {
+            None => activity.original_options.clone().unwrap_or_else(|| current_options(activity)),
+            Some(given) => match options::merge(current_options(activity), given, &paths)
+                .and_then(|merged| options::normalize(activity, merged, normal_queue(run), limits))
             {
                 Ok(options) => options,
                 Err(text) => return draft.reject(reply::invalid_argument(text)),
             },
         };
-        let mut answer = wanted.clone();
+        let mut reported = updated.clone();
         if let Some(delay) = delay {
-            put_off(draft.run_mut(&run_id), id, delay, now);
-            answer.start_delay = draft.run(&run_id).head.standalone.as_ref().and_then(|known| known.start_delay);
+            apply_start_delay(draft.run_mut(&run_id), id, delay, now);
+            reported.start_delay = draft.run(&run_id).head.standalone.as_ref().and_then(|known| known.start_delay);
         }
         change(&mut draft, &run_id, id, |activity| {
             if activity.original_options.is_none() {
-                activity.original_options = Some(of(activity));
+                activity.original_options = Some(current_options(activity));
             }
-            set(activity, wanted);
+            set_options(activity, updated);
             activity.stamp = activity.stamp.wrapping_add(1);
             if !is_started(activity) {
-                reschedule(activity, due_again(activity), now);
+                reschedule(activity, next_attempt_time(activity), now);
             }
         });
         if !request.restore_original
-            && let Some(policy) = &mut answer.retry_policy
+            && let Some(policy) = &mut reported.retry_policy
         {
             policy.non_retryable_error_types.clear();
         }
-        last = Some(answer);
+        last = Some(reported);
     }
     let response = UpdateActivityOptionsResponse { activity_options: last };
     draft.finish(reply::of(ReplyKind::ActivityOptions(response)))
@@ -245,8 +246,8 @@ fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<()
     )))
 }
 
-/// The start delay in nanoseconds that a standalone activity is given, if the mask names it.
-fn new_delay(
+/// Returns the new start delay in nanoseconds, if this is a standalone activity and the mask includes the field.
+fn new_start_delay(
     draft: &Draft<'_>,
     given: Option<&ActivityOptions>,
     paths: &BTreeSet<String>,
@@ -258,15 +259,15 @@ fn new_delay(
     Ok(Some(duration_nanos(delay.as_ref())))
 }
 
-/// Moves the first attempt of a standalone activity, unless a worker has had one: to so long after the activity's
-/// start, or to now, when that has passed. Timeouts count from there.
-fn put_off(run: &mut Run, scheduled_event_id: i64, delay: i64, now: UnixNanos) {
+/// Moves a standalone activity's first attempt to `delay` after the run's start, or to now if that time has passed.
+/// Timeouts count from the new time. Does nothing once a worker has started an attempt.
+fn apply_start_delay(run: &mut Run, scheduled_event_id: i64, delay: i64, now: UnixNanos) {
     let start = run.start_time;
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
     let first = activity.first_scheduled_time.as_ref().map_or(start, nanos);
     let at = start.saturating_add(delay).max(first.min(now));
-    let had_one = is_started(activity) || activity.last_attempt_complete_time.is_some();
-    if had_one || at == first {
+    let has_started = is_started(activity) || activity.last_attempt_complete_time.is_some();
+    if has_started || at == first {
         return;
     }
     activity.first_scheduled_time = Some(timestamp(at));
@@ -274,26 +275,26 @@ fn put_off(run: &mut Run, scheduled_event_id: i64, delay: i64, now: UnixNanos) {
     run.head.standalone.get_or_insert_default().start_delay = (at > start).then(|| duration(at.saturating_sub(start)));
 }
 
-/// The open run and the scheduled event ids of the activities that are meant, at least one.
+/// Returns the id of the open run and the scheduled event ids of the selected activities. Rejects an empty selection.
 fn select(
     draft: &Draft<'_>,
     execution: Option<&WorkflowExecution>,
-    wanted: Option<Wanted<'_>>,
+    selector: Option<Selector<'_>>,
 ) -> Result<(String, Vec<i64>), Rejection> {
-    let Some(wanted) = wanted else {
+    let Some(selector) = selector else {
         return Err(reply::invalid_argument("Either Activity.Id or Activity.Type should be set on request."));
     };
     let run_id = draft.find_running(execution)?;
     let run = draft.run(&run_id);
-    let ids: Vec<i64> = match wanted {
-        Wanted::Id(id) => run.activity_ids.get(&String::from(id)).copied().into_iter().collect(),
-        Wanted::Type(activity_type) => run
+    let ids: Vec<i64> = match selector {
+        Selector::Id(id) => run.activity_ids.get(&String::from(id)).copied().into_iter().collect(),
+        Selector::Type(activity_type) => run
             .activities
             .iter()
             .filter(|(_, activity)| activity.activity_type == activity_type)
             .map(|(id, _)| *id)
             .collect(),
-        Wanted::All => run.activities.iter().map(|(id, _)| *id).collect(),
+        Selector::All => run.activities.iter().map(|(id, _)| *id).collect(),
     };
     if ids.is_empty() {
         return Err(reply::not_found(
@@ -313,7 +314,7 @@ fn change(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, change: 
     }
 }
 
-fn go_on(activity: &mut record::Activity) {
+fn unpause(activity: &mut record::Activity) {
     activity.paused = false;
     activity.paused_time = None;
     activity.paused_by.clear();
@@ -322,26 +323,26 @@ fn go_on(activity: &mut record::Activity) {
     activity.stamp = activity.stamp.wrapping_add(1);
 }
 
-fn forget_heartbeat(activity: &mut record::Activity) {
+fn clear_heartbeat(activity: &mut record::Activity) {
     activity.heartbeat_details = None;
     activity.last_heartbeat_time = None;
 }
 
-/// Puts an attempt that nobody has back, to be offered then, though not before a start delay is over.
+/// Schedules an unstarted attempt to be offered at `at`, or when its start delay ends if that is later.
 fn reschedule(activity: &mut record::Activity, at: UnixNanos, now: UnixNanos) {
     let at = at.max(activity.first_scheduled_time.as_ref().map_or(0, nanos));
     activity.scheduled_time = Some(timestamp(at));
     activity.offered = !activity.paused && at <= now;
     activity.last_failure = None;
     if activity.reset_heartbeats {
-        forget_heartbeat(activity);
+        clear_heartbeat(activity);
     }
     activity.reset_requested = false;
     activity.reset_heartbeats = false;
 }
 
-/// When the attempt that waits is due by the policy as it is now.
-fn due_again(activity: &record::Activity) -> UnixNanos {
+/// Recomputes when the waiting attempt is due under the current retry policy.
+fn next_attempt_time(activity: &record::Activity) -> UnixNanos {
     let scheduled = activity.scheduled_time.as_ref().map_or(0, nanos);
     let (Some(policy), Some(ended)) = (&activity.retry_policy, &activity.last_attempt_complete_time) else {
         return scheduled;
@@ -357,8 +358,8 @@ fn due_again(activity: &record::Activity) -> UnixNanos {
     if interval > 0 { nanos(ended).saturating_add(interval) } else { scheduled }
 }
 
-/// The options of an activity as they are.
-fn of(activity: &record::Activity) -> ActivityOptions {
+/// Returns the activity's current options.
+fn current_options(activity: &record::Activity) -> ActivityOptions {
     ActivityOptions {
         task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,
@@ -371,7 +372,7 @@ fn of(activity: &record::Activity) -> ActivityOptions {
     }
 }
 
-fn set(activity: &mut record::Activity, options: ActivityOptions) {
+fn set_options(activity: &mut record::Activity, options: ActivityOptions) {
     if let Some(queue) = options.task_queue {
         activity.task_queue = queue.name;
     }
@@ -380,17 +381,17 @@ fn set(activity: &mut record::Activity, options: ActivityOptions) {
     activity.start_to_close_timeout = options.start_to_close_timeout;
     activity.heartbeat_timeout = options.heartbeat_timeout;
     activity.priority = options.priority;
-    // Which failures are final stays as the workflow asked for.
-    let final_types = activity.retry_policy.take().map(|policy| policy.non_retryable_error_types);
+    // The non-retryable error types cannot be updated.
+    let non_retryable_types = activity.retry_policy.take().map(|policy| policy.non_retryable_error_types);
     activity.retry_policy = options
         .retry_policy
-        .map(|policy| RetryPolicy { non_retryable_error_types: final_types.unwrap_or_default(), ..policy });
+        .map(|policy| RetryPolicy { non_retryable_error_types: non_retryable_types.unwrap_or_default(), ..policy });
 }
 
-fn restore(activity: &mut record::Activity) {
-    // They stay known: the priority is not among what a reset brings back, but may still be asked for.
+fn restore_options(activity: &mut record::Activity) {
+    // Keep `original_options`: a reset does not restore the priority, but a later options update can.
     if let Some(original) = activity.original_options.clone() {
         let priority = activity.priority.clone();
-        set(activity, ActivityOptions { priority, ..original });
+        set_options(activity, ActivityOptions { priority, ..original });
     }
 }

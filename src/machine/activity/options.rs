@@ -1,4 +1,4 @@
-//! A change of an activity's options: the fields that a mask names, taken over and checked.
+//! Merges and validates an update of activity options according to its field mask.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
@@ -13,13 +13,13 @@ use prost_types::FieldMask;
 use crate::context::Limits;
 use crate::validate;
 
-/// The paths of a mask, written `lowerCamel` whichever way they came.
+/// Returns the mask's paths, normalized to `lowerCamelCase`.
 pub(super) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
     mask.map(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect()).unwrap_or_default()
 }
 
-/// The options with the named fields of the given ones, or what is missing.
-pub(super) fn merged(
+/// Copies the fields in `paths` from `given` to `into`. Fails if a path needs a message that `given` lacks.
+pub(super) fn merge(
     mut into: ActivityOptions,
     given: &ActivityOptions,
     paths: &BTreeSet<String>,
@@ -57,16 +57,15 @@ pub(super) fn merged(
             "retryPolicy.maximumAttempts" => {
                 into.retry_policy.get_or_insert_default().maximum_attempts = policy()?.maximum_attempts;
             }
-            // What is not known here changes nothing, as in the original server.
+            // Unknown paths are ignored, as in Temporal.
             _ => {}
         }
     }
     Ok(into)
 }
 
-/// The options made complete as those of a new activity are, or what is wrong with them. Retry policies are taken as
-/// they are given.
-pub(super) fn checked(
+/// Validates the options and fills in defaults, as for a new activity. The retry policy is passed through unchecked.
+pub(super) fn normalize(
     activity: &record::Activity,
     options: ActivityOptions,
     workflow_queue: &str,
@@ -116,19 +115,19 @@ mod tests {
     use alloc::string::ToString;
     use bristlecone_proto::temporal::api::common::v1::{Priority, RetryPolicy};
 
-    fn of(names: &[&str]) -> BTreeSet<String> {
+    fn mask_paths(names: &[&str]) -> BTreeSet<String> {
         let mask = FieldMask { paths: names.iter().map(ToString::to_string).collect() };
         paths(Some(&mask))
     }
 
     #[test]
-    fn paths_are_understood_in_both_spellings() {
-        let both = of(&["retry_policy.maximum_attempts", "retryPolicy.maximumAttempts"]);
+    fn accepts_snake_case_and_camel_case_paths() {
+        let both = mask_paths(&["retry_policy.maximum_attempts", "retryPolicy.maximumAttempts"]);
         assert_eq!(both.into_iter().collect::<alloc::vec::Vec<_>>(), ["retryPolicy.maximumAttempts"]);
     }
 
     #[test]
-    fn only_what_the_mask_names_is_taken() {
+    fn merges_only_masked_fields() {
         let given = ActivityOptions {
             heartbeat_timeout: Some(duration(7)),
             start_to_close_timeout: Some(duration(8)),
@@ -137,7 +136,7 @@ mod tests {
             ..ActivityOptions::default()
         };
         let names = ["heartbeat_timeout", "retry_policy.maximum_attempts", "priority.priority_key", "unknown"];
-        let merged = merged(ActivityOptions::default(), &given, &of(&names)).expect("everything is given");
+        let merged = merge(ActivityOptions::default(), &given, &mask_paths(&names)).expect("everything is given");
         assert_eq!(merged.heartbeat_timeout, given.heartbeat_timeout);
         assert_eq!(merged.start_to_close_timeout, None);
         assert_eq!(merged.retry_policy, Some(RetryPolicy { maximum_attempts: 9, ..RetryPolicy::default() }));
@@ -145,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_mask_names_has_to_be_given() {
+    fn rejects_masked_field_without_value() {
         for (name, text) in [
             ("task_queue.name", "TaskQueue is not provided"),
             ("retry_policy", "RetryPolicy is not provided"),
             ("priority.fairness_key", "Priority is not provided"),
         ] {
             let nothing = ActivityOptions::default();
-            assert_eq!(merged(nothing.clone(), &nothing, &of(&[name])), Err(text.to_string()));
+            assert_eq!(merge(nothing.clone(), &nothing, &mask_paths(&[name])), Err(text.to_string()));
         }
     }
 }

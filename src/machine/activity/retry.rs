@@ -1,4 +1,4 @@
-//! What follows an attempt that failed or timed out.
+//! Decides whether to retry an attempt that failed or timed out, and schedules the retry.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
@@ -13,25 +13,25 @@ use crate::workflow::retry;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
-    /// Another attempt after so many nanoseconds; `None`: when an operator lets it go on.
+    /// Retry after this many nanoseconds or, if `None`, when the activity is unpaused.
     Retry(Option<i64>),
     Close(RetryState),
 }
 
-/// Puts the activity back for its next attempt after this failure, paused if a rule of the namespace says so; or says
-/// why there is none. The transition must have begun.
-pub(super) fn follow(
+/// Schedules the next attempt, and pauses it if a workflow rule matches. If the activity must close instead, returns
+/// the reason as the error. The transition must have begun.
+pub(super) fn schedule_retry(
     draft: &mut Draft<'_>,
     run_id: &str,
     activity: &record::Activity,
     failure: Option<&Failure>,
 ) -> Result<(), RetryState> {
     let id = activity.scheduled_event_id;
-    let rule = rules::pauses(draft, run_id, activity);
-    // The API promises that the last attempt of a paused activity ends it; that of a workflow waits all the same, as by
-    // the original server.
-    let ends = draft.id().kind().is_standalone_activity() && is_last(activity);
-    match decide(activity, !ends && (activity.paused || rule.is_some()), failure, draft.now()) {
+    let rule = rules::matching_rule(draft, run_id, activity);
+    // The API documents that a paused activity closes when its last attempt fails. In Temporal, a workflow's activity
+    // stays paused instead, so we follow the API only for standalone activities.
+    let ignores_pause = draft.id().kind().is_standalone_activity() && is_last_attempt(activity);
+    match decide(activity, !ignores_pause && (activity.paused || rule.is_some()), failure, draft.now()) {
         Decision::Close(state) => return Err(state),
         Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),
     }
@@ -41,7 +41,7 @@ pub(super) fn follow(
     Ok(())
 }
 
-/// Whether the activity is tried again after this failure.
+/// Decides whether to retry the activity after this failure.
 fn decide(activity: &record::Activity, paused: bool, failure: Option<&Failure>, now: UnixNanos) -> Decision {
     let Some(policy) = &activity.retry_policy else { return Decision::Close(RetryState::RetryPolicyNotSet) };
     if activity.cancel_requested {
@@ -72,7 +72,7 @@ fn next_attempt(
     let (now, limits) = (draft.now(), draft.ctx().limits);
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
-    // Of a standalone activity, whoever looks at it learns what no history tells: the failure stays whole.
+    // A standalone activity has no history, so keep the full failure for `DescribeActivityExecution`.
     activity.last_failure = match &mut run.head.standalone {
         Some(standalone) => {
             standalone.last_started_time = activity.started_time;
@@ -99,13 +99,13 @@ fn next_attempt(
     }
 }
 
-/// Whether the policy allows no attempt after this one.
-fn is_last(activity: &record::Activity) -> bool {
-    let most = activity.retry_policy.as_ref().map_or(0, |policy| policy.maximum_attempts);
-    most > 0 && activity.attempt >= most
+/// Returns whether the retry policy allows no further attempt.
+fn is_last_attempt(activity: &record::Activity) -> bool {
+    let max_attempts = activity.retry_policy.as_ref().map_or(0, |policy| policy.maximum_attempts);
+    max_attempts > 0 && activity.attempt >= max_attempts
 }
 
-/// When all attempts together have to be over, if ever.
+/// Returns the schedule-to-close deadline, if there is one.
 fn expiration(activity: &record::Activity) -> Option<UnixNanos> {
     let timeout = duration_nanos(activity.schedule_to_close_timeout.as_ref());
     let first = activity.first_scheduled_time.as_ref().map(nanos)?;
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_tried_again_until_something_forbids_it() {
+    fn retries_unless_policy_cancellation_or_deadline_prevents_it() {
         let failure = application(None);
         let decide = |activity: &record::Activity, now| decide(activity, activity.paused, Some(&failure), now);
         assert_eq!(decide(&activity(), 0), Decision::Retry(Some(SECOND)));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_before_a_start_and_of_the_whole_are_final() {
+    fn schedule_timeouts_are_not_retried() {
         let timeout = |timeout_type| failure::timeout("late".to_string(), timeout_type);
         for (timeout_type, decision) in [
             (TimeoutType::StartToClose, Decision::Retry(Some(SECOND))),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_may_be_longer_than_the_greatest_interval() {
+    fn next_retry_delay_may_exceed_maximum_interval() {
         let late = application(Some(500 * SECOND));
         assert_eq!(decide(&activity(), false, Some(&late), 0), Decision::Retry(Some(500 * SECOND)));
     }

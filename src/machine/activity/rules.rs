@@ -1,15 +1,12 @@
-//! Workflow rules of a namespace: which pending activities they pause.
+//! Evaluates a namespace's workflow rules, which pause matching activities.
 //!
 //! # Contract
-//! A rule comes with the stamp of each input, read already ([`Rule`]); what it says is decided here, whenever an
-//! attempt is about to begin: when a worker would get it, when its backoff is over, and, of the next attempt, when
-//! one has failed. Rules say nothing of attempts that are in a worker's hands, and nothing of standalone activities.
+//! Each step receives the parsed [`Rule`]s in its context. They are evaluated before an attempt begins: when the
+//! previous attempt fails, when the backoff ends, and when a worker claims the task. Rules do not affect started
+//! attempts or standalone activities.
 //!
-//! A part of a condition that makes no sense ([`Condition::Senseless`]) keeps the rule from applying, once it is
-//! reached: conditions are tested from left to right until the outcome is known.
-//!
-//! # Used by
-//! `activity/` (attempts), `describe.rs` (who paused); the metadata's view makes the rules.
+//! Conditions are evaluated from left to right and short-circuit. If evaluation reaches a [`Condition::Invalid`], the
+//! rule does not apply.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -21,66 +18,101 @@ use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{self, UnixNanos, nanos};
 
-/// A rule that an operator made.
+/// A parsed workflow rule.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rule {
+    /// The rule's id, unique within the namespace.
     pub id: String,
-    /// Who made it, and why.
+    /// The identity of the rule's creator.
     pub identity: String,
+    /// The creator's description of the rule.
     pub description: String,
-    /// From then on it does not apply.
+    /// The time after which the rule no longer applies.
     pub expires: Option<UnixNanos>,
-    /// Whether it pauses what it applies to: rules do nothing else as yet.
+    /// Whether the rule has the pause action, which is the only action so far.
     pub pauses: bool,
-    /// Of the workflow; `None`: of all workflows.
+    /// The condition on the workflow. `None` matches every workflow.
     pub workflow: Option<Condition>,
-    /// Of the activity.
+    /// The condition on the activity.
     pub activity: Condition,
 }
 
+/// A boolean expression over the fields of a workflow or an activity.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Condition {
+    /// True if all operands are true.
     And(Vec<Condition>),
+    /// True if any operand is true.
     Or(Vec<Condition>),
-    Test(Field, Is),
-    /// Something that is not asked of this field, or no field at all.
-    Senseless,
+    /// Tests one field.
+    Test(Field, Predicate),
+    /// An expression that cannot be evaluated, such as an unknown field or an operator that the field does not support.
+    Invalid,
 }
 
-/// What a condition may ask for.
+/// A field that a condition can test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Field {
+    /// The workflow id.
     WorkflowId,
+    /// The workflow type's name.
     WorkflowType,
+    /// The run's status: `Running` or `Paused`.
     ExecutionStatus,
+    /// The run's start time.
     StartTime,
+    /// The activity id.
     ActivityId,
+    /// The activity type's name.
     ActivityType,
+    /// The activity's state: `Scheduled`, `Started` or `CancelRequested`.
     ActivityState,
+    /// The current attempt number, starting at 1.
     Attempts,
-    /// Seconds between the last attempt and this one, of an attempt that is not the first.
+    /// Seconds between the end of the previous attempt and this attempt's scheduled time. Unset on the first attempt.
     BackoffInterval,
+    /// The activity's task queue.
     TaskQueue,
+    /// The current attempt's start time, or 0 if it has not started.
     StartedTime,
 }
 
-/// Numbers are also times, in Unix nanoseconds.
+/// A test of a field's value. Times are compared as numbers, in Unix nanoseconds.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Is {
+pub enum Predicate {
+    /// Compares the value with a string.
     Text(Compare, String),
+    /// Compares the value with a number.
     Number(Compare, i64),
-    Between { from: i64, to: i64, not: bool },
+    /// Tests whether the value is in a range.
+    Between {
+        /// The lower bound, inclusive.
+        from: i64,
+        /// The upper bound, inclusive.
+        to: i64,
+        /// Whether to negate the result.
+        not: bool,
+    },
 }
 
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compare {
+    /// `=`.
     Equal,
+    /// `!=`.
     NotEqual,
+    /// `<`, for numbers only.
     Less,
+    /// `<=`, for numbers only.
     LessEqual,
+    /// `>`, for numbers only.
     Greater,
+    /// `>=`, for numbers only.
     GreaterEqual,
+    /// `STARTS_WITH`, for strings only.
     StartsWith,
+    /// `NOT STARTS_WITH`, for strings only.
     NotStartsWith,
 }
 
@@ -89,12 +121,12 @@ pub enum Compare {
 enum Value<'a> {
     Text(&'a str),
     Number(i64),
-    /// It has none: no test of it holds.
+    /// The field is unset, so every test of it is false.
     Missing,
 }
 
-/// The id of a rule that pauses the activity before its next attempt, if there is one.
-pub(crate) fn pauses(draft: &Draft<'_>, run_id: &str, activity: &record::Activity) -> Option<String> {
+/// Returns the id of the first rule that pauses the activity, if any.
+pub(crate) fn matching_rule(draft: &Draft<'_>, run_id: &str, activity: &record::Activity) -> Option<String> {
     let rules = &draft.ctx().namespace.rules;
     if rules.is_empty() || activity.paused || draft.id().kind().is_standalone_activity() {
         return None;
@@ -102,13 +134,13 @@ pub(crate) fn pauses(draft: &Draft<'_>, run_id: &str, activity: &record::Activit
     let run = draft.run(run_id);
     let applies = |rule: &&Rule| {
         let current = rule.expires.is_none_or(|at| at >= draft.now());
-        let holds = |condition: &Condition| condition.holds(run, activity) == Some(true);
-        rule.pauses && current && rule.workflow.as_ref().is_none_or(holds) && holds(&rule.activity)
+        let is_true = |condition: &Condition| condition.evaluate(run, activity) == Some(true);
+        rule.pauses && current && rule.workflow.as_ref().is_none_or(is_true) && is_true(&rule.activity)
     };
     rules.iter().find(applies).map(|rule| rule.id.clone())
 }
 
-/// Pauses an activity because a rule says so. The transition must have begun.
+/// Pauses an activity on behalf of a rule. The transition must have begun.
 pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, rule_id: String) {
     let now = time::timestamp(draft.now());
     let run = draft.run_mut(run_id);
@@ -122,30 +154,29 @@ pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64
     activity.offered = false;
 }
 
-/// As [`pauses`] and [`pause`] together: says whether the activity is paused now by a rule. The transition must have
-/// begun.
-pub(crate) fn paused(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) -> bool {
+/// Pauses the activity if a rule matches, and returns whether one did. The transition must have begun.
+pub(crate) fn pause_if_matched(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) -> bool {
     let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else { return false };
-    let Some(rule_id) = pauses(draft, run_id, activity) else { return false };
+    let Some(rule_id) = matching_rule(draft, run_id, activity) else { return false };
     pause(draft, run_id, scheduled_event_id, rule_id);
     true
 }
 
 impl Condition {
-    /// The number of comparisons, which is what evaluating it costs.
+    /// Returns the number of comparisons, as a measure of evaluation cost.
     pub fn comparisons(&self) -> usize {
         match self {
             Self::And(parts) | Self::Or(parts) => parts.iter().map(Self::comparisons).sum(),
-            Self::Test(..) | Self::Senseless => 1,
+            Self::Test(..) | Self::Invalid => 1,
         }
     }
 
-    /// `None`: what was reached of it makes no sense.
-    fn holds(&self, run: &Run, activity: &record::Activity) -> Option<bool> {
+    /// Evaluates the condition. Returns `None` if evaluation reaches an invalid expression.
+    fn evaluate(&self, run: &Run, activity: &record::Activity) -> Option<bool> {
         match self {
             Self::And(all) => {
                 for one in all {
-                    if !one.holds(run, activity)? {
+                    if !one.evaluate(run, activity)? {
                         return Some(false);
                     }
                 }
@@ -153,20 +184,20 @@ impl Condition {
             }
             Self::Or(any) => {
                 for one in any {
-                    if one.holds(run, activity)? {
+                    if one.evaluate(run, activity)? {
                         return Some(true);
                     }
                 }
                 Some(false)
             }
-            Self::Test(field, is) => is.holds(&field.of(run, activity)),
-            Self::Senseless => None,
+            Self::Test(field, predicate) => predicate.evaluate(&field.value(run, activity)),
+            Self::Invalid => None,
         }
     }
 }
 
 impl Field {
-    fn of<'a>(self, run: &'a Run, activity: &'a record::Activity) -> Value<'a> {
+    fn value<'a>(self, run: &'a Run, activity: &'a record::Activity) -> Value<'a> {
         match self {
             Self::WorkflowId => Value::Text(&run.started.workflow_id),
             Self::WorkflowType => Value::Text(run.started.workflow_type.as_ref().map_or("", |t| &t.name)),
@@ -198,13 +229,13 @@ fn backoff_seconds(activity: &record::Activity) -> Option<i64> {
     (activity.attempt > 1).then(|| nanos(scheduled).saturating_sub(nanos(ended)) / SECOND)
 }
 
-impl Is {
-    fn holds(&self, value: &Value<'_>) -> Option<bool> {
+impl Predicate {
+    fn evaluate(&self, value: &Value<'_>) -> Option<bool> {
         let text = match value {
             Value::Missing => return Some(false),
             Value::Number(number) => {
                 return match self {
-                    Self::Number(compare, wanted) => compare.numbers(*number, *wanted),
+                    Self::Number(compare, operand) => compare.numbers(*number, *operand),
                     Self::Between { from, to, not } => Some((from <= number && number <= to) != *not),
                     Self::Text(..) => None,
                 };
@@ -212,31 +243,31 @@ impl Is {
             Value::Text(text) => *text,
         };
         match self {
-            Self::Text(compare, wanted) => compare.texts(text, wanted),
+            Self::Text(compare, operand) => compare.texts(text, operand),
             Self::Number(..) | Self::Between { .. } => None,
         }
     }
 }
 
 impl Compare {
-    fn texts(self, value: &str, wanted: &str) -> Option<bool> {
+    fn texts(self, value: &str, operand: &str) -> Option<bool> {
         match self {
-            Self::Equal => Some(value == wanted),
-            Self::NotEqual => Some(value != wanted),
-            Self::StartsWith => Some(value.starts_with(wanted)),
-            Self::NotStartsWith => Some(!value.starts_with(wanted)),
+            Self::Equal => Some(value == operand),
+            Self::NotEqual => Some(value != operand),
+            Self::StartsWith => Some(value.starts_with(operand)),
+            Self::NotStartsWith => Some(!value.starts_with(operand)),
             Self::Less | Self::LessEqual | Self::Greater | Self::GreaterEqual => None,
         }
     }
 
-    fn numbers(self, value: i64, wanted: i64) -> Option<bool> {
+    fn numbers(self, value: i64, operand: i64) -> Option<bool> {
         match self {
-            Self::Equal => Some(value == wanted),
-            Self::NotEqual => Some(value != wanted),
-            Self::Less => Some(value < wanted),
-            Self::LessEqual => Some(value <= wanted),
-            Self::Greater => Some(value > wanted),
-            Self::GreaterEqual => Some(value >= wanted),
+            Self::Equal => Some(value == operand),
+            Self::NotEqual => Some(value != operand),
+            Self::Less => Some(value < operand),
+            Self::LessEqual => Some(value <= operand),
+            Self::Greater => Some(value > operand),
+            Self::GreaterEqual => Some(value >= operand),
             Self::StartsWith | Self::NotStartsWith => None,
         }
     }

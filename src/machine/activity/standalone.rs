@@ -1,21 +1,17 @@
-//! Standalone activities: an activity that a client starts, without a workflow around it.
+//! Standalone activities, which a client starts directly, without a workflow.
 //!
 //! # Contract
-//! A standalone activity is a chain of its own, whose id is made from the activity's id, and each start of it
-//! is a run with one pending activity and no workflow task. So attempts, timeouts, heartbeats, cancellation,
-//! operators' commands, task rows, deadlines, listings and retention are those of a workflow's activities and of
-//! runs. What differs stands here:
+//! Each activity id is a separate entity. Each start creates a run with one pending activity and no workflow task. This
+//! lets standalone activities reuse the workflow code for attempts, timeouts, heartbeats, cancellation, operator
+//! commands, task rows, deadlines, visibility and retention. The differences are:
 //!
-//! | of a workflow's activity | here |
+//! | Workflow activity | Standalone activity |
 //! |---|---|
-//! | the command that schedules it | [`start`]: the run, with one event that holds what was asked for |
-//! | the event that closes it | [`outcome::note`]: the run closes, the outcome stands in its head |
-//! | a workflow task that tells the workflow | nothing: clients wait for the run to close |
+//! | scheduled by a command | `start` creates the run, whose first event stores the request |
+//! | closed by an event | `record_outcome` closes the run and stores the outcome in the run's head |
+//! | a workflow task delivers the outcome | clients long-poll until the run closes |
 //!
-//! Its history is its first event: [`Draft::add_event`] leaves all others to [`outcome::note`].
-//!
-//! # Used by
-//! `lib.rs` (inputs), `draft.rs` and `activity/` (where they differ), the edge (names of chains).
+//! The history contains only the first event. `Draft::add_event` passes all later events to `record_outcome`.
 
 mod attach;
 mod describe;
@@ -52,24 +48,24 @@ use crate::{Step, reply};
 
 pub(crate) use describe::describe;
 pub(crate) use end::{delete, request_cancel, terminate};
-pub(crate) use outcome::note;
+pub(crate) use outcome::record_outcome;
 
-/// The namespace division under which they stand in listings.
+/// The `TemporalNamespaceDivision` value of standalone activities in the visibility index.
 pub const DIVISION: &str = "activity.activity";
-/// The only event of such a run, which its activity is scheduled by.
+/// The id of the run's only event, which also serves as the activity's scheduled event id.
 const SCHEDULED_EVENT_ID: i64 = 1;
 
-/// No run of this activity id (or not this run), or nothing that a worker may answer.
+/// Returns the rejection for an unknown activity id or run, or for a response to an attempt that is no longer current.
 pub(crate) fn not_found(entity: &EntityId) -> Rejection {
     let id = entity.business_id();
     reply::not_found(format!("activity not found for ID: {id}"))
 }
 
-/// What an event would tell of the activity if it were a workflow's.
+/// Builds the attributes of the scheduled event that a workflow's activity would have.
 pub(crate) fn scheduled(run: &Run, activity: &record::Activity) -> ActivityTaskScheduledEventAttributes {
     ActivityTaskScheduledEventAttributes {
         activity_id: activity.activity_id.clone(),
-        activity_type: Some(type_of(run)),
+        activity_type: Some(activity_type(run)),
         task_queue: run.started.task_queue.clone(),
         header: run.started.header.clone(),
         input: run.started.input.clone(),
@@ -83,21 +79,21 @@ pub(crate) fn scheduled(run: &Run, activity: &record::Activity) -> ActivityTaskS
     }
 }
 
-fn type_of(run: &Run) -> bristlecone_proto::temporal::api::common::v1::ActivityType {
+fn activity_type(run: &Run) -> bristlecone_proto::temporal::api::common::v1::ActivityType {
     let name = run.started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
     bristlecone_proto::temporal::api::common::v1::ActivityType { name }
 }
 
-/// StartActivityExecution.
+/// Handles `StartActivityExecution`.
 ///
-/// | current run | outcome |
+/// | Current run | Outcome |
 /// |---|---|
-/// | was started by the same request, or the request was attached to it | that run, which is not started again |
-/// | none | a new run |
-/// | open | that run, if the conflict policy says so, with what the request attaches to it; else `ALREADY_EXISTS` |
-/// | closed | a new run, if the reuse policy allows it |
+/// | started by this request id, or has it attached | returns that run |
+/// | none | starts a new run |
+/// | open | attaches to that run if the conflict policy is `USE_EXISTING`, otherwise `ALREADY_EXISTS` |
+/// | closed | starts a new run if the reuse policy allows it, otherwise `ALREADY_EXISTS` |
 pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionRequest) -> Step {
-    let command = match checked(&draft, request) {
+    let command = match validate_request(&draft, request) {
         Ok(command) => command,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -123,7 +119,7 @@ fn started(run_id: String, started: bool) -> bristlecone_proto::entity::Reply {
     reply::of(ReplyKind::StartStandalone(StartActivityExecutionResponse { run_id, started, link: None }))
 }
 
-/// Whether a new run is made; otherwise the open one is used.
+/// Applies the id conflict and reuse policies. Returns `true` to start a new run, and `false` to use the open one.
 fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> Result<bool, Rejection> {
     let allowed = match record.current_status() {
         Status::Running | Status::Paused => match request.id_conflict_policy() {
@@ -184,7 +180,7 @@ fn new_run(
     }
 }
 
-/// Makes the activity of a new run pending: offered at once, or when its start delay is over.
+/// Schedules the activity of a new run. It is offered immediately, or after the start delay.
 fn schedule(
     draft: &mut Draft<'_>,
     request: &StartActivityExecutionRequest,
@@ -198,7 +194,7 @@ fn schedule(
     let head =
         record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
     run.head.standalone = Some(head.into());
-    // The activity has its own, which operators may change or take away: there is no workflow whose would stand in.
+    // Store the priority only on the activity. If an operator clears it, there is no workflow priority to inherit.
     run.head.priority = None;
     let attributes = ActivityTaskScheduledEventAttributes {
         activity_id: command.activity_id.clone(),
@@ -221,8 +217,8 @@ fn schedule(
     }
 }
 
-/// What is wrong with the request, or what it asks for with its timeouts and retry policy completed.
-fn checked(
+/// Validates the request and converts it to a command, with default timeouts and retry policy filled in.
+fn validate_request(
     draft: &Draft<'_>,
     request: &StartActivityExecutionRequest,
 ) -> Result<ScheduleActivityTaskCommandAttributes, Rejection> {
@@ -243,8 +239,8 @@ fn checked(
     let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
     validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    length(&request.request_id, "request ID", ctx.limits)?;
-    length(&request.identity, "identity", ctx.limits)?;
+    check_length(&request.request_id, "request ID", ctx.limits)?;
+    check_length(&request.identity, "identity", ctx.limits)?;
     if !validate::payloads_fit(request.input.as_ref(), ctx.limits) {
         return Err(reply::invalid_argument("input exceeds length limit"));
     }
@@ -266,21 +262,21 @@ fn checked(
     Ok(command)
 }
 
-/// Refuses what is longer than an id may be.
-fn length(value: &str, what: &str, limits: &Limits) -> Result<(), Rejection> {
+/// Rejects a value that exceeds the id length limit.
+fn check_length(value: &str, what: &str, limits: &Limits) -> Result<(), Rejection> {
     if value.len() <= limits.id_bytes_max {
         return Ok(());
     }
-    let (length, limit) = (value.len(), limits.id_bytes_max);
-    Err(reply::invalid_argument(format!("{what} exceeds length limit. Length={length} Limit={limit}")))
+    let (check_length, limit) = (value.len(), limits.id_bytes_max);
+    Err(reply::invalid_argument(format!("{what} exceeds length limit. Length={check_length} Limit={limit}")))
 }
 
-/// The id of the run that a request means, or why there is none.
+/// Validates the ids in a request and returns the id of the run that they refer to.
 fn find(draft: &Draft<'_>, activity_id: &str, run_id: &str) -> Result<String, Rejection> {
     if activity_id.is_empty() {
         return Err(reply::invalid_argument("activity ID is required"));
     }
-    length(activity_id, "activity ID", draft.ctx().limits)?;
+    check_length(activity_id, "activity ID", draft.ctx().limits)?;
     if !run_id.is_empty() && !crate::entity::ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("invalid run id: must be a valid UUID"));
     }

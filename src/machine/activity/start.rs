@@ -1,4 +1,4 @@
-//! A worker takes an activity task, or gives it back.
+//! Starts an activity attempt for a worker, and undoes a start that never reached the worker.
 
 use alloc::vec::Vec;
 
@@ -20,37 +20,38 @@ use crate::entity::tasks;
 use crate::time::timestamp;
 use crate::{Step, reply};
 
-/// Claims the offered attempt for a poll. A claim repeated with the poll's request id is answered again;
-/// any other claim of a started attempt is refused, and the broker drops the task. So it does when a rule of the
-/// namespace pauses the activity instead.
+/// Claims the offered attempt for a poll. A retry with the same poll request id gets the same response.
+///
+/// The claim is rejected if another poll has started the attempt, or if a workflow rule pauses the activity. The broker
+/// then drops the task.
 pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Step {
     let Some(poll) = &input.poll else { return draft.reject(reply::invalid_argument("Request is nil.")) };
     let (run_id, id) = (&input.run_id, input.scheduled_event_id);
     match claim(&draft, input, poll) {
         Err(rejection) => return draft.reject(rejection),
-        Ok(Claim::Repeated) => {
-            let answer = started(&draft, run_id, id, None);
-            return match answer {
-                Some(answer) => draft.unchanged(reply::of(ReplyKind::ActivityStarted(answer.into()))),
+        Ok(Claim::Retry) => {
+            let response = started(&draft, run_id, id, None);
+            return match response {
+                Some(response) => draft.unchanged(reply::of(ReplyKind::ActivityStarted(response.into()))),
                 None => draft.reject(reply::activity_not_found()),
             };
         }
         Ok(Claim::New) => {}
     }
     draft.begin_transition(run_id);
-    if rules::paused(&mut draft, run_id, id) {
+    if rules::pause_if_matched(&mut draft, run_id, id) {
         return draft.finish(reply::rejected(stale()));
     }
-    take(&mut draft, run_id, id, poll);
+    mark_started(&mut draft, run_id, id, poll);
     match started(&draft, run_id, id, None) {
-        Some(answer) => draft.finish(reply::of(ReplyKind::ActivityStarted(answer.into()))),
+        Some(response) => draft.finish(reply::of(ReplyKind::ActivityStarted(response.into()))),
         None => draft.reject(reply::activity_not_found()),
     }
 }
 
 enum Claim {
     New,
-    Repeated,
+    Retry,
 }
 
 fn claim(draft: &Draft<'_>, input: &StartActivity, poll: &Poll) -> Result<Claim, Rejection> {
@@ -62,7 +63,7 @@ fn claim(draft: &Draft<'_>, input: &StartActivity, poll: &Poll) -> Result<Claim,
     let activity = run.activities.get(&input.scheduled_event_id).ok_or_else(reply::activity_not_found)?;
     if is_started(activity) {
         let same = !poll.request_id.is_empty() && activity.request_id == poll.request_id;
-        return if same { Ok(Claim::Repeated) } else { Err(reply::not_found("Activity task already started.")) };
+        return if same { Ok(Claim::Retry) } else { Err(reply::not_found("Activity task already started.")) };
     }
     let current = activity.offered && activity.attempt == input.attempt && activity.stamp == input.stamp;
     if !current || activity.paused || run.holds_back(activity) {
@@ -75,9 +76,10 @@ fn stale() -> Rejection {
     reply::not_found("Activity task rejected; stamp has changed.")
 }
 
-/// Starts an activity that was scheduled in this very step, for the worker that scheduled it; `None` when
-/// it is not pending any more, or paused by a rule. The transition must have begun. The request id is that of the
-/// workflow task's start: by it [`started_eagerly`] knows the activity.
+/// Eagerly starts an activity that was scheduled in this step, on the worker that scheduled it. Returns `None` if the
+/// activity is no longer pending or is paused. The transition must have begun.
+///
+/// `request_id` is the request id of the workflow task's start, which [`started_eagerly`] uses to find the activity.
 pub(crate) fn start_eagerly(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -94,27 +96,27 @@ pub(crate) fn start_eagerly(
         Attributes::ActivityTaskScheduledEventAttributes(scheduled) => scheduled.clone(),
         _ => return None,
     };
-    if rules::paused(draft, run_id, scheduled_event_id) {
+    if rules::pause_if_matched(draft, run_id, scheduled_event_id) {
         return None;
     }
     let poll = Poll { request_id: request_id.into(), identity: identity.into(), ..Poll::default() };
-    take(draft, run_id, scheduled_event_id, &poll);
+    mark_started(draft, run_id, scheduled_event_id, &poll);
     started(draft, run_id, scheduled_event_id, Some(scheduled))
 }
 
-/// The activities that went with the answer to the last workflow task, and were not heard of since.
+/// Returns the activities that were started eagerly when the last workflow task completed and have not heartbeated.
 pub(crate) fn started_eagerly(draft: &Draft<'_>, run: &Run, request_id: &str) -> Vec<ActivityStarted> {
-    let went = run.activities.iter().filter(|(id, activity)| {
+    let eager = run.activities.iter().filter(|(id, activity)| {
         is_started(activity)
             && activity.request_id == request_id
             && activity.last_heartbeat_time.is_none()
             && **id > run.head.previous_started_event_id
     });
-    went.filter_map(|(id, _)| started(draft, &run.id, *id, None)).collect()
+    eager.filter_map(|(id, _)| started(draft, &run.id, *id, None)).collect()
 }
 
-/// Takes an undelivered start back: the attempt is offered again. Does nothing when it is not that start
-/// which stands.
+/// Undoes a start that was not delivered to the worker, and offers the attempt again. Does nothing if that start is no
+/// longer the current one.
 pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStart) -> Step {
     let (run_id, id) = (&input.run_id, input.scheduled_event_id);
     let activity = draft.get(run_id).filter(|run| run.is_running()).and_then(|run| run.activities.get(&id));
@@ -132,14 +134,14 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
         activity.offered = !activity.paused;
     }
     if cancel_requested {
-        // Nobody has it: as if the request had come before the start.
+        // No worker has the attempt, so behave as if the cancellation had arrived before the start.
         super::cancel_not_started(&mut draft, run_id, id, &identity);
         draft.schedule_workflow_task(run_id);
     }
     draft.finish(reply::done())
 }
 
-fn take(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, poll: &Poll) {
+fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, poll: &Poll) {
     let now = timestamp(draft.now());
     let Some(activity) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) else { return };
     activity.started_time = Some(now);
@@ -164,7 +166,7 @@ fn deployment_version(poll: &Poll) -> Option<WorkerDeploymentVersion> {
     })
 }
 
-/// What the worker is told of the attempt that it has.
+/// Builds the response for the worker that started the attempt.
 fn started(
     draft: &Draft<'_>,
     run_id: &str,

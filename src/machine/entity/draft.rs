@@ -289,7 +289,7 @@ impl<'a> Draft<'a> {
         self.spend(budget::EVENT_WORK);
         match self.id().kind() {
             EntityKind::Activity => {
-                standalone::note(self, run_id, event);
+                standalone::record_outcome(self, run_id, event);
                 0
             }
             EntityKind::Workflow | EntityKind::Schedule if event::is_buffered(event.event_type()) => {

@@ -1,10 +1,12 @@
-//! Actions: what passes between a schedule's chain and those of the workflows that it starts.
+//! The messages between a schedule and the workflows that it starts.
 //!
 //! # Contract
-//! | the workflow closes before its start is answered | its end counts as the answer, too |
-//! | the start is refused (the id is taken) | the action is dropped, and counts as none |
-//! | the workflow is retried, continued or reset | the end of its last run is told |
-//! | the schedule is deleted meanwhile | what was sent happens, and nobody hears of it |
+//! | Case | Behaviour |
+//! |---|---|
+//! | the workflow closes before the reply to its start arrives | the close message also confirms the start |
+//! | the start is rejected, for example because the id is in use | the action is dropped and not counted |
+//! | the workflow is retried, continued as new or reset | only its last run sends a close message |
+//! | the schedule is deleted | messages already sent take effect, and their replies are ignored |
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -28,7 +30,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use jiff::Timestamp;
 use prost::Message;
 
-use super::{Missed, SECOND, advance, show};
+use super::{Missed, SECOND, advance, describe};
 use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, nanos, timestamp};
 use crate::workflow::start as workflow_start;
@@ -36,12 +38,12 @@ use crate::workflow::start::policy::{self, Decision};
 use crate::{Step, reply};
 
 const RECENT_ACTIONS: usize = 10;
-/// Of a result or failure that is kept for the next run, less than a blob by this.
+/// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
 const OVERHEAD_BYTES: usize = 1_024;
 
-// ---------------------------------------------------------------- from the schedule
+// ---------------------------------------------------------------- sent by the schedule
 
-/// Sends what starts the workflow of an action.
+/// Sends the message that starts an action's workflow.
 pub(super) fn send_start(
     draft: &mut Draft<'_>,
     workflow: &NewWorkflowExecutionInfo,
@@ -53,7 +55,7 @@ pub(super) fn send_start(
     let time = seconds_text(nominal);
     let keeps_id = schedule.definition.policies.is_some_and(|policies| policies.keep_original_workflow_id);
     let workflow_id = if keeps_id { workflow.workflow_id.clone() } else { format!("{}-{time}", workflow.workflow_id) };
-    // The same time is never acted on twice by itself, but an id without a time comes again.
+    // An automatic action runs once per time, so its id is unique. Manual actions and ids without a time can recur.
     let reuse_policy = if start.manual || keeps_id {
         WorkflowIdReusePolicy::AllowDuplicate
     } else {
@@ -64,7 +66,7 @@ pub(super) fn send_start(
         ("TemporalScheduledStartTime", "Datetime", format!("{time:?}")),
         ("TemporalScheduledById", "Keyword", json_text(&schedule.definition.schedule_id)),
     ] {
-        attributes.indexed_fields.insert(name.to_string(), show::json_payload(kind, value));
+        attributes.indexed_fields.insert(name.to_string(), describe::json_payload(kind, value));
     }
     let last = if overlapping { Default::default() } else { (*schedule.result).clone() };
     let request = StartWorkflowExecutionRequest {
@@ -90,7 +92,7 @@ pub(super) fn send_start(
         priority: workflow.priority.clone(),
         ..StartWorkflowExecutionRequest::default()
     };
-    // The sequence of the row that carries it: no other action ever has the same.
+    // The outbox sequence number of the message uniquely identifies the action.
     let action = draft.record_mut().next_send;
     let message = ScheduledStart { schedule: Some(draft.id().clone()), action, request: Some(request) };
     send(draft, &workflow_id, input::Kind::ScheduledStart(message.into()));
@@ -100,6 +102,7 @@ pub(super) fn send_start(
     }
 }
 
+/// Asks a running workflow whether it is still open.
 pub(super) fn send_watch(draft: &mut Draft<'_>, first_run_id: &str) {
     let Some(run) = running_mut(draft, first_run_id) else { return };
     run.asked = true;
@@ -108,12 +111,12 @@ pub(super) fn send_watch(draft: &mut Draft<'_>, first_run_id: &str) {
     send(draft, &workflow_id, input::Kind::ScheduledWatch(message));
 }
 
-/// Asks all that run to cancel, once.
+/// Requests cancellation of each running workflow that has not been asked yet.
 pub(super) fn send_cancel(draft: &mut Draft<'_>) {
-    for run in take_running(draft, |run| core::mem::replace(&mut run.cancel_sent, true)) {
+    for run in mark_running(draft, |run| core::mem::replace(&mut run.cancel_sent, true)) {
         let message = RequestCancelWorkflowExecutionRequest {
             namespace: draft.id().namespace.clone(),
-            workflow_execution: Some(of_workflow(&run.workflow_id)),
+            workflow_execution: Some(latest_run(&run.workflow_id)),
             identity: own_identity(draft),
             request_id: draft.new_id(),
             first_execution_run_id: run.first_run_id,
@@ -124,11 +127,12 @@ pub(super) fn send_cancel(draft: &mut Draft<'_>) {
     }
 }
 
+/// Terminates each running workflow that has not been sent a termination yet.
 pub(super) fn send_terminate(draft: &mut Draft<'_>) {
-    for run in take_running(draft, |run| core::mem::replace(&mut run.terminate_sent, true)) {
+    for run in mark_running(draft, |run| core::mem::replace(&mut run.terminate_sent, true)) {
         let message = TerminateWorkflowExecutionRequest {
             namespace: draft.id().namespace.clone(),
-            workflow_execution: Some(of_workflow(&run.workflow_id)),
+            workflow_execution: Some(latest_run(&run.workflow_id)),
             reason: "terminated by schedule overlap policy".to_string(),
             identity: own_identity(draft),
             first_execution_run_id: run.first_run_id,
@@ -138,8 +142,8 @@ pub(super) fn send_terminate(draft: &mut Draft<'_>) {
     }
 }
 
-/// The workflows that run and were not marked so before.
-fn take_running(
+/// Marks all running workflows and returns those that were not already marked. `mark` returns the previous flag.
+fn mark_running(
     draft: &mut Draft<'_>,
     mark: impl Fn(&mut record::ScheduleRunning) -> bool,
 ) -> Vec<record::ScheduleRunning> {
@@ -153,8 +157,8 @@ fn running_mut<'a>(draft: &'a mut Draft<'_>, first_run_id: &str) -> Option<&'a m
     schedule.head.running.iter_mut().find(|run| run.first_run_id == first_run_id)
 }
 
-/// The run itself is not named: the latest is meant, if it belongs to the chain of runs.
-fn of_workflow(workflow_id: &str) -> WorkflowExecution {
+/// Omits the run id, so that the request targets the latest run, provided that its first run id matches.
+fn latest_run(workflow_id: &str) -> WorkflowExecution {
     WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: String::new() }
 }
 
@@ -171,12 +175,12 @@ fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
     format!("temporal-scheduler-{}-{}", draft.id().namespace, schedule.schedule_id)
 }
 
-/// `2024-01-02T03:04:05Z`
+/// Formats a time in whole seconds, such as `2024-01-02T03:04:05Z`.
 fn seconds_text(at: UnixNanos) -> String {
     Timestamp::from_second(at.div_euclid(SECOND)).map(|at| at.to_string()).unwrap_or_default()
 }
 
-/// The text as JSON.
+/// Encodes `text` as a JSON string.
 fn json_text(text: &str) -> String {
     let mut json = String::from("\"");
     for c in text.chars() {
@@ -191,9 +195,9 @@ fn json_text(text: &str) -> String {
     json
 }
 
-// ---------------------------------------------------------------- in the workflow's chain
+// ---------------------------------------------------------------- handled by the workflow entity
 
-/// A schedule starts a workflow.
+/// Starts a workflow on behalf of a schedule.
 pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     let (Some(schedule), Some(request)) = (&input.schedule, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
@@ -223,14 +227,14 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     draft.finish(reply::of(ReplyKind::Start(response.into())))
 }
 
-/// The schedule of a run hears of its end, unless the run goes on in another one.
-pub(crate) fn tell(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
+/// Notifies the schedule that started a run that the run has closed, unless it has a successor or was reset.
+pub(crate) fn notify_closed(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let run = draft.run(run_id);
     let Some(by) = run.head.scheduled_by.clone() else { return };
     if !run.head.successor_run_id.is_empty() || !run.head.reset_run_id.is_empty() {
         return;
     }
-    let most = draft.ctx().limits.blob_bytes_max.saturating_sub(OVERHEAD_BYTES);
+    let limit = draft.ctx().limits.blob_bytes_max.saturating_sub(OVERHEAD_BYTES);
     let status = run.head.status;
     let first_run_id = run.started.first_execution_run_id.clone();
     let (result, failure) = match draft.new_event(run_id, event_id).and_then(|event| event.attributes.clone()) {
@@ -242,26 +246,26 @@ pub(crate) fn tell(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
         action: by.action,
         execution: Some(WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: first_run_id }),
         status,
-        result: result.filter(|result| result.encoded_len() <= most),
-        failure: failure.filter(|failure| failure.encoded_len() <= most),
+        result: result.filter(|result| result.encoded_len() <= limit),
+        failure: failure.filter(|failure| failure.encoded_len() <= limit),
     };
     let target = EntityId { encoded_id: by.workflow_id, ..draft.id().clone() };
     let input = Input { kind: Some(input::Kind::ScheduledClosed(message)), ..Input::default() };
     draft.send(run_id, target, input);
 }
 
-/// A schedule asks whether a chain of runs is open still.
+/// Tells a schedule whether the chain of runs that it started is still open.
 pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
     let open = draft.entity().current().filter(|run| run.is_running());
     if open.is_some_and(|run| run.started.first_execution_run_id == input.first_run_id) {
         return draft.unchanged(reply::done());
     }
-    // Its end may be on its way to the schedule.
-    let told = draft.entity().sends.iter().find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
-        input::Kind::ScheduledClosed(message) if is_of(message, &input.first_run_id) => Some(message.clone()),
+    // The close message may still be in the outbox.
+    let pending_close = draft.entity().sends.iter().find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+        input::Kind::ScheduledClosed(message) if is_for_run(message, &input.first_run_id) => Some(message.clone()),
         _ => None,
     });
-    match told {
+    match pending_close {
         Some(message) => draft.unchanged(reply::of(ReplyKind::ScheduledClosed(message))),
         None => {
             let rejection = reply::workflow_not_found(&draft.id().encoded_id, "");
@@ -270,57 +274,57 @@ pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
     }
 }
 
-fn is_of(message: &ScheduledClosed, first_run_id: &str) -> bool {
+fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
     message.execution.as_ref().is_some_and(|execution| execution.run_id == first_run_id)
 }
 
-// ---------------------------------------------------------------- back in the schedule
+// ---------------------------------------------------------------- handled by the schedule
 
-/// The workflow's chain answered a start.
-pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, answer: &Result<ReplyKind, Rejection>) {
+/// Handles the reply to a `ScheduledStart`.
+pub(crate) fn started(draft: &mut Draft<'_>, message: &ScheduledStart, outcome: &Result<ReplyKind, Rejection>) {
     let now = draft.now();
     let Some(schedule) = draft.schedule_mut() else { return };
     let Some(starting) = take_starting(&mut schedule.head, message.action) else { return };
-    if let Ok(ReplyKind::Start(response)) = answer {
-        note_start(&mut schedule.head, starting, &response.run_id, now);
+    if let Ok(ReplyKind::Start(response)) = outcome {
+        record_start(&mut schedule.head, starting, &response.run_id, now);
     } else {
-        advance::miss(draft, Missed::Refused);
+        advance::record_miss(draft, Missed::Rejected);
     }
-    advance::go_on(draft);
+    advance::run(draft);
 }
 
-/// A workflow that the schedule started is closed.
+/// Handles the close of a workflow that the schedule started.
 pub(crate) fn closed(mut draft: Draft<'_>, message: &ScheduledClosed) -> Step {
     if draft.entity().schedule.is_none() {
         return draft.unchanged(reply::done());
     }
-    note_end(&mut draft, message);
-    advance::go_on(&mut draft);
+    record_close(&mut draft, message);
+    advance::run(&mut draft);
     draft.finish(reply::done())
 }
 
-/// The workflow's chain told whether it is open still.
+/// Handles the reply to a `ScheduledWatch`.
 pub(crate) fn watched(
     draft: &mut Draft<'_>,
     message: &ScheduledWatch,
     target: &EntityId,
-    answer: &Result<ReplyKind, Rejection>,
+    outcome: &Result<ReplyKind, Rejection>,
 ) {
-    // Its end may have been told since: then this answer knows less.
+    // If the close message arrived first, this reply is stale.
     let Some(run) = running_mut(draft, &message.first_run_id) else { return };
     run.asked = false;
-    match answer {
-        Ok(ReplyKind::ScheduledClosed(closed)) => note_end(draft, closed),
+    match outcome {
+        Ok(ReplyKind::ScheduledClosed(closed)) => record_close(draft, closed),
         Ok(_) => {}
-        // Nothing is known of it any more.
+        // The workflow was not found, so treat it as closed with an unknown status.
         Err(_) => {
             let execution =
                 WorkflowExecution { workflow_id: target.encoded_id.clone(), run_id: message.first_run_id.clone() };
-            note_end(draft, &ScheduledClosed { execution: Some(execution), ..ScheduledClosed::default() });
+            record_close(draft, &ScheduledClosed { execution: Some(execution), ..ScheduledClosed::default() });
         }
     }
     if draft.entity().schedule.is_some() {
-        advance::go_on(draft);
+        advance::run(draft);
     }
 }
 
@@ -329,7 +333,7 @@ fn take_starting(head: &mut record::ScheduleHead, action: u64) -> Option<record:
     Some(head.starting.remove(at))
 }
 
-fn note_start(head: &mut record::ScheduleHead, starting: record::ScheduleStarting, run_id: &str, now: UnixNanos) {
+fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStarting, run_id: &str, now: UnixNanos) {
     let record::ScheduleStarting { workflow_id, schedule_time, overlapping, .. } = starting;
     head.action_count += 1;
     if head.recent_actions.len() >= RECENT_ACTIONS {
@@ -348,14 +352,14 @@ fn note_start(head: &mut record::ScheduleHead, starting: record::ScheduleStartin
     }
 }
 
-/// Notes how a workflow ended, and what follows from it for the next one.
-fn note_end(draft: &mut Draft<'_>, message: &ScheduledClosed) {
+/// Records a workflow's outcome, applies `pause_on_failure`, and keeps the result or failure for the next run.
+fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
     let now = draft.now();
     let Some(execution) = &message.execution else { return };
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
     if let Some(starting) = take_starting(head, message.action) {
-        note_start(head, starting, &execution.run_id, now);
+        record_start(head, starting, &execution.run_id, now);
     }
     let recent = head.recent_actions.iter_mut().find(|action| action.start_workflow_result.as_ref() == Some(execution));
     if let Some(action) = recent {

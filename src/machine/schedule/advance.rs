@@ -1,5 +1,4 @@
-//! What a schedule does by itself: it takes the times that have come, works off backfills and its buffer, and
-//! notes when it has to be woken.
+//! Advances a schedule: buffers due and backfilled actions, starts buffered actions, and sets the next deadline.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,94 +7,95 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use prost::Message;
 
-use super::show::{FutureTimes, future_times};
-use super::{BUFFER_MAX, Next, SECOND, action, buffer as overlap, seed, spend, start_workflow};
+use super::describe::{FutureTimes, future_times};
+use super::{BUFFER_MAX, ActionTime, SECOND, action, overlap, seed, spend, start_workflow};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 
-/// Times that one step looks at; the next step goes on.
+/// Maximum number of due times that one step processes. The next step handles the rest.
 const TIMES_MAX: usize = 10_000;
-/// Search budget that due times, all backfills and the next time share in one step.
-const STEP_LOOKS: usize = 40_000;
-/// Pause after a step that used up its search budget. A spec can be made so that searches never end, and the pause
-/// limits it to a small share of a core.
-const SEARCH_PAUSE: i64 = SECOND / 10;
-/// A search that took more looks than this records how far it came, so that the next one does not repeat them.
-const RESUME_FROM_LOOKS: usize = 1_000;
-/// Times of a backfill that one step takes.
+/// Search budget of one step, shared by due times, backfills and the search for the next time.
+const STEP_PROBES: usize = 40_000;
+/// Delay after a step that exhausted its search budget. A crafted spec can keep a search running indefinitely, and
+/// this delay limits it to a small share of one core.
+const SEARCH_BACKOFF: i64 = SECOND / 10;
+/// A search that used more probes than this persists its progress, so that the next search does not repeat the work.
+const CHECKPOINT_PROBES: usize = 1_000;
+/// Maximum number of backfill times that one step buffers.
 const BACKFILL_TIMES_MAX: usize = 100;
-/// Backfills leave the other half of the buffer to the spec's own times.
+/// Backfills stop at half the buffer, which leaves space for regular actions.
 const BACKFILL_BUFFER_MAX: usize = BUFFER_MAX / 2;
-/// Starts that are under way at once.
+/// Maximum number of starts in flight.
 const STARTS_MAX: usize = 100;
-/// Bytes of them: each carries the workflow's input, and what one step sends has to fit into one entry of the log.
+/// Maximum total size of the starts in flight. Each carries the workflow's input, and a step's messages must fit in
+/// one log entry.
 const STARTS_BYTES_MAX: usize = 8 << 20;
-/// Bytes of the starts that one step sends; their answers send the next ones.
+/// Maximum total size of the starts that one step sends. Their replies trigger the next ones.
 const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
-/// Pause before a schedule tries again to send starts that the node had no memory for.
-const MEMORY_PAUSE: i64 = SECOND / 2;
-/// How long a schedule that has nothing to do any more stays.
+/// Delay before retrying starts that were held back because the node was low on memory.
+const MEMORY_BACKOFF: i64 = SECOND / 2;
+/// How long a schedule with no actions left is kept.
 const RETENTION: i64 = 7 * 24 * 3_600 * SECOND;
 
-/// Why an action that was due led to no run.
+/// The reason why a due action did not start a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missed {
-    /// Its time was longer ago than the catchup window.
+    /// The action was overdue by more than the catchup window.
     Late,
-    /// A former run was open, and the overlap policy skips it then.
+    /// The overlap policy skipped the action because an earlier run was still open.
     Overlap,
-    /// Too many others were waiting.
+    /// The buffer was full.
     BufferFull,
-    /// The start was refused: the workflow id is taken, for instance.
-    Refused,
+    /// The start was rejected, for example because the workflow id was in use.
+    Rejected,
 }
 
-/// Counts an action that is left out.
-pub(super) fn miss(draft: &mut Draft<'_>, why: Missed) {
+/// Counts a missed action.
+pub(super) fn record_miss(draft: &mut Draft<'_>, reason: Missed) {
     let Some(schedule) = draft.schedule_mut() else { return };
-    match why {
+    match reason {
         Missed::Late => schedule.head.missed_catchup_window += 1,
         Missed::Overlap => schedule.head.overlap_skipped += 1,
         Missed::BufferFull => schedule.head.buffer_dropped += 1,
-        // The API's description of a schedule has no place for it.
-        Missed::Refused => {}
+        // `ScheduleInfo` has no counter for rejected starts.
+        Missed::Rejected => {}
     }
-    draft.missed.push(why);
+    draft.missed.push(reason);
 }
 
-/// Everything that can be done now.
-pub(super) fn go_on(draft: &mut Draft<'_>) {
-    let mut looks = STEP_LOOKS;
-    let all_taken = take_times(draft, &mut looks);
-    take_backfills(draft, &mut looks);
-    let is_held = work_off(draft);
-    note_wake(draft, all_taken, is_held, looks);
+/// Does all the work that is currently due, within the step's budget, and sets the next deadline.
+pub(super) fn run(draft: &mut Draft<'_>) {
+    let mut probes = STEP_PROBES;
+    let caught_up = buffer_due_times(draft, &mut probes);
+    buffer_backfills(draft, &mut probes);
+    let is_held = drain_buffer(draft);
+    set_deadline(draft, caught_up, is_held, probes);
 }
 
-/// Before the schedule is changed: what was due by now was due as the schedule was. After a failover a pause may come
-/// before the wake, and would drop it.
+/// Processes due actions under the current definition. Call this before changing the schedule: after a failover, a
+/// pause can arrive before the wake and would otherwise drop those actions.
 pub(super) fn catch_up(draft: &mut Draft<'_>) {
-    let mut looks = STEP_LOOKS;
-    take_times(draft, &mut looks);
-    work_off(draft);
+    let mut probes = STEP_PROBES;
+    buffer_due_times(draft, &mut probes);
+    drain_buffer(draft);
 }
 
-/// Buffers the actions whose times have come. Says whether no more are left.
-fn take_times(draft: &mut Draft<'_>, looks: &mut usize) -> bool {
+/// Buffers the actions that are due. Returns `false` if it stopped at a limit and more may be due.
+fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     let now = draft.now();
     let Some(schedule) = &draft.entity().schedule else { return true };
     let Ok(spec) = schedule.spec.clone() else { return true };
     let seed = seed(draft, schedule);
     if !takes_actions(schedule) {
-        // Time that was spent paused is not made up for.
+        // Times that pass while the schedule is paused are not caught up later.
         set_processed(draft, now);
         return true;
     }
     let window = duration_nanos(schedule.definition.policies.as_ref().and_then(|p| p.catchup_window.as_ref()));
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
     let processed = schedule.head.processed.as_ref().map_or(now, nanos);
-    let mut search = spec.after(&seed, processed, *looks).until(now);
+    let mut search = spec.after(&seed, processed, *probes).until(now);
     let mut taken = 0;
     for next in search.by_ref().take_while(|next| next.actual <= now).take(TIMES_MAX) {
         taken += 1;
@@ -104,27 +104,27 @@ fn take_times(draft: &mut Draft<'_>, looks: &mut usize) -> bool {
             continue;
         }
         if now.saturating_sub(next.actual) > window {
-            miss(draft, Missed::Late);
+            record_miss(draft, Missed::Late);
             continue;
         }
         buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false);
     }
-    if search.looks() > RESUME_FROM_LOOKS {
-        set_processed(draft, search.cleared().min(now));
+    if search.probes() > CHECKPOINT_PROBES {
+        set_processed(draft, search.searched_until().min(now));
     }
-    charge(draft, looks, search.looks());
+    charge(draft, probes, search.probes());
     taken < TIMES_MAX && !search.is_exhausted()
 }
 
-/// Takes the looks that a search `used` from what is `left` of the step's budget.
+/// Charges the `used` probes to the step and subtracts them from the budget that is `left`.
 fn charge(draft: &Draft<'_>, left: &mut usize, used: usize) {
     spend(draft, used);
     *left = left.saturating_sub(used);
 }
 
-/// Leaves out what a new spec names before now: nothing of it is taken, and there may be millions of times since the
-/// last action. Those that jitter may move past now stay.
-pub(super) fn pass_over(draft: &mut Draft<'_>) {
+/// Skips the past times of an updated spec. They never run, and there may be millions since the last action. Times
+/// that jitter could move into the future are kept.
+pub(super) fn skip_past_times(draft: &mut Draft<'_>) {
     let Some(schedule) = &draft.entity().schedule else { return };
     let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref())).max(0);
     let earliest = draft.now().saturating_sub(jitter).saturating_sub(SECOND);
@@ -139,12 +139,12 @@ fn set_processed(draft: &mut Draft<'_>, at: UnixNanos) {
     }
 }
 
-/// One more action that waits.
-pub(super) fn buffer(draft: &mut Draft<'_>, at: Next, overlap_policy: ScheduleOverlapPolicy, manual: bool) {
+/// Adds an action to the buffer, or counts it as missed if the buffer is full.
+pub(super) fn buffer(draft: &mut Draft<'_>, at: ActionTime, overlap_policy: ScheduleOverlapPolicy, manual: bool) {
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
     if head.buffered.len() >= BUFFER_MAX {
-        return miss(draft, Missed::BufferFull);
+        return record_miss(draft, Missed::BufferFull);
     }
     head.buffered.push(record::ScheduleBuffered {
         nominal_time: Some(timestamp(at.nominal)),
@@ -153,27 +153,27 @@ pub(super) fn buffer(draft: &mut Draft<'_>, at: Next, overlap_policy: ScheduleOv
         manual,
     });
     head.ask_running = true;
-    // Each action asks again: a run that took the place of one that was to cancel has not heard of it.
+    // Request cancellation again for each action: a successor of the run may not have seen the earlier request.
     for run in &mut head.running {
         run.cancel_sent = false;
     }
 }
 
-/// Takes the next times of the first backfill, and of those after it.
-fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
+/// Buffers the next actions of the pending backfills, in order.
+fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
     let Some(schedule) = &draft.entity().schedule else { return };
     let Ok(spec) = schedule.spec.clone() else { return };
     let seed = seed(draft, schedule);
     let mut left = BACKFILL_TIMES_MAX;
     while left > 0
-        && *looks > 0
+        && *probes > 0
         && let Some(schedule) = &draft.entity().schedule
         && schedule.head.buffered.len() < BACKFILL_BUFFER_MAX
         && let Some(backfill) = schedule.head.backfills.first().copied()
     {
         let end = backfill.end_time.as_ref().map_or(0, nanos);
         let (mut after, mut done) = (backfill.start_time.as_ref().map_or(0, nanos), true);
-        let mut times = spec.after(&seed, after, *looks).until(end);
+        let mut times = spec.after(&seed, after, *probes).until(end);
         while let Some(next) = times.next().filter(|next| next.actual <= end) {
             if left == 0 {
                 done = false;
@@ -183,64 +183,64 @@ fn take_backfills(draft: &mut Draft<'_>, looks: &mut usize) {
             after = next.actual;
             left -= 1;
         }
-        charge(draft, looks, times.looks());
+        charge(draft, probes, times.probes());
         done &= !times.is_exhausted();
         let Some(schedule) = draft.schedule_mut() else { return };
         if done {
             schedule.head.backfills.remove(0);
         } else if let Some(first) = schedule.head.backfills.first_mut() {
-            first.start_time = Some(timestamp(after.max(times.cleared())));
+            first.start_time = Some(timestamp(after.max(times.searched_until())));
         }
     }
 }
 
-/// Starts what the overlap policies let start, as far as it is known what runs. Returns whether the node's
-/// lack of memory holds back actions that no answer will release.
-fn work_off(draft: &mut Draft<'_>) -> bool {
+/// Starts the buffered actions that the overlap policies allow. Returns `true` if low memory held actions back and no
+/// start is in flight whose reply would trigger another try.
+fn drain_buffer(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {
         let Some(schedule) = &draft.entity().schedule else { return false };
         let definition = schedule.definition.clone();
         let Some(workflow) = start_workflow(definition.action.as_ref()) else {
-            // Nothing is to be done: nothing waits.
+            // The schedule has no action, so discard all pending work.
             if let Some(schedule) = draft.schedule_mut() {
                 schedule.head.buffered.clear();
                 schedule.head.backfills.clear();
             }
             return false;
         };
-        ask_running(draft);
+        watch_running(draft);
         let Some(schedule) = &draft.entity().schedule else { return false };
         let head = &schedule.head;
         if head.buffered.is_empty() {
             return false;
         }
-        let room = room_for_starts(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
-        let room = room.min(draft.ctx().schedule_starts_max);
-        if room == 0 {
+        let capacity = start_capacity(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
+        let capacity = capacity.min(draft.ctx().schedule_starts_max);
+        if capacity == 0 {
             return head.starting.is_empty();
         }
         let is_running = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
         let default = definition.policies.unwrap_or_default().overlap_policy();
         let mut plan = if head.running.iter().any(|run| run.asked) {
-            overlap::regardless(&head.buffered, default)
+            overlap::plan_while_unknown(&head.buffered, default)
         } else {
             overlap::plan(&head.buffered, is_running, default)
         };
-        // What there is no room for waits in front of the others.
-        let later = plan.overlapping.split_off(plan.overlapping.len().min(room));
+        // Starts beyond the limit go back to the front of the buffer.
+        let later = plan.overlapping.split_off(plan.overlapping.len().min(capacity));
         drop(plan.kept.splice(0..0, later));
         if let Some(schedule) = draft.schedule_mut() {
             schedule.head.buffered = plan.kept;
         }
         for _ in 0..plan.skipped {
-            miss(draft, Missed::Overlap);
+            record_miss(draft, Missed::Overlap);
         }
         let overlapping = plan.overlapping.into_iter().map(|start| (start, true));
-        let starts: Vec<_> = overlapping.chain(plan.alone.map(|start| (start, false))).collect();
+        let starts: Vec<_> = overlapping.chain(plan.exclusive.map(|start| (start, false))).collect();
         let mut dropped = false;
         for (start, overlapping) in starts {
-            if take_one(draft, start.manual) {
+            if consume_action(draft, start.manual) {
                 action::send_start(draft, workflow, &start, overlapping);
             } else {
                 dropped = true;
@@ -257,14 +257,14 @@ fn work_off(draft: &mut Draft<'_>) -> bool {
     }
 }
 
-/// How many starts of a workflow with this encoded size the step may send beside those that are `under_way`.
-fn room_for_starts(workflow_bytes: usize, under_way: usize) -> usize {
+/// Returns how many more starts of this encoded size the step may send, given the number already in flight.
+fn start_capacity(workflow_bytes: usize, in_flight: usize) -> usize {
     let fitting = |bytes_max: usize| (bytes_max / workflow_bytes.max(1)).clamp(1, STARTS_MAX);
-    fitting(STARTS_BYTES_MAX).saturating_sub(under_way).min(fitting(STEP_STARTS_BYTES_MAX))
+    fitting(STARTS_BYTES_MAX).saturating_sub(in_flight).min(fitting(STEP_STARTS_BYTES_MAX))
 }
 
-/// Asks after the workflows that were running when last heard of, if that matters to what is in the buffer.
-fn ask_running(draft: &mut Draft<'_>) {
+/// Asks the running workflows whether they are still open, if a buffered action depends on that.
+fn watch_running(draft: &mut Draft<'_>) {
     let Some(schedule) = &draft.entity().schedule else { return };
     let head = &schedule.head;
     if !head.ask_running || head.buffered.is_empty() {
@@ -282,14 +282,15 @@ fn ask_running(draft: &mut Draft<'_>) {
     }
 }
 
-/// Whether the spec's times lead to actions at all.
+/// Returns whether the schedule takes automatic actions: it is not paused and has actions remaining.
 pub(super) fn takes_actions(schedule: &Schedule) -> bool {
     let Some(state) = &schedule.head.state else { return true };
     !state.paused && (!state.limited_actions || state.remaining_actions > 0)
 }
 
-/// Whether an action may be taken, which counts if there are only so many. Manual ones always may.
-fn take_one(draft: &mut Draft<'_>, manual: bool) -> bool {
+/// Returns whether an action may run, and decrements the remaining actions if they are limited. Manual actions always
+/// run and are not counted.
+fn consume_action(draft: &mut Draft<'_>, manual: bool) -> bool {
     if manual {
         return true;
     }
@@ -305,17 +306,18 @@ fn take_one(draft: &mut Draft<'_>, manual: bool) -> bool {
     true
 }
 
-fn note_wake(draft: &mut Draft<'_>, all_taken: bool, is_held: bool, looks: usize) {
+/// Sets the schedule's next deadline, or removes the schedule if it is idle and its retention has expired.
+fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_held: bool, probes: usize) {
     let now = draft.now();
     let Some(schedule) = &draft.entity().schedule else { return };
-    let next = if !all_taken || can_backfill(schedule) {
-        Some(if looks == 0 { now.saturating_add(SEARCH_PAUSE) } else { now })
+    let next = if !caught_up || can_backfill(schedule) {
+        Some(if probes == 0 { now.saturating_add(SEARCH_BACKOFF) } else { now })
     } else {
-        next_time(draft, schedule, looks)
+        next_time(draft, schedule, probes)
     };
-    let retry = is_held.then(|| now.saturating_add(MEMORY_PAUSE));
+    let retry = is_held.then(|| now.saturating_add(MEMORY_BACKOFF));
     let next = next.into_iter().chain(retry).min();
-    let wake = next.or_else(|| removal(schedule));
+    let wake = next.or_else(|| removal_time(schedule));
     if next.is_none() && wake.is_some_and(|wake| wake <= now) {
         draft.set_schedule(None);
         return;
@@ -328,7 +330,7 @@ fn note_wake(draft: &mut Draft<'_>, all_taken: bool, is_held: bool, looks: usize
     }
 }
 
-/// Whether the next times of a backfill have room in the buffer, and will leave it.
+/// Returns whether a pending backfill can make progress now.
 fn can_backfill(schedule: &Schedule) -> bool {
     let head = &schedule.head;
     !head.backfills.is_empty()
@@ -338,18 +340,18 @@ fn can_backfill(schedule: &Schedule) -> bool {
         && !head.running.iter().any(|run| run.asked)
 }
 
-/// The next time at which an action is to be taken or, if the search runs out of budget, at which it has to go on.
-fn next_time(draft: &Draft<'_>, schedule: &Schedule, looks: usize) -> Option<UnixNanos> {
+/// Returns the time of the next action or, if the search exhausts its budget, the time at which to resume it.
+fn next_time(draft: &Draft<'_>, schedule: &Schedule, probes: usize) -> Option<UnixNanos> {
     if !takes_actions(schedule) {
         return None;
     }
-    let FutureTimes { times, stopped_at, looks } = future_times(schedule, &seed(draft, schedule), 0, 1, looks);
-    spend(draft, looks);
-    times.first().copied().or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_PAUSE))))
+    let FutureTimes { times, stopped_at, probes } = future_times(schedule, &seed(draft, schedule), 0, 1, probes);
+    spend(draft, probes);
+    times.first().copied().or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_BACKOFF))))
 }
 
-/// When the schedule goes, if nothing else happens to it.
-fn removal(schedule: &Schedule) -> Option<UnixNanos> {
+/// Returns when the schedule will be removed if it stays idle.
+fn removal_time(schedule: &Schedule) -> Option<UnixNanos> {
     let head = &schedule.head;
     if head.state.as_ref().is_some_and(|state| state.paused) || !head.backfills.is_empty() || !head.starting.is_empty()
     {

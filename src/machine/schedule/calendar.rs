@@ -1,26 +1,26 @@
-//! A calendar of a schedule's spec: which civil times it names, whatever the time zone.
+//! Matches civil times against one calendar of a schedule spec, independently of the time zone.
 
 use bristlecone_proto::temporal::api::schedule::v1::{Range, StructuredCalendarSpec};
 use jiff::civil::{Date, DateTime};
 
-/// Years that calendars know; later ones never match.
+/// The years that calendars support. Later years never match.
 pub(super) const YEARS: core::ops::RangeInclusive<i32> = 2000..=2100;
 
-/// Days of the months, in leap years.
+/// The number of days in each month of a leap year.
 const MONTHS: [u32; 12] = [31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
 
-/// A bit for each value that matches.
+/// A compiled calendar. Each field is a bit set of the values that match.
 #[derive(Debug, Clone)]
 pub(super) struct Calendar {
     pub times: Times,
     day: u64,
     month: u64,
     weekday: u64,
-    /// From the first year that calendars know on; `None`: every year.
+    /// Bit 0 is the first year of [`YEARS`]. `None` matches every year.
     years: Option<u128>,
 }
 
-/// Times of a day: all combinations of these.
+/// A set of times of day: every combination of the hours, minutes and seconds in these bit sets.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Times {
     pub hour: u64,
@@ -28,11 +28,11 @@ pub(super) struct Times {
     pub second: u64,
 }
 
-/// How far a bounded search in one calendar came.
+/// The result of a bounded scan of one calendar.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Probe {
+pub(super) enum Scan {
     Match(DateTime),
-    /// It ran out of looks: nothing before this time matches.
+    /// The scan exhausted its budget. Nothing before this time matches.
     NotBefore(DateTime),
 }
 
@@ -47,11 +47,11 @@ impl Calendar {
         }
     }
 
-    /// Whether there is such a day, and a time on it.
+    /// Returns `false` if the calendar can never match, because a field is empty or none of its dates exists.
     pub fn can_match(&self) -> bool {
         let days = |(month, days): (i8, u32)| has(self.month, month) && self.day & ((2 << days) - 1) != 0;
-        let is_there = (1..).zip(MONTHS).any(days);
-        is_there && ![self.times.hour, self.times.minute, self.times.second, self.weekday].contains(&0)
+        let has_valid_date = (1..).zip(MONTHS).any(days);
+        has_valid_date && ![self.times.hour, self.times.minute, self.times.second, self.weekday].contains(&0)
     }
 
     pub fn matches(&self, at: DateTime) -> bool {
@@ -62,20 +62,20 @@ impl Calendar {
         self.has_year(date.year()) && has(self.month, date.month()) && self.has_day(date)
     }
 
-    /// Whether all of its years are before this one.
+    /// Returns whether all of the calendar's years are before `year`.
     pub fn ends_before(&self, year: i16) -> bool {
         self.years.is_some() && self.year_after(year.saturating_sub(1)).is_none()
     }
 
-    /// Looks for the first match from `from` on and before `end`; `None` when there is none. Each day, month or year
-    /// that it skips takes one of `looks`, and it skips at least one.
-    pub fn next(&self, from: DateTime, end: DateTime, looks: &mut usize) -> Option<Probe> {
+    /// Scans `from..end` for the first match, and returns `None` if there is none. Each skipped day, month or year
+    /// costs one probe. The scan advances at least once, even with no budget.
+    pub fn next(&self, from: DateTime, end: DateTime, probes: &mut usize) -> Option<Scan> {
         let mut at = from;
         while at < end {
-            if *looks == 0 && at > from {
-                return Some(Probe::NotBefore(at));
+            if *probes == 0 && at > from {
+                return Some(Scan::NotBefore(at));
             }
-            *looks = looks.saturating_sub(1);
+            *probes = probes.saturating_sub(1);
             let date = at.date();
             let later = if !self.has_year(date.year()) {
                 Date::new(self.year_after(date.year())?, 1, 1).ok()?
@@ -84,7 +84,7 @@ impl Calendar {
             } else if !self.has_day(date) {
                 date.tomorrow().ok()?
             } else if let Some(found) = self.times.from(at) {
-                return (found < end).then_some(Probe::Match(found));
+                return (found < end).then_some(Scan::Match(found));
             } else {
                 date.tomorrow().ok()?
             };
@@ -115,7 +115,7 @@ impl Times {
         has(self.hour, at.hour()) && has(self.minute, at.minute()) && has(self.second, at.second())
     }
 
-    /// The first of these times from `at` on, on the same day.
+    /// Returns the first matching time at or after `at` on the same day.
     fn from(&self, at: DateTime) -> Option<DateTime> {
         let (hour, minute, second) = (at.hour(), at.minute(), at.second());
         let on = |hour: i8, minute: i8, second: i8| at.date().at(hour, minute, second, 0);
@@ -137,7 +137,7 @@ pub(super) fn has(bits: u64, value: i8) -> bool {
     u32::try_from(value).is_ok_and(|value| bits >> value & 1 == 1)
 }
 
-/// The lowest value from `from` on.
+/// Returns the lowest value in `bits` that is at least `from`.
 fn lowest(bits: u64, from: i8) -> Option<i8> {
     let rest = bits >> u32::try_from(from).ok()?;
     if rest == 0 {
@@ -155,11 +155,11 @@ fn years(ranges: &[Range]) -> u128 {
     values.fold(0, |bits, year| bits | u32::try_from(year - YEARS.start()).map_or(0, |known| 1 << known))
 }
 
-/// Values of a range within what its field can have: excluded calendars come unchecked.
+/// Returns the values of `range` that lie in `min..=max`. Exclusion calendars are not validated, so they may exceed it.
 fn values(range: &Range, min: i32, max: i32) -> impl Iterator<Item = i32> + use<> {
     let end = range.end.max(range.start).min(max);
     let (start, step) = (range.start.max(0), range.step.max(1));
-    // Jump to the first value from `min` on: a range of years may start at 0.
+    // Jump to the first value that is at least `min`, because a range of years may start at 0.
     let first = if start < min { min.saturating_add((start - min).rem_euclid(step)) } else { start };
     (first..=end).step_by(usize::try_from(step).unwrap_or(1))
 }

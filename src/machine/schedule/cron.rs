@@ -1,10 +1,9 @@
-//! Cron schedules of workflows: five fields (minute, hour, day of month, month, day of week), the
-//! shorthands `@hourly` and so on, `@every <duration>`, and the prefixes `CRON_TZ=` and `TZ=`.
+//! Cron schedules of workflows. Supports five fields (minute, hour, day of month, month, day of week), shorthands such
+//! as `@hourly`, `@every <duration>`, and the prefixes `CRON_TZ=` and `TZ=`.
 //!
 //! # Contract
-//! Pure: time zones come from the database compiled into the program. A day matches when both day
-//! fields do; when neither is `*`, one of them is enough. A local time that a clock change skips is
-//! skipped; one that comes twice matches twice.
+//! Evaluation is pure, because the time zone database is compiled in. If either day field is `*`, both must match.
+//! Otherwise one is enough. A local time that a clock change skips does not match, and a repeated one matches twice.
 
 use alloc::string::String;
 
@@ -16,7 +15,7 @@ use crate::time::{Units, UnixNanos, parse_duration};
 
 const SECOND: i64 = 1_000_000_000;
 
-/// A parsed schedule.
+/// A parsed cron schedule.
 #[derive(Debug, Clone)]
 pub(crate) struct Cron {
     zone: TimeZone,
@@ -26,11 +25,11 @@ pub(crate) struct Cron {
 #[derive(Debug, Clone, PartialEq)]
 enum Spec {
     Fields(Fields),
-    /// Nanoseconds, at least a second.
+    /// An interval in nanoseconds, at least one second.
     Every(i64),
 }
 
-/// A bit for each value that matches.
+/// The five cron fields, each as a bit set of the values that match.
 #[derive(Debug, Clone, PartialEq)]
 struct Fields {
     minute: u64,
@@ -38,20 +37,20 @@ struct Fields {
     day: u64,
     month: u64,
     weekday: u64,
-    /// Both day fields say `*` (or `?`) or at least one of them does.
+    /// Whether at least one day field is `*` or `?`.
     any_day_star: bool,
 }
 
-/// Enough to list every value of every field.
+/// Maximum length of a cron string. It is enough to list every value of every field.
 const TEXT_BYTES_MAX: usize = 1_000;
 
-/// Why a text is no schedule.
+/// The reason why a cron string is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Invalid {
     Syntax,
     /// No time within five years matches.
     Never,
-    /// More than [`TEXT_BYTES_MAX`].
+    /// The string is longer than [`TEXT_BYTES_MAX`].
     TooLong,
 }
 
@@ -65,7 +64,7 @@ impl Invalid {
     }
 }
 
-/// Whether the text is a schedule that matches some time after `now`. Empty: no schedule, which is valid.
+/// Checks that `text` parses and matches some time after `now`. An empty string means no schedule, and is valid.
 pub(crate) fn validate(text: &str, now: UnixNanos) -> Result<(), Invalid> {
     if text.is_empty() {
         return Ok(());
@@ -77,8 +76,8 @@ pub(crate) fn validate(text: &str, now: UnixNanos) -> Result<(), Invalid> {
     cron.next(now).map(|_| ()).ok_or(Invalid::Never)
 }
 
-/// Nanoseconds from `now` to the next start (whole seconds, rounded up), for a run that was scheduled to
-/// execute at `scheduled`. `None`: no schedule, or it matches no more.
+/// Returns the nanoseconds from `now` to the next start, rounded up to whole seconds, for a run that was due at
+/// `scheduled`. Returns `None` if there is no schedule or no further match.
 pub(crate) fn backoff(text: &str, scheduled: UnixNanos, now: UnixNanos) -> Option<i64> {
     if text.is_empty() {
         return None;
@@ -103,7 +102,7 @@ impl Cron {
         Some(Self { zone, spec })
     }
 
-    /// The first match after `after`.
+    /// Returns the first match after `after`.
     pub fn next(&self, after: UnixNanos) -> Option<UnixNanos> {
         match &self.spec {
             Spec::Every(interval) => after.checked_sub(after.rem_euclid(SECOND))?.checked_add(*interval),
@@ -111,7 +110,7 @@ impl Cron {
         }
     }
 
-    /// The first of the matches after `scheduled` that is not before `now`.
+    /// Returns the first match that is after `scheduled` and not before `now`.
     fn next_not_before(&self, scheduled: UnixNanos, now: UnixNanos) -> Option<UnixNanos> {
         match &self.spec {
             Spec::Every(interval) => {
@@ -122,13 +121,13 @@ impl Cron {
             }
             Spec::Fields(_) => {
                 let first = self.next(scheduled)?;
-                // Matches depend on the clock alone, so those that were missed need not be walked through.
+                // Matches do not depend on earlier ones, so there is no need to iterate over those that were missed.
                 if first >= now { Some(first) } else { self.next(now.checked_sub(1)?) }
             }
         }
     }
 
-    /// Walks from field to field, the coarse ones first, skipping what can't match.
+    /// Finds the next match by skipping months, days, hours and minutes that cannot match, in that order.
     fn next_match(&self, fields: &Fields, after: UnixNanos) -> Option<UnixNanos> {
         const YEARS: i16 = 5;
         let start = Timestamp::from_second(after.div_euclid(SECOND).checked_add(1)?).ok()?;
@@ -150,7 +149,7 @@ impl Cron {
             } else {
                 return at.as_second().checked_mul(SECOND);
             };
-            // A clock change can make the start of a day lie before the instant from which it was reached.
+            // After a clock change, the start of the next day may not be later than `at`. Always make progress.
             at = if later > at { later } else { at.checked_add(SignedDuration::from_hours(1)).ok()? };
         }
     }
@@ -241,7 +240,7 @@ const MONTHS: [(&str, u32); 12] = [
 ];
 const WEEKDAYS: [(&str, u32); 7] = [("sun", 0), ("mon", 1), ("tue", 2), ("wed", 3), ("thu", 4), ("fri", 5), ("sat", 6)];
 
-/// Bits of a comma-separated list of ranges, and whether one of them is a star.
+/// Parses a comma-separated list of ranges. Returns its bit set, and whether it contains a wildcard.
 fn field(text: &str, min: u32, max: u32, names: &[(&str, u32)]) -> Option<(u64, bool)> {
     let mut bits = 0;
     let mut star = false;
@@ -289,19 +288,19 @@ mod tests {
     }
 
     #[test]
-    fn fields_match_as_cron_has_it() {
+    fn fields_follow_cron_semantics() {
         assert_eq!(next("* * * * *", "2026-01-31T23:59:30Z"), "2026-02-01T00:00:00Z");
         assert_eq!(next("*/15 9-17 * * mon-fri", "2026-01-02T17:50:00Z"), "2026-01-05T09:00:00Z");
         assert_eq!(next("0 0 29 2 *", "2026-03-01T00:00:00Z"), "2028-02-29T00:00:00Z");
         assert_eq!(next("5/20 * * * *", "2026-01-01T00:25:00Z"), "2026-01-01T00:45:00Z");
-        // Either day field is enough when both are given.
+        // When both day fields are restricted, either one may match.
         assert_eq!(next("0 0 13 * fri", "2026-01-01T00:00:00Z"), "2026-01-02T00:00:00Z");
         assert_eq!(next("0 0 13 * ?", "2026-01-01T00:00:00Z"), "2026-01-13T00:00:00Z");
         assert_eq!(next("@weekly", "2026-01-01T00:00:00Z"), "2026-01-04T00:00:00Z");
     }
 
     #[test]
-    fn a_match_is_never_the_time_asked_about() {
+    fn next_match_is_strictly_later() {
         assert_eq!(next("0 12 * * *", "2026-01-01T12:00:00Z"), "2026-01-02T12:00:00Z");
     }
 
@@ -311,7 +310,7 @@ mod tests {
         assert_eq!(next(new_york, "2026-03-06T12:00:00Z"), "2026-03-07T07:30:00Z");
         // 2:30 does not exist on the 8th.
         assert_eq!(next(new_york, "2026-03-07T12:00:00Z"), "2026-03-09T06:30:00Z");
-        // 1:30 comes twice on the 1st of November.
+        // 1:30 occurs twice on November 1.
         let twice = "TZ=America/New_York 30 1 * * *";
         assert_eq!(next(twice, "2026-11-01T04:00:00Z"), "2026-11-01T05:30:00Z");
         assert_eq!(next(twice, "2026-11-01T05:30:00Z"), "2026-11-01T06:30:00Z");
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused() {
+    fn rejects_invalid_cron_strings() {
         for text in [
             "",
             "* * * *",

@@ -1,4 +1,4 @@
-//! Canonical specs: what people write, calendars in words and cron strings, becomes ranges and intervals.
+//! Validates a schedule spec and converts its text calendars and cron strings to ranges and intervals.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -14,16 +14,16 @@ use crate::time::{Units, duration, duration_nanos, parse_duration};
 
 const COMMENT_BYTES_MAX: usize = 200;
 const SECOND: i64 = 1_000_000_000;
-/// Calendars, cron strings, intervals and exclusions of one spec, together.
+/// Maximum total number of calendars, cron strings, intervals and exclusions in a spec.
 const ENTRIES_MAX: usize = 1_000;
-/// Ranges in all fields of all calendars of one spec.
+/// Maximum total number of ranges in a spec's calendars.
 const RANGES_MAX: usize = 10_000;
-/// Bytes of TZif data; the largest real zones have about 4,000.
+/// Maximum size of TZif data. The largest real zones need about 4,000 bytes.
 const ZONE_BYTES_MAX: usize = 16 << 10;
-/// Mistakes in one calendar that an error message lists.
+/// Maximum number of range errors reported for one calendar.
 const ERRORS_MAX: usize = 20;
 
-/// The same times, said with ranges and intervals alone; or why the spec is refused.
+/// Returns an equivalent spec that uses only structured calendars and intervals, or an error message for the client.
 pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
     check_size(spec)?;
     let mut spec = spec.clone();
@@ -36,7 +36,7 @@ pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
     let mut zone: Option<String> = None;
     for text in core::mem::take(&mut spec.cron_string) {
         let cron = cron_string(&text)?;
-        // All of them have to agree, also in naming none.
+        // All cron strings must specify the same time zone, or all must omit it.
         if zone.as_ref().is_some_and(|zone| *zone != cron.zone) {
             return Err(CONFLICTING_ZONES.to_string());
         }
@@ -61,7 +61,7 @@ pub(super) fn canonical(spec: &ScheduleSpec) -> Result<ScheduleSpec, String> {
     Ok(spec)
 }
 
-/// Limits the work of parsing a spec and of each search in it.
+/// Enforces the size limits that bound the cost of parsing and searching a spec.
 fn check_size(spec: &ScheduleSpec) -> Result<(), String> {
     let structured = || spec.structured_calendar.iter().chain(&spec.exclude_structured_calendar);
     let written = || spec.calendar.iter().chain(&spec.exclude_calendar);
@@ -71,13 +71,13 @@ fn check_size(spec: &ScheduleSpec) -> Result<(), String> {
     let texts =
         written().flat_map(|c| [&c.second, &c.minute, &c.hour, &c.day_of_month, &c.month, &c.year, &c.day_of_week]);
     let commas: usize = texts.chain(&spec.cron_string).map(|text| text.matches(',').count()).sum();
-    for (what, count, most) in [
+    for (what, count, limit) in [
         ("calendars, cron strings, intervals and exclusions", entries, ENTRIES_MAX),
         ("ranges", fields.map(Vec::len).sum::<usize>() + commas, RANGES_MAX),
         ("bytes of time zone data", spec.timezone_data.len(), ZONE_BYTES_MAX),
     ] {
-        if count > most {
-            return Err(format!("it has {count} {what}; the limit is {most}"));
+        if count > limit {
+            return Err(format!("it has {count} {what}; the limit is {limit}"));
         }
     }
     Ok(())
@@ -85,7 +85,7 @@ fn check_size(spec: &ScheduleSpec) -> Result<(), String> {
 
 const CONFLICTING_ZONES: &str = "conflicting timezone names";
 
-/// Fills in what ranges leave out: an end, a step.
+/// Fills in the default end and step of every calendar range, for responses to clients.
 pub fn complete_ranges(spec: &mut ScheduleSpec) {
     for calendar in spec.structured_calendar.iter_mut().chain(&mut spec.exclude_structured_calendar) {
         let StructuredCalendarSpec { second, minute, hour, day_of_month, month, year, day_of_week, comment: _ } =
@@ -142,14 +142,14 @@ fn check_interval(spec: &IntervalSpec) -> Result<(), String> {
     Err(error.to_string())
 }
 
-/// A field of a calendar: its name, its values, and other names of these.
+/// The syntax and valid values of a calendar field.
 struct Field {
     name: &'static str,
-    /// When the text says nothing.
+    /// The text to use when the field is empty.
     default: &'static str,
     min: i32,
     max: i32,
-    /// The first has the value `first`; at least so many letters have to be given.
+    /// Names for consecutive values, starting at `first`. They may be abbreviated to `letters_min` letters.
     names: &'static [&'static str],
     first: i32,
     letters_min: usize,
@@ -216,7 +216,7 @@ fn structured(calendar: &CalendarSpec) -> Result<StructuredCalendarSpec, String>
     if errors.is_empty() { Ok(structured) } else { Err(errors.join(", ")) }
 }
 
-/// A comma-separated list: `*`, `a`, `a-b`, each with `/step`. All years are no range at all.
+/// Parses a comma-separated list of `*`, `a` or `a-b`, each with an optional `/step`. A year of `*` yields no ranges.
 fn ranges(text: &str, field: &Field) -> Result<Vec<Range>, String> {
     let text = if text.trim().is_empty() { field.default } else { text.trim() };
     if text == "*" && field.name == ALL_YEARS.name {
@@ -258,7 +258,7 @@ fn range(part: &str, field: &Field) -> Result<Vec<Range>, String> {
     Ok(shortest(start, end, step.unwrap_or(1), name == WEEKDAYS.name))
 }
 
-/// The range as it is stored: what says nothing is 0, and Sunday is never 7.
+/// Returns the stored form of a range, in which a default end or step is 0, and Sunday is 0 instead of 7.
 fn shortest(start: i32, mut end: i32, step: i32, is_weekday: bool) -> Vec<Range> {
     let mut ranges = Vec::new();
     if is_weekday && end == 7 {
@@ -309,7 +309,7 @@ fn cron_string(text: &str) -> Result<CronString, String> {
     let (fields, comment) = text.split_once('#').unwrap_or((text, ""));
     let (fields, comment) = (fields.trim(), comment.trim());
     if fields.starts_with("@every") {
-        // An interval knows no zone.
+        // Intervals do not depend on the time zone.
         return Ok(CronString { calendar: None, interval: Some(every(fields)?), zone: String::new() });
     }
     let fields = match fields {
@@ -342,7 +342,7 @@ fn cron_string(text: &str) -> Result<CronString, String> {
     Ok(CronString { calendar: Some(structured(&calendar)?), interval: None, zone: zone.to_string() })
 }
 
-/// `@every 36h/12h`
+/// Parses an interval with an optional phase, such as `@every 36h/12h`.
 fn every(text: &str) -> Result<IntervalSpec, String> {
     let (_, text) = text.split_once(' ').ok_or("CronString does not have interval after @every")?;
     let (interval, phase) = text.split_once('/').unwrap_or((text, ""));
@@ -371,11 +371,11 @@ mod tests {
     }
 
     fn error(spec: &ScheduleSpec) -> String {
-        canonical(spec).expect_err("it is refused")
+        canonical(spec).expect_err("the spec is invalid")
     }
 
     #[test]
-    fn ranges_are_stored_as_short_as_they_can_be() {
+    fn stores_ranges_in_shortest_form() {
         assert_eq!(ranges("*", &HOURS), Ok(vec![range(0, 23, 0)]));
         assert_eq!(ranges("5", &HOURS), Ok(vec![range(5, 0, 0)]));
         assert_eq!(ranges("1-5/2,8-11", &HOURS), Ok(vec![range(1, 5, 2), range(8, 11, 0)]));
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn sunday_is_no_seventh_day() {
+    fn normalizes_weekday_seven_to_sunday() {
         assert_eq!(ranges("7", &WEEKDAYS), Ok(vec![range(0, 0, 0)]));
         assert_eq!(ranges("0-7", &WEEKDAYS), Ok(vec![range(0, 6, 0)]));
         assert_eq!(ranges("1-7", &WEEKDAYS), Ok(vec![range(1, 6, 0)]));
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn reports_syntax_errors() {
         for (text, expected) in [
             ("60", "Minute is not in range [0-59]"),
             ("x", "Minute is not in range [0-59]"),
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_have_bounds() {
+    fn rejects_out_of_bounds_ranges() {
         let calendar = StructuredCalendarSpec {
             second: vec![range(60, 0, 0)],
             month: vec![range(3, 2, -1)],
@@ -460,7 +460,7 @@ mod tests {
             comment: "lunch".to_string(),
         };
         assert_eq!(spec.structured_calendar, [calendar]);
-        assert_eq!(canonical(&spec), Ok(spec.clone()), "what is canonical stays as it is");
+        assert_eq!(canonical(&spec), Ok(spec.clone()), "canonicalization is idempotent");
         let conflict = CONFLICTING_ZONES.to_string();
         assert_eq!(error(&with_cron(&["TZ=UTC @daily", "@daily"])), conflict);
         let named = ScheduleSpec { timezone_name: "UTC".to_string(), ..with_cron(&["TZ=Asia/Tokyo @daily"]) };
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_completed_for_those_who_read_them() {
+    fn fills_in_default_end_and_step() {
         let calendar = StructuredCalendarSpec { hour: vec![range(5, 0, 0), range(1, 3, 2)], ..Default::default() };
         let mut spec = ScheduleSpec { structured_calendar: vec![calendar], ..ScheduleSpec::default() };
         complete_ranges(&mut spec);

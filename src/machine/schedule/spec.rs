@@ -1,13 +1,13 @@
-//! Which times a schedule's spec names.
+//! Computes the times that match a schedule spec.
 //!
 //! # Contract
-//! Calendars name civil times of the spec's time zone: one that a clock change skips is skipped, one that
-//! comes twice matches twice. Intervals count from the Unix epoch. A time is named when a calendar or an
-//! interval names it, no excluded calendar does, and it lies between start and end. Jitter follows from the
-//! time and a seed alone, and never reaches the following time.
+//! A time matches if it matches a calendar or an interval, matches no exclusion, and lies between the spec's start and
+//! end. Calendars match civil times in the spec's time zone: a time that a clock change skips does not match, and a
+//! repeated one matches twice. Intervals count from the Unix epoch. Jitter depends only on the time and a seed, and
+//! never delays an action as far as the next matching time.
 //!
-//! A [`Search`] has a budget of *looks*: days, clock changes and excluded times examined. One that exhausts it has
-//! always advanced, and says where another search can resume.
+//! A [`Search`] has a budget of *probes*. Examining a day, a clock change or an excluded time costs a probe. A search
+//! that exhausts its budget has always made progress, and reports where the next search can resume.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -19,21 +19,21 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
-use super::calendar::{Calendar, Probe, Times, YEARS};
+use super::calendar::{Calendar, Scan, Times, YEARS};
 use crate::entity::ids;
 use crate::schedule::cron;
 use crate::time::{UnixNanos, duration_nanos, nanos};
 
 const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
-/// Looks spent on one calendar before the others get their turn.
-const PROBE_LOOKS: usize = 32;
-/// A time zone given as data may change its offset at most this often within the span of the largest jitter. Jitter
-/// needs a lookahead over that span, which cannot be split between steps.
+/// Probes spent on one calendar before moving on to the next.
+const SCAN_PROBES: usize = 32;
+/// Maximum number of offset changes that custom time zone data may have within the span of the largest jitter.
+/// Computing jitter looks ahead over that span, and the lookahead cannot be split across steps.
 const CHANGES_MAX: usize = 8;
 const JITTER_MS_MAX: u64 = u32::MAX as u64;
 
-/// A spec, ready to be asked.
+/// A compiled schedule spec.
 #[derive(Debug)]
 pub struct Spec {
     zone: TimeZone,
@@ -43,57 +43,64 @@ pub struct Spec {
     start: UnixNanos,
     end: Option<UnixNanos>,
     jitter_ms: u64,
-    /// Every time that calendars and intervals name is one of these.
+    /// A superset of the times of day that the calendars and intervals match.
     times: Times,
 }
 
-/// Seconds.
+/// An interval and its phase, in seconds.
 #[derive(Debug)]
 struct Interval {
     every: i64,
     phase: i64,
 }
 
-/// Times of a spec, one after another.
+/// An iterator over the matching times of a spec, with a limited budget.
 #[derive(Debug)]
 pub struct Search<'a> {
     spec: &'a Spec,
     seed: &'a str,
     after: UnixNanos,
-    /// No nominal time after this is looked for.
+    /// The latest nominal time to search for.
     until: UnixNanos,
-    /// The end of the last stretch that was found to be empty or excluded.
-    cleared: UnixNanos,
-    /// What is known of each calendar; probed again when the search passes it. `None`: it names nothing more.
+    /// The end of the last span that was found to be empty or excluded.
+    searched_until: UnixNanos,
+    /// The next candidate of each calendar, refreshed when the search passes it. `None` means no more matches.
     known: Vec<Option<Candidate>>,
-    looks: usize,
-    looks_max: usize,
+    probes: usize,
+    probes_max: usize,
     exhausted: bool,
 }
 
-/// The first second after some time that may be named. Of two at the same second the named one sorts first.
+/// The next second that may match. Within the same second, a real match sorts before a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     at: i64,
-    /// It is not named, and only marks how far a calendar was probed in vain.
+    /// Whether this only marks how far a calendar was scanned without finding a match.
     is_gap: bool,
 }
 
-/// A time that a spec names.
+/// A time that matches a spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Next {
+pub struct ActionTime {
+    /// The time before jitter is added.
     pub nominal: UnixNanos,
-    /// With jitter.
+    /// The time after jitter is added.
     pub actual: UnixNanos,
 }
 
 impl Spec {
-    /// The spec of a stored schedule.
+    /// Compiles the spec of a stored schedule.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Spec::new`].
     pub fn of(schedule: &record::Schedule) -> Result<Self, String> {
         Self::new(schedule.spec.as_ref().unwrap_or(&ScheduleSpec::default()))
     }
 
-    /// A spec in its canonical form (`parse.rs`).
+    /// Compiles a spec that is in canonical form (see `parse.rs`).
+    ///
+    /// # Errors
+    /// Returns a message for the client if the time zone is unknown or its data is malformed.
     pub fn new(spec: &ScheduleSpec) -> Result<Self, String> {
         let calendars: Vec<_> = spec.structured_calendar.iter().map(Calendar::new).collect();
         let intervals: Vec<_> = spec.interval.iter().map(Interval::new).collect();
@@ -110,23 +117,23 @@ impl Spec {
         })
     }
 
-    /// Searches for the times after `after`, with a budget of `looks`. The first probe of every calendar comes on top
-    /// of the budget: without it the search could not advance.
-    pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos, looks: usize) -> Search<'a> {
+    /// Starts a search for the times after `after`, with a budget of `probes`. The first scan of each calendar is added
+    /// to the budget, so that the search always makes progress.
+    pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos, probes: usize) -> Search<'a> {
         let unknown = Candidate { at: i64::MIN, is_gap: true };
         let known: Vec<_> = self.calendars.iter().map(|calendar| calendar.can_match().then_some(unknown)).collect();
-        let (until, looks_max) = (self.end.unwrap_or(UnixNanos::MAX), 1 + looks + known.len() * (1 + PROBE_LOOKS));
-        let looks = known.len();
-        Search { spec: self, seed, after, until, cleared: after, known, looks, looks_max, exhausted: false }
+        let (until, probes_max) = (self.end.unwrap_or(UnixNanos::MAX), 1 + probes + known.len() * (1 + SCAN_PROBES));
+        let probes = known.len();
+        Search { spec: self, seed, after, until, searched_until: after, known, probes, probes_max, exhausted: false }
     }
 
-    /// Checks that the time zone changes its offset no more often than searches can afford; real zones never do.
+    /// Checks that the time zone's offset changes are far enough apart to keep searches cheap. All real zones pass.
     ///
     /// # Errors
-    /// A message for the client.
+    /// Returns a message for the client if they are too close together.
     pub(super) fn check_zone(&self) -> Result<(), String> {
         let changes = self.zone.following(Timestamp::MIN).map(|change| change.timestamp().as_millisecond());
-        // More than the largest accepted data holds; a recurring rule follows those, with two changes a year.
+        // The largest accepted data holds fewer changes than this. Later ones come from a recurring rule, two per year.
         let changes: Vec<i64> = changes.take(4_096).collect();
         let mut spans = changes.iter().zip(changes.iter().skip(CHANGES_MAX));
         if spans.any(|(first, last)| last.abs_diff(*first) < JITTER_MS_MAX) {
@@ -135,27 +142,27 @@ impl Spec {
         Ok(())
     }
 
-    /// Probes a calendar for its first time after `after`, through the stretches of time in which the zone's offset
-    /// stays the same. `None`: there is none.
-    fn probe(&self, calendar: &Calendar, after: i64, looks: &mut usize) -> Option<Candidate> {
+    /// Scans a calendar for its first match after `after`, one span of constant UTC offset at a time. Returns `None` if
+    /// there is no further match.
+    fn scan(&self, calendar: &Calendar, after: i64, probes: &mut usize) -> Option<Candidate> {
         let limit = Date::new(i16::try_from(*YEARS.end()).ok()? + 1, 1, 1).ok()?.at(0, 0, 0, 0);
         let mut from = Timestamp::from_second(after.checked_add(1)?).ok()?;
-        // Two days early, because a clock change may step back over New Year.
+        // Check from two days earlier, because a clock change may step back into the previous year.
         if self.local(after.saturating_sub(2 * DAY_SECONDS)).is_some_and(|local| calendar.ends_before(local.year())) {
             return None;
         }
         loop {
-            *looks = looks.saturating_sub(1);
+            *probes = probes.saturating_sub(1);
             let offset = self.zone.to_offset(from);
             let change = self.zone.following(from).map(|t| t.timestamp()).find(|at| *at > from);
             let end = change.map_or(limit, |at| offset.to_datetime(at)).min(limit);
             let second = |local: DateTime| offset.to_timestamp(local).ok().map(Timestamp::as_second);
-            match calendar.next(offset.to_datetime(from), end, looks) {
-                Some(Probe::Match(found)) => return Some(Candidate { at: second(found)?, is_gap: false }),
-                Some(Probe::NotBefore(local)) => return Some(Candidate { at: second(local)? - 1, is_gap: true }),
+            match calendar.next(offset.to_datetime(from), end, probes) {
+                Some(Scan::Match(found)) => return Some(Candidate { at: second(found)?, is_gap: false }),
+                Some(Scan::NotBefore(local)) => return Some(Candidate { at: second(local)? - 1, is_gap: true }),
                 None => from = change.filter(|_| end < limit)?,
             }
-            if *looks == 0 {
+            if *probes == 0 {
                 return Some(Candidate { at: from.as_second() - 1, is_gap: true });
             }
         }
@@ -165,8 +172,8 @@ impl Spec {
         Some(self.zone.to_datetime(Timestamp::from_second(at).ok()?))
     }
 
-    /// The last second of which it is clear that nothing up to it is named and not excluded: the calendar
-    /// excludes whole days, hours or minutes of what can be named at all.
+    /// Returns the last second that can be skipped along with the excluded time `at`. If `exclude` covers every
+    /// possible match in a day, hour or minute, that is the end of the day, hour or minute.
     fn last_excluded(&self, exclude: &Calendar, at: i64, local: DateTime) -> i64 {
         let covers = |named: u64, excluded: u64| named & !excluded == 0;
         let (named, excluded) = (&self.times, &exclude.times);
@@ -199,28 +206,28 @@ impl Search<'_> {
         Self { until: self.until.min(until), ..self }
     }
 
-    /// Whether it ended because its budget was used up; there may be further times after [`Search::cleared`].
+    /// Returns whether the search ran out of budget, in which case more times may follow [`Search::searched_until`].
     pub fn is_exhausted(&self) -> bool {
         self.exhausted
     }
 
-    /// A time up to which the spec names nothing besides the times that were returned. A later search may start there.
-    pub fn cleared(&self) -> UnixNanos {
-        self.cleared
+    /// Returns a time up to which all matches have been returned. A later search can resume from it.
+    pub fn searched_until(&self) -> UnixNanos {
+        self.searched_until
     }
 
-    /// Looks spent so far.
-    pub fn looks(&self) -> usize {
-        self.looks
+    /// Returns the number of probes spent so far.
+    pub fn probes(&self) -> usize {
+        self.probes
     }
 
     fn first_not_excluded(&mut self, mut after: i64) -> Option<i64> {
         loop {
-            if self.looks >= self.looks_max {
+            if self.probes >= self.probes_max {
                 self.exhausted = true;
                 return None;
             }
-            let candidate = self.raw(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
+            let candidate = self.next_candidate(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
             let local = self.spec.local(candidate.at).filter(|local| i32::from(local.year()) <= *YEARS.end())?;
             after = if candidate.is_gap {
                 candidate.at
@@ -229,49 +236,49 @@ impl Search<'_> {
             } else {
                 return Some(candidate.at);
             };
-            self.cleared = after.saturating_mul(SECOND);
+            self.searched_until = after.saturating_mul(SECOND);
         }
     }
 
-    /// The first candidate after `after`, among all calendars and intervals.
-    fn raw(&mut self, after: i64) -> Option<Candidate> {
+    /// Returns the first candidate after `after` among all calendars and intervals, ignoring exclusions.
+    fn next_candidate(&mut self, after: i64) -> Option<Candidate> {
         let spec = self.spec;
-        self.looks += 1 + (spec.calendars.len() + spec.intervals.len()) / 32 + spec.excludes.len() / 16;
+        self.probes += 1 + (spec.calendars.len() + spec.intervals.len()) / 32 + spec.excludes.len() / 16;
         for (next, calendar) in self.known.iter_mut().zip(&spec.calendars) {
             if next.is_some_and(|next| next.at <= after) {
-                let mut left = PROBE_LOOKS;
-                *next = spec.probe(calendar, after, &mut left);
-                self.looks += PROBE_LOOKS - left;
+                let mut left = SCAN_PROBES;
+                *next = spec.scan(calendar, after, &mut left);
+                self.probes += SCAN_PROBES - left;
             }
         }
         let intervals = spec.intervals.iter().map(|interval| Candidate { at: interval.next(after), is_gap: false });
         self.known.iter().flatten().copied().chain(intervals).min()
     }
 
-    /// The largest jitter for a time, in milliseconds: it stays below the following time, excluded or not.
+    /// Returns the jitter bound in milliseconds. It is capped at the distance to the next match, even an excluded one.
     fn jitter_ms_max(&mut self, nominal: i64) -> u64 {
-        let (most, mut after) = (self.spec.jitter_ms.min(JITTER_MS_MAX), nominal);
+        let (limit, mut after) = (self.spec.jitter_ms.min(JITTER_MS_MAX), nominal);
         let distance = |at: i64| at.abs_diff(nominal).saturating_mul(1_000);
-        while distance(after) < most {
-            match self.raw(after) {
+        while distance(after) < limit {
+            match self.next_candidate(after) {
                 Some(Candidate { at, is_gap: true }) => after = at,
-                Some(Candidate { at, is_gap: false }) => return most.min(distance(at)),
+                Some(Candidate { at, is_gap: false }) => return limit.min(distance(at)),
                 None => break,
             }
         }
-        most
+        limit
     }
 }
 
 impl Iterator for Search<'_> {
-    type Item = Next;
+    type Item = ActionTime;
 
-    fn next(&mut self) -> Option<Next> {
+    fn next(&mut self) -> Option<ActionTime> {
         let after = self.after.max(self.spec.start.saturating_sub(SECOND)).div_euclid(SECOND);
         let nominal = self.first_not_excluded(after)?;
         let jitter = (u64::from(hash(self.seed, nominal)) * self.jitter_ms_max(nominal)) >> 32;
         let nominal = nominal.checked_mul(SECOND)?;
-        let next = Next { nominal, actual: nominal.saturating_add(i64::try_from(jitter).ok()? * 1_000_000) };
+        let next = ActionTime { nominal, actual: nominal.saturating_add(i64::try_from(jitter).ok()? * 1_000_000) };
         self.after = next.actual;
         Some(next)
     }
@@ -289,8 +296,8 @@ impl Interval {
     }
 }
 
-/// What all calendars and intervals can name of a day; offsets of zones may be anything, so an interval's
-/// hours and minutes are.
+/// Returns a superset of the times of day that the calendars and intervals match. A zone's offset is arbitrary, so an
+/// interval may fall on any hour and minute.
 fn all_times(calendars: &[Calendar], intervals: &[Interval]) -> Times {
     let mut times = Times { hour: 0, minute: 0, second: 0 };
     for calendar in calendars {
@@ -316,12 +323,12 @@ fn zone(spec: &ScheduleSpec) -> Result<TimeZone, String> {
     }
     let name = spec.timezone_name.as_str();
     let known = cron::zone(name);
-    // Names are written in one way only.
+    // The database lookup ignores case, but the name must match exactly.
     let exact = known.filter(|zone| name.is_empty() || name == "Local" || zone.iana_name() == Some(name));
     exact.ok_or_else(|| format!("unknown time zone {name}"))
 }
 
-/// 32 bits that follow from the seed and the time alone.
+/// Hashes the seed and the nominal time to 32 bits, deterministically.
 fn hash(seed: &str, nominal: i64) -> u32 {
     let mut x = ids::hash(nominal.to_be_bytes().into_iter().chain(seed.bytes()));
     // splitmix64's finaliser
@@ -350,7 +357,7 @@ mod tests {
     }
 
     impl Spec {
-        fn next(&self, seed: &str, after: UnixNanos) -> Option<Next> {
+        fn next(&self, seed: &str, after: UnixNanos) -> Option<ActionTime> {
             self.after(seed, after, 200_000).next()
         }
     }
@@ -359,7 +366,7 @@ mod tests {
         Spec::new(&canonical(spec).expect("a valid spec")).expect("a known zone")
     }
 
-    /// The first times after one, without jitter.
+    /// Returns the first `count` nominal times after `after`.
     fn times(spec: &ScheduleSpec, after: &str, count: usize) -> Vec<String> {
         let spec = compiled(spec);
         let mut after = at(after);
@@ -383,11 +390,11 @@ mod tests {
     }
 
     #[test]
-    fn months_end_and_leap_years_come() {
+    fn handles_short_months_and_leap_years() {
         let last = times(&cron("0 12 31 * *"), "2026-01-31T12:00:00Z", 3);
         assert_eq!(last, ["2026-03-31T12:00:00Z", "2026-05-31T12:00:00Z", "2026-07-31T12:00:00Z"]);
         let leap = times(&cron("0 0 29 2 *"), "2096-03-01T00:00:00Z", 3);
-        assert_eq!(leap, Vec::<String>::new(), "2100 is no leap year, and the last one");
+        assert_eq!(leap, Vec::<String>::new(), "2100 is the last supported year and is not a leap year");
         assert_eq!(
             times(&cron("0 0 29 2 *"), "2026-03-01T00:00:00Z", 2),
             ["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"]
@@ -418,13 +425,13 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_clocks_skip_is_skipped() {
+    fn time_in_dst_gap_does_not_match() {
         let half_past_two = cron("TZ=America/New_York 30 2 * * *");
         assert_eq!(times(&half_past_two, "2026-03-06T12:00:00Z", 2), ["2026-03-07T07:30:00Z", "2026-03-09T06:30:00Z"]);
     }
 
     #[test]
-    fn a_time_that_comes_twice_matches_twice() {
+    fn repeated_local_time_matches_twice() {
         let half_past_one = cron("CRON_TZ=America/New_York 30 1 * * *");
         assert_eq!(
             times(&half_past_one, "2026-11-01T04:00:00Z", 3),
@@ -456,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_count_from_the_epoch_and_unite_with_calendars() {
+    fn intervals_count_from_the_epoch_and_combine_with_calendars() {
         let spec = ScheduleSpec { interval: [every(3_600, 600)].into(), ..cron("5 * * * *") };
         assert_eq!(
             times(&spec, "2026-01-01T00:05:00Z", 3),
@@ -468,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn start_and_end_belong_to_the_range() {
+    fn start_and_end_are_inclusive() {
         let bound = |text| Some(crate::time::timestamp(at(text)));
         let spec = ScheduleSpec {
             start_time: bound("2026-01-02T00:00:00Z"),
@@ -499,7 +506,7 @@ mod tests {
             times(&spec, "2026-01-01T00:00:00Z", 3),
             ["2026-01-01T23:00:00Z", "2026-01-02T00:00:00Z", "2026-01-02T23:00:00Z"]
         );
-        // Eleven months of seconds are not walked through one by one.
+        // The search must skip eleven months without visiting every second.
         let rare = ScheduleSpec {
             interval: [every(1, 0)].into(),
             exclude_calendar: [calendar("*", "1-11")].into(),
@@ -510,9 +517,9 @@ mod tests {
         assert_eq!(times(&never, "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
     }
 
-    /// A client may ask for this, and others wait for the shard meanwhile.
+    /// A client can submit such a spec, and the search blocks all other requests to the shard.
     #[test]
-    fn a_search_ends_whatever_is_asked_for() {
+    fn budget_bounds_pathological_searches() {
         let odd = |second: &str| CalendarSpec { second: second.to_string(), ..calendar("*", "*") };
         let never = |times| alloc::vec!["0 0 31 2 *".to_string(); times];
         let spec = ScheduleSpec {
@@ -525,8 +532,8 @@ mod tests {
         let spec = compiled(&spec);
         let mut search = spec.after("seed", at("2026-01-01T00:00:00Z"), 40_000);
         assert_eq!((search.next(), search.is_exhausted()), (None, true));
-        assert!(search.cleared() > at("2026-01-01T00:00:00Z"));
-        // What is found is found once, however much is named besides.
+        assert!(search.searched_until() > at("2026-01-01T00:00:00Z"));
+        // Calendars that never match must not be rescanned for every result.
         let cron_string = [never(999), cron("* * * * *").cron_string].concat();
         let many = ScheduleSpec { cron_string, ..ScheduleSpec::default() };
         let many = compiled(&many);
@@ -544,8 +551,8 @@ mod tests {
             ..ScheduleSpec::default()
         });
         let (mut after, end) = (at("2026-01-01T00:00:00Z"), at("2050-01-01T00:00:00Z"));
-        let at_once: Vec<Next> = spec.after("seed", after, 1_000_000).until(end).collect();
-        assert!(at_once.iter().any(|next| text(next.nominal) == "2044-02-29T05:00:00Z"));
+        let uninterrupted: Vec<ActionTime> = spec.after("seed", after, 1_000_000).until(end).collect();
+        assert!(uninterrupted.iter().any(|next| text(next.nominal) == "2044-02-29T05:00:00Z"));
         let mut resumed = Vec::new();
         loop {
             let mut search = spec.after("seed", after, 0).until(end);
@@ -553,15 +560,15 @@ mod tests {
             if !search.is_exhausted() {
                 break;
             }
-            let reached = search.cleared().max(resumed.last().map_or(0, |next: &Next| next.actual));
+            let reached = search.searched_until().max(resumed.last().map_or(0, |next: &ActionTime| next.actual));
             assert!(reached > after, "every search advances");
             after = reached;
         }
-        assert_eq!(resumed, at_once);
+        assert_eq!(resumed, uninterrupted);
     }
 
     #[test]
-    fn jitter_is_the_same_each_time_and_stays_below_the_following_time() {
+    fn jitter_is_deterministic_and_stays_before_next_match() {
         let spec = |seconds| ScheduleSpec { jitter: Some(Duration { seconds, nanos: 0 }), ..cron("* * * * *") };
         let (short, long) = (compiled(&spec(10)), compiled(&spec(3_600)));
         let mut after = at("2026-01-01T00:00:00Z");
@@ -573,7 +580,7 @@ mod tests {
             moved += u32::from(next.actual != next.nominal);
             let far = long.next("b", after).expect("a time");
             assert!((0..60 * SECOND).contains(&(far.actual - far.nominal)), "{far:?}");
-            // Whoever goes on from the time with jitter misses nothing.
+            // Resuming from the jittered time skips no match.
             assert_eq!(long.next("b", far.actual).expect("a time").nominal, far.nominal + 60 * SECOND);
             after = next.nominal;
         }
@@ -582,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_named_by_nothing_or_by_an_incomplete_calendar() {
+    fn empty_spec_and_empty_calendar_never_match() {
         use bristlecone_proto::temporal::api::schedule::v1::StructuredCalendarSpec;
         assert_eq!(times(&ScheduleSpec::default(), "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
         let bare =
@@ -591,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_are_known_by_their_exact_names() {
+    fn zone_names_must_match_exactly() {
         let named = |name: &str| {
             Spec::new(&ScheduleSpec { timezone_name: name.to_string(), ..ScheduleSpec::default() }).map(|_| ())
         };

@@ -32,7 +32,7 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
         .collect();
     let event_id = draft.add_event(run_id, event);
     tell_parent(draft, run_id, event_id);
-    schedule::tell(draft, run_id, event_id);
+    schedule::notify_closed(draft, run_id, event_id);
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     for (initiated_event_id, target, first_run_id, policy) in children {
         let parent = Some(parent.clone());

@@ -144,7 +144,7 @@ fn predicates() {
         let read = rules::read(&record::WorkflowRule { rule: Some(rule), request_id: String::new() });
         let read = read.expect("a rule that makes no sense is a rule too");
         match (&read.activity, &read.workflow) {
-            (Condition::Senseless, None | Some(Condition::Senseless)) => Answer::Refused(String::new()),
+            (Condition::Invalid, None | Some(Condition::Invalid)) => Answer::Refused(String::new()),
             known => Answer::Taken(format!("{known:?}")),
         }
     });

@@ -1,4 +1,4 @@
-//! A start that uses the open run leaves with it what it says: its request id, its links.
+//! Attaches the request id and links of a start request to a run that is already open.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,10 +13,11 @@ use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::{Step, reply};
 
-/// Request ids, and links, that are attached to one run.
+/// Maximum number of request ids, and of attached links, per run.
 const ATTACHED_MAX: usize = 100;
 
-/// A request that is attached is answered with the same run when it is repeated, after the run's end too.
+/// Applies the request's on-conflict options to the open run. Once a request id is attached, a retry of the request
+/// returns the same run, even after the run has closed.
 pub(super) fn attach(
     mut draft: Draft<'_>,
     request: &StartActivityExecutionRequest,
@@ -25,17 +26,17 @@ pub(super) fn attach(
 ) -> Step {
     let options = request.on_conflict_options.unwrap_or_default();
     let run = draft.run(&run_id);
-    let known = links(run);
+    let stored = links(run);
     let mut new_links = request.links.clone();
-    new_links.retain(|link| options.attach_links && !run.links.contains(link) && !known.contains(link));
+    new_links.retain(|link| options.attach_links && !run.links.contains(link) && !stored.contains(link));
     if !options.attach_request_id && new_links.is_empty() {
         return draft.unchanged(started(run_id, false));
     }
     if options.attach_request_id && run.head.request_ids.len() >= ATTACHED_MAX {
-        return draft.reject(full("request IDs"));
+        return draft.reject(limit_exceeded("request IDs"));
     }
-    if known.len() + new_links.len() > ATTACHED_MAX {
-        return draft.reject(full("links"));
+    if stored.len() + new_links.len() > ATTACHED_MAX {
+        return draft.reject(limit_exceeded("links"));
     }
     draft.begin_transition(&run_id);
     let head = &mut draft.run_mut(&run_id).head;
@@ -50,11 +51,11 @@ pub(super) fn attach(
     draft.finish(started(run_id, false))
 }
 
-/// The links that were attached to the run.
+/// Returns the links that were attached to the run after it started.
 pub(super) fn links(run: &Run) -> &[bristlecone_proto::temporal::api::common::v1::Link] {
-    run.head.standalone.as_ref().map_or(&[], |known| &known.attached_links)
+    run.head.standalone.as_ref().map_or(&[], |stored| &stored.attached_links)
 }
 
-fn full(what: &str) -> Rejection {
+fn limit_exceeded(what: &str) -> Rejection {
     reply::failed_precondition(format!("cannot attach more than {ATTACHED_MAX} {what} to an activity"))
 }

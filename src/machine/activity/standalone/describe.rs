@@ -1,4 +1,4 @@
-//! DescribeActivityExecution.
+//! Handles `DescribeActivityExecution`.
 
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
@@ -13,14 +13,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::Timestamp;
 
-use super::{SCHEDULED_EVENT_ID, attach, find, type_of};
+use super::{SCHEDULED_EVENT_ID, attach, find, activity_type};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::describe::activity_state;
 use crate::{Step, activity, reply};
 
-/// The edge makes the token for the next call from the number of transitions.
+/// Describes a run. The frontend derives the long-poll token from the state transition count in the response.
 pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequest) -> Step {
     let run_id = match find(&draft, &request.activity_id, &request.run_id) {
         Ok(run_id) => run_id,
@@ -37,23 +37,23 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequ
     draft.unchanged(reply::of(Kind::DescribeStandalone(response.into())))
 }
 
-/// What it came to, once it is closed.
+/// Returns the run's result or failure, or `None` while it is open.
 fn outcome(run: &Run) -> Option<ActivityExecutionOutcome> {
-    let known = run.head.standalone.as_deref().filter(|_| !run.is_running())?;
-    let value = match (&known.result, &known.failure) {
+    let stored = run.head.standalone.as_deref().filter(|_| !run.is_running())?;
+    let value = match (&stored.result, &stored.failure) {
         (Some(result), _) => Value::Result(result.clone()),
         (None, Some(failure)) => Value::Failure(failure.clone()),
         (None, None) => return None,
     };
-    Some(ActivityExecutionOutcome { value: Some(value), retry_state: known.retry_state })
+    Some(ActivityExecutionOutcome { value: Some(value), retry_state: stored.retry_state })
 }
 
 fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
-    let nothing = record::Standalone::default();
-    let known = run.head.standalone.as_deref().unwrap_or(&nothing);
+    let empty = record::Standalone::default();
+    let stored = run.head.standalone.as_deref().unwrap_or(&empty);
     let pending = run.activities.get(&SCHEDULED_EVENT_ID);
-    let gone = record::Activity::default();
-    let activity = pending.or(known.closed.as_ref()).unwrap_or(&gone);
+    let missing = record::Activity::default();
+    let activity = pending.or(stored.closed.as_ref()).unwrap_or(&missing);
     let started = activity::is_started(activity);
     let first = activity.first_scheduled_time.as_ref().map_or(run.start_time, nanos);
     let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
@@ -66,7 +66,7 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
     ActivityExecutionInfo {
         activity_id: entity.business_id().into(),
         run_id: run.id.clone(),
-        activity_type: Some(type_of(run)),
+        activity_type: Some(activity_type(run)),
         status: status(run.head.status()).into(),
         run_state: state.into(),
         task_queue: activity.task_queue.clone(),
@@ -77,7 +77,7 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         retry_policy: activity.retry_policy.clone(),
         heartbeat_details: activity.heartbeat_details.clone(),
         last_heartbeat_time: activity.last_heartbeat_time,
-        last_started_time: activity.started_time.or(known.last_started_time),
+        last_started_time: activity.started_time.or(stored.last_started_time),
         attempt: activity.attempt.max(1),
         execution_duration: close.map(|close| duration(nanos(close).saturating_sub(run.start_time))),
         schedule_time: Some(timestamp(run.start_time)),
@@ -94,16 +94,16 @@ fn info(entity: &EntityId, run: &Run) -> ActivityExecutionInfo {
         search_attributes: Some(run.fields.search_attributes.clone().unwrap_or_default()),
         header: run.started.header.clone(),
         user_metadata: run.user_metadata.as_deref().cloned(),
-        canceled_reason: known.cancel_reason.clone(),
+        canceled_reason: stored.cancel_reason.clone(),
         links: run.links.iter().chain(attach::links(run)).cloned().collect(),
-        total_heartbeat_count: known.heartbeats,
-        start_delay: known.start_delay,
-        execution_time: known.start_delay.map(|_| timestamp(first)),
+        total_heartbeat_count: stored.heartbeats,
+        start_delay: stored.start_delay,
+        execution_time: stored.start_delay.map(|_| timestamp(first)),
         ..ActivityExecutionInfo::default()
     }
 }
 
-/// For when the latest retry is or was planned.
+/// Returns the time for which the latest retry was scheduled.
 fn retry_time(activity: &record::Activity, waits: bool) -> Option<Timestamp> {
     let interval = duration_nanos(activity.current_retry_interval.as_ref());
     if interval <= 0 || waits {

@@ -1,4 +1,4 @@
-//! Clients end a standalone activity: ask it to cancel, terminate it, delete it.
+//! Client requests that end a standalone activity: cancel, terminate and delete.
 
 use alloc::format;
 use alloc::string::String;
@@ -14,18 +14,19 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, RequestCancelActivityExecutionRequest, TerminateActivityExecutionRequest,
 };
 
-use super::{SCHEDULED_EVENT_ID, find, length};
+use super::{SCHEDULED_EVENT_ID, find, check_length};
 use crate::activity::is_started;
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::{Step, payload, reply, validate};
 
-/// An attempt in a worker's hands hears of it with its next heartbeat; one that nobody has is canceled at once.
+/// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
+/// canceled immediately.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
     let (reason, limits) = (&request.reason, draft.ctx().limits);
-    let run_id = match checked(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
-        texts(&request.request_id, &request.identity, reason, limits)
+    let run_id = match validate_request(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
+        check_lengths(&request.request_id, &request.identity, reason, limits)
     }) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -36,7 +37,7 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
         return draft.reject(rejection);
     };
     if activity.cancel_requested {
-        let first = known(run).map_or("", |known| &known.cancel_request_id);
+        let first = stored(run).map_or("", |stored| &stored.cancel_request_id);
         if first == request.request_id {
             return draft.unchanged(reply::done());
         }
@@ -46,10 +47,10 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
     let started = is_started(activity);
     draft.begin_transition(&run_id);
     let run = draft.run_mut(&run_id);
-    let known: &mut record::Standalone = run.head.standalone.get_or_insert_default();
-    known.cancel_request_id.clone_from(&request.request_id);
-    known.cancel_identity.clone_from(&request.identity);
-    known.cancel_reason.clone_from(reason);
+    let stored: &mut record::Standalone = run.head.standalone.get_or_insert_default();
+    stored.cancel_request_id.clone_from(&request.request_id);
+    stored.cancel_identity.clone_from(&request.identity);
+    stored.cancel_reason.clone_from(reason);
     if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID) {
         activity.cancel_requested = true;
     }
@@ -63,17 +64,18 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
     draft.finish(reply::done())
 }
 
+/// Terminates the run. A retry with the same request id succeeds without effect.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecutionRequest) -> Step {
     let (reason, limits) = (&request.reason, draft.ctx().limits);
-    let run_id = match checked(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
-        texts(&request.request_id, &request.identity, reason, limits)
+    let run_id = match validate_request(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
+        check_lengths(&request.request_id, &request.identity, reason, limits)
     }) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&run_id);
     if run.head.status() == Status::Terminated {
-        let first = known(run).map_or("", |known| &known.terminate_request_id);
+        let first = stored(run).map_or("", |stored| &stored.terminate_request_id);
         if first == request.request_id {
             return draft.unchanged(reply::done());
         }
@@ -85,8 +87,8 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecuti
         return draft.reject(rejection);
     }
     draft.begin_transition(&run_id);
-    let known: &mut record::Standalone = draft.run_mut(&run_id).head.standalone.get_or_insert_default();
-    known.terminate_request_id.clone_from(&request.request_id);
+    let stored: &mut record::Standalone = draft.run_mut(&run_id).head.standalone.get_or_insert_default();
+    stored.terminate_request_id.clone_from(&request.request_id);
     let attributes = WorkflowExecutionTerminatedEventAttributes {
         reason: reason.clone(),
         identity: request.identity.clone(),
@@ -96,7 +98,7 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecuti
     draft.finish(reply::done())
 }
 
-/// Nothing of the run stays; an attempt in a worker's hands finds nobody who wants its answer.
+/// Purges the run. If a worker is still running an attempt, its response will be rejected.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequest) -> Step {
     let run_id = match find(&draft, &request.activity_id, &request.run_id) {
         Ok(run_id) => run_id,
@@ -106,23 +108,23 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequ
     draft.finish(reply::done())
 }
 
-fn checked(
+fn validate_request(
     draft: &Draft<'_>,
     (activity_id, run_id): (&str, &str),
     limits: &Limits,
-    texts: impl Fn(&Limits) -> Result<(), Rejection>,
+    check_lengths: impl Fn(&Limits) -> Result<(), Rejection>,
 ) -> Result<String, Rejection> {
     let found = find(draft, activity_id, run_id);
-    // What is wrong with the request itself goes first.
+    // Report an invalid argument in preference to a missing run.
     match &found {
         Err(rejection) if rejection.code == reply::code::INVALID_ARGUMENT => found,
-        _ => texts(limits).and(found),
+        _ => check_lengths(limits).and(found),
     }
 }
 
-fn texts(request_id: &str, identity: &str, reason: &str, limits: &Limits) -> Result<(), Rejection> {
-    length(request_id, "request ID", limits)?;
-    length(identity, "identity", limits)?;
+fn check_lengths(request_id: &str, identity: &str, reason: &str, limits: &Limits) -> Result<(), Rejection> {
+    check_length(request_id, "request ID", limits)?;
+    check_length(identity, "identity", limits)?;
     if validate::blob_fits(reason.len(), limits) {
         Ok(())
     } else {
@@ -130,7 +132,7 @@ fn texts(request_id: &str, identity: &str, reason: &str, limits: &Limits) -> Res
     }
 }
 
-fn known(run: &Run) -> Option<&record::Standalone> {
+fn stored(run: &Run) -> Option<&record::Standalone> {
     run.head.standalone.as_deref()
 }
 

@@ -1,4 +1,4 @@
-//! How a standalone activity ends: what would be the closing event of a workflow's activity closes the run.
+//! Closes the run of a standalone activity on the event that would close a workflow's activity.
 
 use alloc::string::String;
 
@@ -15,26 +15,26 @@ use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::workflow::fold;
 
-/// What an attempt, or the whole of it, came to.
+/// The final outcome of the activity.
 struct Outcome {
     status: Status,
     result: Option<Payloads>,
     failure: Option<Failure>,
     retry_state: RetryState,
-    /// A worker, or a timeout of its attempt, ended the last attempt.
-    of_attempt: bool,
-    /// The worker that says how its attempt ended.
+    /// Whether the last attempt itself completed, failed or timed out.
+    ended_by_attempt: bool,
+    /// The identity of the worker that reported the outcome.
     worker: Option<String>,
 }
 
-/// Takes what would be an event of a workflow. Nothing of it is written to the history.
-pub(crate) fn note(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) {
-    let failed = |status, failure, retry_state, of_attempt, worker| Outcome {
+/// Closes the run if `event` is a closing event, and ignores it otherwise. Writes nothing to history.
+pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) {
+    let failed = |status, failure, retry_state, ended_by_attempt, worker| Outcome {
         status,
         result: None,
         failure,
         retry_state,
-        of_attempt,
+        ended_by_attempt,
         worker,
     };
     let outcome = match event.attributes {
@@ -43,7 +43,7 @@ pub(crate) fn note(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) {
             result: Some(a.result.unwrap_or_default()),
             failure: None,
             retry_state: RetryState::Unspecified,
-            of_attempt: true,
+            ended_by_attempt: true,
             worker: Some(a.identity),
         },
         Some(A::ActivityTaskFailedEventAttributes(a)) => {
@@ -51,13 +51,13 @@ pub(crate) fn note(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) {
             failed(Status::Failed, Some(a.failure.unwrap_or_default()), retry_state, true, Some(a.identity))
         }
         Some(A::ActivityTaskTimedOutEventAttributes(a)) => {
-            let of_attempt =
+            let ended_by_attempt =
                 matches!(timeout_type(a.failure.as_ref()), TimeoutType::StartToClose | TimeoutType::Heartbeat);
             let retry_state = a.retry_state();
-            failed(Status::TimedOut, a.failure, retry_state, of_attempt, None)
+            failed(Status::TimedOut, a.failure, retry_state, ended_by_attempt, None)
         }
         Some(A::ActivityTaskCanceledEventAttributes(a)) => {
-            let asked = draft.run(run_id).head.standalone.as_deref().map(|known| known.cancel_identity.clone());
+            let asked = draft.run(run_id).head.standalone.as_deref().map(|stored| stored.cancel_identity.clone());
             let info = CanceledFailureInfo { details: a.details, identity: asked.unwrap_or_default() };
             let failure = Failure {
                 message: "Activity canceled".into(),
@@ -86,7 +86,7 @@ fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
     let mut closed = run.activities.get(&SCHEDULED_EVENT_ID).cloned().unwrap_or_default();
     fold::activity::closed(run, SCHEDULED_EVENT_ID);
     closed.offered = false;
-    if outcome.of_attempt {
+    if outcome.ended_by_attempt {
         closed.last_attempt_complete_time = Some(now);
         if outcome.failure.is_some() {
             closed.last_failure.clone_from(&outcome.failure);
@@ -99,11 +99,11 @@ fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
     }
     run.head.status = outcome.status.into();
     run.head.close_time = Some(now);
-    let known: &mut record::Standalone = run.head.standalone.get_or_insert_default();
-    known.closed = Some(closed);
-    known.result = outcome.result;
-    known.failure = outcome.failure;
-    known.retry_state = outcome.retry_state.into();
+    let stored: &mut record::Standalone = run.head.standalone.get_or_insert_default();
+    stored.closed = Some(closed);
+    stored.result = outcome.result;
+    stored.failure = outcome.failure;
+    stored.retry_state = outcome.retry_state.into();
 }
 
 fn timeout_type(failure: Option<&Failure>) -> TimeoutType {

@@ -193,7 +193,7 @@ impl Draft<'_> {
         if !new_definition && !new_head {
             return;
         }
-        let record_of = |schedule: &Schedule| schedule::listed_in(self, schedule);
+        let record_of = |schedule: &Schedule| schedule::visibility_record_charged(self, schedule);
         let (before, now) = (before.map(record_of), now.map(record_of));
         if before != now {
             rows.push(Row::Visibility { run_id, before, now });

@@ -1,7 +1,7 @@
 //! Workflow rules of the namespace: `rule slow type=Work attempts=2` makes one that pauses what it applies to,
 //! `no-rule slow` removes it.
 
-use bristlecone_machine::activity::rules::{Compare, Condition, Field, Is, Rule};
+use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
 
 use super::{Commands, Line};
 
@@ -20,10 +20,10 @@ impl Commands {
 
 fn rule(line: &Line, id: String) -> Rule {
     let text = |key: &str, field, compare| {
-        line.value(key).map(|value| Condition::Test(field, Is::Text(compare, value.to_string())))
+        line.value(key).map(|value| Condition::Test(field, Predicate::Text(compare, value.to_string())))
     };
     let number = |key: &str, field| {
-        line.number(key).map(|number| Condition::Test(field, Is::Number(Compare::GreaterEqual, number)))
+        line.number(key).map(|number| Condition::Test(field, Predicate::Number(Compare::GreaterEqual, number)))
     };
     let tests = [
         text("type", Field::ActivityType, Compare::Equal),
@@ -32,7 +32,7 @@ fn rule(line: &Line, id: String) -> Rule {
         text("queue", Field::TaskQueue, Compare::NotEqual),
         number("attempts", Field::Attempts),
         number("backoff", Field::BackoffInterval),
-        line.has("senseless").then_some(Condition::Senseless),
+        line.has("senseless").then_some(Condition::Invalid),
     ];
     let workflow = [
         text("workflow", Field::WorkflowId, Compare::Equal),

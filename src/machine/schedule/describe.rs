@@ -1,4 +1,4 @@
-//! What others see of a schedule.
+//! Builds a schedule's `DescribeSchedule` response and its visibility record.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    NAMESPACE_DIVISION, READ_LOOKS, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
+    NAMESPACE_DIVISION, READ_PROBES, advance, complete_ranges, conflict_token, not_found, seed, spend, start_workflow,
 };
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
@@ -23,39 +23,40 @@ use crate::time::{UnixNanos, nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::{Step, reply};
 
-/// The memo field under which a listing carries a `ScheduleListInfo`.
+/// The memo field of the visibility record that holds the encoded `ScheduleListInfo`.
 pub const LIST_INFO: &str = "ScheduleInfo";
-/// What a schedule is called among workflows.
+/// The workflow type in a schedule's visibility record.
 pub const WORKFLOW_TYPE: &str = "temporal-sys-scheduler-workflow";
 const TASK_QUEUE: &str = "temporal-sys-per-ns-tq";
 
 const FUTURE_TIMES: usize = 10;
 const LISTED_TIMES: usize = 5;
 const LISTED_ACTIONS: usize = 5;
-/// Calendars, intervals and exclusions that a listing shows, each.
+/// Maximum number each of calendars, intervals and exclusions in a visibility record.
 const LISTED_SPECS: usize = 10;
-/// Search budget for the future times in a listing. Every step that changes a schedule pays it twice.
-const LISTED_LOOKS: usize = 10_000;
+/// Search budget for the future times in a visibility record. Every step that changes a schedule runs two searches.
+const LISTED_PROBES: usize = 10_000;
 
-/// What a search for a schedule's next times found.
+/// The result of a search for a schedule's next action times.
 #[derive(Debug, Default)]
 pub(super) struct FutureTimes {
     pub times: Vec<UnixNanos>,
-    /// Set when the search ran out of budget: how far it came.
+    /// The time that the search reached, if it exhausted its budget.
     pub stopped_at: Option<UnixNanos>,
-    pub looks: usize,
+    pub probes: usize,
 }
 
+/// Handles `DescribeSchedule`.
 pub(crate) fn describe(draft: Draft<'_>) -> Step {
     let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
     let (definition, head) = (&schedule.definition, &schedule.head);
     let mut spec = definition.spec.clone().unwrap_or_default();
     complete_ranges(&mut spec);
-    // Time that is spent paused goes by.
+    // A paused schedule does not advance `processed` on its own, so skip the times that have passed.
     let after = if advance::takes_actions(schedule) { 0 } else { draft.now() };
-    let FutureTimes { times, looks, .. } =
-        future_times(schedule, &seed(&draft, schedule), after, FUTURE_TIMES, READ_LOOKS);
-    spend(&draft, looks);
+    let FutureTimes { times, probes, .. } =
+        future_times(schedule, &seed(&draft, schedule), after, FUTURE_TIMES, READ_PROBES);
+    spend(&draft, probes);
     let execution = |run: &record::ScheduleRunning| WorkflowExecution {
         workflow_id: run.workflow_id.clone(),
         run_id: run.first_run_id.clone(),
@@ -91,40 +92,40 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
     draft.unchanged(reply::of(Kind::Schedule(description.into())))
 }
 
-/// The next times at which actions are to be taken, were the schedule not paused; those after `after` only.
+/// Returns up to `limit` upcoming action times after `after`, ignoring whether the schedule is paused.
 pub(super) fn future_times(
     schedule: &Schedule,
     seed: &str,
     after: UnixNanos,
-    most: usize,
-    looks: usize,
+    limit: usize,
+    probes: usize,
 ) -> FutureTimes {
     let Ok(spec) = &schedule.spec else { return FutureTimes::default() };
     let head = &schedule.head;
     let left = head.state.as_ref().filter(|state| state.limited_actions).map(|state| state.remaining_actions);
-    let most = left.map_or(most, |left| most.min(usize::try_from(left).unwrap_or(0)));
+    let limit = left.map_or(limit, |left| limit.min(usize::try_from(left).unwrap_or(0)));
     let updated = head.update_time.as_ref().map_or(i64::MIN, nanos);
     let after = head.processed.as_ref().map_or(0, nanos).max(after);
-    let mut search = spec.after(seed, after, looks);
-    let times = search.by_ref().map(|next| next.actual).filter(|actual| *actual >= updated).take(most).collect();
-    FutureTimes { times, stopped_at: search.is_exhausted().then(|| search.cleared()), looks: search.looks() }
+    let mut search = spec.after(seed, after, probes);
+    let times = search.by_ref().map(|next| next.actual).filter(|actual| *actual >= updated).take(limit).collect();
+    FutureTimes { times, stopped_at: search.is_exhausted().then(|| search.searched_until()), probes: search.probes() }
 }
 
-/// The row behind listings: among workflows a schedule is an open run of its own kind.
-pub fn listed(entity: &EntityId, schedule: &Schedule) -> record::Visibility {
+/// Builds the schedule's visibility record, which presents it as a running workflow of a reserved type.
+pub fn visibility_record(entity: &EntityId, schedule: &Schedule) -> record::Visibility {
     record_with(entity, schedule, listed_times(entity, schedule).times)
 }
 
-/// As [`listed`], charging the search to the step.
-pub(crate) fn listed_in(draft: &Draft<'_>, schedule: &Schedule) -> record::Visibility {
+/// Like [`visibility_record`], but charges the search to the step.
+pub(crate) fn visibility_record_charged(draft: &Draft<'_>, schedule: &Schedule) -> record::Visibility {
     let future = listed_times(draft.id(), schedule);
-    spend(draft, future.looks);
+    spend(draft, future.probes);
     record_with(draft.id(), schedule, future.times)
 }
 
 fn listed_times(entity: &EntityId, schedule: &Schedule) -> FutureTimes {
     let seed = alloc::format!("{}-{}", entity.namespace_id, schedule.definition.schedule_id);
-    future_times(schedule, &seed, 0, LISTED_TIMES, LISTED_LOOKS)
+    future_times(schedule, &seed, 0, LISTED_TIMES, LISTED_PROBES)
 }
 
 fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
@@ -158,15 +159,15 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
 
 fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
     let (definition, head) = (&schedule.definition, &schedule.head);
-    let asked = definition.spec.as_ref();
+    let requested = definition.spec.as_ref();
     let spec = ScheduleSpec {
-        structured_calendar: asked.map_or_else(Vec::new, |spec| first(&spec.structured_calendar)),
-        interval: asked.map_or_else(Vec::new, |spec| first(&spec.interval)),
-        exclude_structured_calendar: asked.map_or_else(Vec::new, |spec| first(&spec.exclude_structured_calendar)),
-        start_time: asked.and_then(|spec| spec.start_time),
-        end_time: asked.and_then(|spec| spec.end_time),
-        jitter: asked.and_then(|spec| spec.jitter),
-        timezone_name: asked.map(|spec| spec.timezone_name.clone()).unwrap_or_default(),
+        structured_calendar: requested.map_or_else(Vec::new, |spec| first(&spec.structured_calendar)),
+        interval: requested.map_or_else(Vec::new, |spec| first(&spec.interval)),
+        exclude_structured_calendar: requested.map_or_else(Vec::new, |spec| first(&spec.exclude_structured_calendar)),
+        start_time: requested.and_then(|spec| spec.start_time),
+        end_time: requested.and_then(|spec| spec.end_time),
+        jitter: requested.and_then(|spec| spec.jitter),
+        timezone_name: requested.map(|spec| spec.timezone_name.clone()).unwrap_or_default(),
         ..ScheduleSpec::default()
     };
     let state = head.state.as_ref();
@@ -191,7 +192,7 @@ fn bytes_payload(message: &impl Message) -> Payload {
     Payload { metadata: [encoding].into(), data: message.encode_to_vec().into(), ..Payload::default() }
 }
 
-/// A search attribute with its type.
+/// Builds a search attribute payload from its type name and JSON value.
 pub(super) fn json_payload(kind: &'static str, value: String) -> Payload {
     let metadata = [("encoding", "json/plain"), ("type", kind)];
     Payload {

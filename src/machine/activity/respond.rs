@@ -1,4 +1,4 @@
-//! A worker, or a client by the activity's id, ends an attempt: completed, failed, canceled.
+//! Completes, fails or cancels an attempt. A worker identifies it by task token, and a client by activity id.
 
 use alloc::vec::Vec;
 
@@ -13,13 +13,13 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
 
-use super::{Found, add_started, find, find_started, is_started, retry};
+use super::{FoundActivity, add_started_event, find, find_started, is_started, retry};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::validate::{self, failure};
 use crate::{Step, reply};
 
-/// Completed. By id, a workflow's activity that no worker has started can be completed too.
+/// Completes an activity. A workflow's activity can be completed by id even if no worker has started it.
 pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) -> Step {
     let by_id = input.activity.as_ref().is_some_and(|activity| activity.by_id);
     let by_id = by_id && !draft.id().kind().is_standalone_activity();
@@ -29,14 +29,14 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
     } else {
         find_started(&draft, input.activity.as_ref(), &input.identity)
     };
-    let Found { run_id, mut activity } = match found {
+    let FoundActivity { run_id, mut activity } = match found {
         Ok(found) => found,
         Err(rejection) => return draft.reject(rejection),
     };
     draft.begin_transition(&run_id);
     if !fits {
         let failure = failure::server(failure::RESULT_TOO_LARGE, true);
-        end_failed(&mut draft, &Found { run_id, activity }, Some(failure), &input.identity, None);
+        fail_attempt(&mut draft, &FoundActivity { run_id, activity }, Some(failure), &input.identity, None);
         return draft.finish(reply::done());
     }
     if !is_started(&activity) {
@@ -44,7 +44,7 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
         activity.identity.clone_from(&input.identity);
         activity.request_id.clear();
     }
-    add_started(&mut draft, &run_id, &activity, input.worker_version.as_ref());
+    add_started_event(&mut draft, &run_id, &activity, input.worker_version.as_ref());
     let attributes = ActivityTaskCompletedEventAttributes {
         result: input.result.clone(),
         scheduled_event_id: activity.scheduled_event_id,
@@ -56,13 +56,14 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
     draft.finish(reply::done())
 }
 
-/// Failed: the next attempt follows, or the activity closes. Workers say so with application failures alone.
+/// Fails an attempt, then retries or closes the activity. A request with a task token may only report an application
+/// failure.
 pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step {
     let limits = draft.ctx().limits;
     let by_id = input.activity.as_ref().is_some_and(|activity| activity.by_id);
     if let Some(failure) = &input.failure
         && !by_id
-        && !is_of_application(Some(failure))
+        && !is_application_failure(Some(failure))
     {
         return draft.reject(reply::invalid_argument("Failure must have ApplicationFailureInfo."));
     }
@@ -89,11 +90,11 @@ pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step 
         failures.push(replaced.clone());
         failure = Some(replaced);
     }
-    end_failed(&mut draft, &found, failure, &input.identity, input.worker_version.as_ref());
+    fail_attempt(&mut draft, &found, failure, &input.identity, input.worker_version.as_ref());
     draft.finish(reply::of(ReplyKind::ActivityFailed(RespondActivityTaskFailedResponse { failures })))
 }
 
-/// Canceled, which only an activity that was asked to cancel can be.
+/// Closes an activity as canceled. Rejected unless cancellation was requested.
 pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> Step {
     let found = match find_started(&draft, input.activity.as_ref(), &input.identity) {
         Ok(found) => found,
@@ -102,10 +103,10 @@ pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> S
     if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         draft.begin_transition(&found.run_id);
         let failure = failure::server(failure::CANCEL_DETAILS_TOO_LARGE, true);
-        end_failed(&mut draft, &found, Some(failure), &input.identity, None);
+        fail_attempt(&mut draft, &found, Some(failure), &input.identity, None);
         return draft.finish(reply::done());
     }
-    let Found { run_id, activity } = found;
+    let FoundActivity { run_id, activity } = found;
     if !activity.cancel_requested && draft.id().kind().is_standalone_activity() {
         return draft.reject(reply::failed_precondition("invalid transition from Started"));
     }
@@ -115,7 +116,7 @@ pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> S
         ));
     }
     draft.begin_transition(&run_id);
-    add_started(&mut draft, &run_id, &activity, None);
+    add_started_event(&mut draft, &run_id, &activity, None);
     let attributes = ActivityTaskCanceledEventAttributes {
         details: input.details.clone(),
         latest_cancel_requested_event_id: activity.cancel_requested_event_id,
@@ -128,22 +129,21 @@ pub(crate) fn cancel_activity(mut draft: Draft<'_>, input: &CancelActivity) -> S
     draft.finish(reply::done())
 }
 
-/// Ends the started attempt with a failure: the next attempt follows, or the activity closes.
-/// The transition must have begun.
-pub(super) fn end_failed(
+/// Ends the started attempt with a failure, then retries or closes the activity. The transition must have begun.
+pub(super) fn fail_attempt(
     draft: &mut Draft<'_>,
-    found: &Found,
+    found: &FoundActivity,
     failure: Option<Failure>,
     identity: &str,
     worker_version: Option<&WorkerVersionStamp>,
 ) {
-    let Found { run_id, activity } = found;
-    // Of a standalone activity only what its worker calls a failure of the application is tried again.
-    let is_final = draft.id().kind().is_standalone_activity() && !is_of_application(failure.as_ref());
+    let FoundActivity { run_id, activity } = found;
+    // A standalone activity retries a reported failure only if it is an application failure.
+    let is_final = draft.id().kind().is_standalone_activity() && !is_application_failure(failure.as_ref());
     let next = if is_final {
         Err(RetryState::NonRetryableFailure)
     } else {
-        retry::follow(draft, run_id, activity, failure.as_ref())
+        retry::schedule_retry(draft, run_id, activity, failure.as_ref())
     };
     let retry_state = match next {
         Ok(()) => return,
@@ -152,20 +152,20 @@ pub(super) fn end_failed(
     close_failed(draft, found, failure, retry_state, identity, worker_version);
 }
 
-fn is_of_application(failure: Option<&Failure>) -> bool {
+fn is_application_failure(failure: Option<&Failure>) -> bool {
     matches!(failure.and_then(|failure| failure.failure_info.as_ref()), Some(FailureInfo::ApplicationFailureInfo(_)))
 }
 
 fn close_failed(
     draft: &mut Draft<'_>,
-    found: &Found,
+    found: &FoundActivity,
     failure: Option<Failure>,
     retry_state: RetryState,
     identity: &str,
     worker_version: Option<&WorkerVersionStamp>,
 ) {
-    let Found { run_id, activity } = found;
-    add_started(draft, run_id, activity, worker_version);
+    let FoundActivity { run_id, activity } = found;
+    add_started_event(draft, run_id, activity, worker_version);
     let attributes = ActivityTaskFailedEventAttributes {
         failure,
         scheduled_event_id: activity.scheduled_event_id,

@@ -1,26 +1,28 @@
-//! Overlap policies: which of the actions that wait may start, given what runs.
+//! Applies overlap policies to decide which buffered actions may start.
 
 use alloc::vec::Vec;
 
 use bristlecone_proto::record::ScheduleBuffered;
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy as Policy;
 
-/// What is to be done with a buffer.
+/// The decisions for all buffered actions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Plan {
-    /// Start beside whatever runs.
+    /// Actions to start regardless of running workflows.
     pub overlapping: Vec<ScheduleBuffered>,
-    /// Starts, since nothing runs.
-    pub alone: Option<ScheduleBuffered>,
-    /// Wait until what runs has ended.
+    /// The action to start because no workflow is running.
+    pub exclusive: Option<ScheduleBuffered>,
+    /// Actions that stay buffered until the running workflows close.
     pub kept: Vec<ScheduleBuffered>,
+    /// The number of actions dropped.
     pub skipped: i64,
-    /// What runs is to end.
+    /// Whether to cancel the running workflows.
     pub cancel: bool,
+    /// Whether to terminate the running workflows.
     pub terminate: bool,
 }
 
-/// The policy of an action: its own, or the schedule's of now.
+/// Returns the action's own overlap policy or, if it has none, the schedule's current one.
 pub(super) fn policy(start: &ScheduleBuffered, default: Policy) -> Policy {
     match start.overlap_policy() {
         Policy::Unspecified if default == Policy::Unspecified => Policy::Skip,
@@ -29,6 +31,7 @@ pub(super) fn policy(start: &ScheduleBuffered, default: Policy) -> Policy {
     }
 }
 
+/// Decides what to do with each buffered action, given whether a workflow is running.
 pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Policy) -> Plan {
     let mut plan = Plan::default();
     for start in buffered {
@@ -37,16 +40,16 @@ pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Pol
             plan.overlapping.push(*start);
             continue;
         }
-        if !is_running && plan.alone.is_none() {
-            plan.alone = Some(*start);
+        if !is_running && plan.exclusive.is_none() {
+            plan.exclusive = Some(*start);
             continue;
         }
         match policy {
             Policy::BufferAll => plan.kept.push(*start),
             Policy::BufferOne if plan.kept.is_empty() => plan.kept.push(*start),
             Policy::CancelOther | Policy::TerminateOther if !is_running => {
-                // What it would end is not even started.
-                plan.alone = Some(*start);
+                // The action that it would cancel or terminate has not started yet, so replace that action.
+                plan.exclusive = Some(*start);
             }
             Policy::CancelOther => {
                 plan.cancel = true;
@@ -60,15 +63,15 @@ pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Pol
         }
     }
     if plan.cancel || plan.terminate {
-        // They would be ended along with the rest.
+        // These would be canceled or terminated along with the running workflows.
         plan.overlapping.clear();
     }
     plan
 }
 
-/// What to do while it is not known what runs: what may run beside everything starts, unless what waits with it may
-/// be about to end all that runs.
-pub(super) fn regardless(buffered: &[ScheduleBuffered], default: Policy) -> Plan {
+/// Plans while the status of the running workflows is unknown. Only `AllowAll` actions start, and only if no buffered
+/// action might cancel or terminate them.
+pub(super) fn plan_while_unknown(buffered: &[ScheduleBuffered], default: Policy) -> Plan {
     let ends_others =
         |start: &ScheduleBuffered| matches!(policy(start, default), Policy::CancelOther | Policy::TerminateOther);
     if buffered.iter().any(ends_others) {
@@ -92,23 +95,23 @@ mod tests {
         policies.iter().enumerate().map(start).collect()
     }
 
-    /// Places in the buffer: those that overlap, the one that starts alone, those that stay; and how many are skipped.
+    /// Returns the buffer indexes of the overlapping, exclusive and kept actions, and the number skipped.
     fn outcome(policies: &[Policy], is_running: bool) -> (Vec<i32>, Option<i32>, Vec<i32>, i64) {
         let plan = plan(&buffered(policies), is_running, Policy::Skip);
         let place = |start: &ScheduleBuffered| start.nominal_time.expect("it is set").nanos;
         (
             plan.overlapping.iter().map(place).collect(),
-            plan.alone.as_ref().map(place),
+            plan.exclusive.as_ref().map(place),
             plan.kept.iter().map(place).collect(),
             plan.skipped,
         )
     }
 
     #[test]
-    fn each_policy_with_and_without_something_running() {
+    fn plans_each_policy_with_and_without_running_workflow() {
         use Policy::*;
         let of =
-            |overlapping: &[i32], alone, kept: &[i32], skipped| (overlapping.to_vec(), alone, kept.to_vec(), skipped);
+            |overlapping: &[i32], exclusive, kept: &[i32], skipped| (overlapping.to_vec(), exclusive, kept.to_vec(), skipped);
         assert_eq!(outcome(&[Unspecified, Skip], false), of(&[], Some(0), &[], 1));
         assert_eq!(outcome(&[Skip, Skip], true), of(&[], None, &[], 2));
         assert_eq!(outcome(&[BufferOne; 3], false), of(&[], Some(0), &[1], 1));
@@ -120,17 +123,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_overlap_starts_while_it_is_not_known_what_runs() {
+    fn only_allow_all_starts_while_status_is_unknown() {
         use Policy::*;
         let known = buffered(&[Skip, AllowAll, BufferOne]);
-        let plan = regardless(&known, Skip);
+        let plan = plan_while_unknown(&known, Skip);
         assert_eq!((plan.overlapping, plan.kept), (known[1..2].to_vec(), [known[0], known[2]].to_vec()));
         let known = buffered(&[CancelOther, AllowAll]);
-        assert_eq!(regardless(&known, Skip), Plan { kept: known.clone(), ..Plan::default() });
+        assert_eq!(plan_while_unknown(&known, Skip), Plan { kept: known.clone(), ..Plan::default() });
     }
 
     #[test]
-    fn what_runs_is_ended_and_nothing_starts_beside_it() {
+    fn cancel_and_terminate_suppress_overlapping_starts() {
         use Policy::*;
         let cancel = plan(&buffered(&[CancelOther, AllowAll]), true, Skip);
         assert!(cancel.cancel && !cancel.terminate && cancel.overlapping.is_empty());
