@@ -18,10 +18,10 @@
 //! is accepted per attempt.
 //! `command/request_cancel_activity.rs`, `workflow_task/complete.rs` ([`start_eagerly`]).
 
-mod respond;
 mod heartbeat;
 mod operator;
 mod options;
+mod respond;
 mod retry;
 pub mod rules;
 pub mod standalone;
@@ -43,9 +43,9 @@ use crate::entity::draft::Draft;
 use crate::workflow::event;
 use crate::{payload, reply, validate};
 
-pub(crate) use respond::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use heartbeat::heartbeat_activity;
 pub(crate) use operator::{pause_activity, reset_activity, unpause_activity, update_activity_options};
+pub(crate) use respond::{cancel_activity, complete_activity, fail_activity};
 pub(crate) use start::{start_activity, start_eagerly, started_eagerly, undo_activity_start};
 pub(crate) use timeout::{due, only_offers, wake};
 

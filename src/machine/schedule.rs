@@ -20,11 +20,11 @@
 
 mod action;
 mod advance;
-mod overlap;
 mod calendar;
 pub(crate) mod cron;
-mod parse;
 mod describe;
+mod overlap;
+mod parse;
 mod spec;
 
 use alloc::format;
@@ -53,12 +53,12 @@ use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run;
 use crate::{Step, budget, reply, validate};
 
-pub(crate) use action::{closed, start, started, notify_closed, watch, watched};
+pub(crate) use action::{closed, notify_closed, start, started, watch, watched};
 pub use advance::Missed;
-pub use parse::complete_ranges;
 pub use describe::visibility_record;
 pub use describe::{LIST_INFO, WORKFLOW_TYPE};
 pub(crate) use describe::{describe, visibility_record_charged};
+pub use parse::complete_ranges;
 pub use spec::{ActionTime, Search, Spec};
 
 /// The `TemporalNamespaceDivision` value that excludes schedules from workflow visibility queries.

@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn conditions_are_read() {
-        use Condition::{And, Or, Invalid, Test};
+        use Condition::{And, Invalid, Or, Test};
         let number = |field, compare, number| Test(field, Predicate::Number(compare, number));
         let text = |field, compare, text: &str| Test(field, Predicate::Text(compare, text.into()));
         let of_activity = |text: &str| condition(text, About::Activity);
@@ -364,9 +364,6 @@ mod tests {
             spec.visibility_query = "x".into();
         }
         let read = read(&kept).expect("it is told of");
-        assert_eq!(
-            (read.activity, read.workflow, read.pauses),
-            (Condition::Invalid, Some(Condition::Invalid), false)
-        );
+        assert_eq!((read.activity, read.workflow, read.pauses), (Condition::Invalid, Some(Condition::Invalid), false));
     }
 }

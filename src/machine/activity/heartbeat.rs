@@ -3,7 +3,7 @@
 use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
 
-use super::{respond, find_started};
+use super::{find_started, respond};
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::validate::{self, failure};

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use prost::Message;
 
 use super::describe::{FutureTimes, future_times};
-use super::{BUFFER_MAX, ActionTime, SECOND, action, overlap, seed, spend, start_workflow};
+use super::{ActionTime, BUFFER_MAX, SECOND, action, overlap, seed, spend, start_workflow};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
@@ -215,7 +215,8 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
         if head.buffered.is_empty() {
             return false;
         }
-        let capacity = start_capacity(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
+        let capacity =
+            start_capacity(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
         let capacity = capacity.min(draft.ctx().schedule_starts_max);
         if capacity == 0 {
             return head.starting.is_empty();

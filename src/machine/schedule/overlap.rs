@@ -110,8 +110,9 @@ mod tests {
     #[test]
     fn plans_each_policy_with_and_without_running_workflow() {
         use Policy::*;
-        let of =
-            |overlapping: &[i32], exclusive, kept: &[i32], skipped| (overlapping.to_vec(), exclusive, kept.to_vec(), skipped);
+        let of = |overlapping: &[i32], exclusive, kept: &[i32], skipped| {
+            (overlapping.to_vec(), exclusive, kept.to_vec(), skipped)
+        };
         assert_eq!(outcome(&[Unspecified, Skip], false), of(&[], Some(0), &[], 1));
         assert_eq!(outcome(&[Skip, Skip], true), of(&[], None, &[], 2));
         assert_eq!(outcome(&[BufferOne; 3], false), of(&[], Some(0), &[1], 1));

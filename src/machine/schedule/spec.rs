@@ -227,7 +227,8 @@ impl Search<'_> {
                 self.exhausted = true;
                 return None;
             }
-            let candidate = self.next_candidate(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
+            let candidate =
+                self.next_candidate(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
             let local = self.spec.local(candidate.at).filter(|local| i32::from(local.year()) <= *YEARS.end())?;
             after = if candidate.is_gap {
                 candidate.at

@@ -13,7 +13,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::Timestamp;
 
-use super::{SCHEDULED_EVENT_ID, attach, find, activity_type};
+use super::{SCHEDULED_EVENT_ID, activity_type, attach, find};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{duration, duration_nanos, nanos, timestamp};

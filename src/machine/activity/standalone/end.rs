@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, RequestCancelActivityExecutionRequest, TerminateActivityExecutionRequest,
 };
 
-use super::{SCHEDULED_EVENT_ID, find, check_length};
+use super::{SCHEDULED_EVENT_ID, check_length, find};
 use crate::activity::is_started;
 use crate::context::Limits;
 use crate::entity::Run;
