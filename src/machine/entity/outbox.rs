@@ -85,15 +85,15 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     let target = send.target.unwrap_or_default();
     match send.input.and_then(|input| input.kind) {
         Some(input::Kind::StartChild(message)) => {
-            child::answered(&mut draft, &send.run_id, &message, &target, &outcome);
+            child::on_start_reply(&mut draft, &send.run_id, &message, &target, &outcome);
         }
         Some(input::Kind::SignalExternal(message)) => {
-            external::signal_answered(&mut draft, &send.run_id, &message, &outcome);
+            external::on_signal_reply(&mut draft, &send.run_id, &message, &outcome);
         }
         Some(input::Kind::CancelExternal(message)) => {
-            external::cancel_answered(&mut draft, &send.run_id, &message, &outcome);
+            external::on_cancel_reply(&mut draft, &send.run_id, &message, &outcome);
         }
-        Some(input::Kind::AwaitChild(message)) => child::awaited(&mut draft, &send.run_id, &message, &outcome),
+        Some(input::Kind::AwaitChild(message)) => child::on_await_reply(&mut draft, &send.run_id, &message, &outcome),
         Some(input::Kind::ScheduledStart(message)) => schedule::started(&mut draft, &message, &outcome),
         Some(input::Kind::ScheduledWatch(message)) => schedule::watched(&mut draft, &message, &target, &outcome),
         // Replies to the other messages need no action.

@@ -1,4 +1,4 @@
-//! RequestCancelWorkflowExecution, and cancellations from wherever else they come.
+//! RequestCancelWorkflowExecution, and the code it shares with cancellations sent by other workflows.
 
 use alloc::string::ToString;
 
@@ -10,17 +10,19 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RequestCancelWorkflow
 use crate::entity::draft::Draft;
 use crate::{Step, reply, validate};
 
-/// Who asks a run to end, and why.
+/// A request to cancel a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cancel<'a> {
     pub reason: &'a str,
     pub identity: &'a str,
     pub request_id: &'a str,
     pub links: &'a [Link],
-    /// The workflow that asks, and the event with which it began to.
+    /// The requesting workflow, if any, and the id of its initiated event.
     pub sender: Option<(&'a WorkflowExecution, i64)>,
 }
 
+/// Handles RequestCancelWorkflowExecution. Succeeds without a change if the run is closed or cancellation was
+/// already requested.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelWorkflowExecutionRequest) -> Step {
     if let Err(text) = validate::links(&request.links, draft.ctx().limits) {
         return draft.reject(reply::invalid_argument(text));
@@ -50,7 +52,7 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelWorkfl
     draft.finish(reply::done())
 }
 
-/// Records the request in an open run that has none yet, and has the workflow hear of it at once.
+/// Records the cancellation request and schedules a workflow task. The run must be open and have no earlier request.
 pub(crate) fn deliver(draft: &mut Draft<'_>, run_id: &str, cancel: &Cancel<'_>) {
     draft.begin_transition(run_id);
     let attributes = WorkflowExecutionCancelRequestedEventAttributes {

@@ -1,27 +1,27 @@
-//! Child workflows: what passes between the chains of a parent and of its child.
+//! Child workflows: the messages between a parent entity and a child entity.
 //!
 //! # Contract
 //! ```text
 //! parent                                   child
-//! Initiated ── StartChild ───────────────► a run without its first workflow task
-//! Started or StartChild…Failed ◄── answer ──
-//!             ── ParentRecorded ─────────► the first workflow task
+//! Initiated ── StartChild ───────────────► creates a run with no workflow task
+//! Started or StartChild…Failed ◄── reply ───
+//!             ── ParentRecorded ─────────► schedules the first workflow task
 //! ChildWorkflow… ◄── ChildClosed ───────── its last run closes
-//! any close   ── ParentClosed ───────────► terminated, or asked to cancel
-//! reset of a closed run ── AwaitChild ───► nothing, while it is open: its end will be told
-//! ChildWorkflow… ◄── answer ────────────── its outcome, if it has closed (`child/after_reset.rs`)
+//! any close   ── ParentClosed ───────────► is terminated or asked to cancel
+//! reset of a closed run ── AwaitChild ───► if open: no change, ChildClosed follows later
+//! ChildWorkflow… ◄── reply ─────────────── if closed: its outcome (`child/after_reset.rs`)
 //! ```
-//! | child closes before its start is recorded | the parent records Started, then the end |
-//! | parent closes in the step that initiates | the message is never sent, nothing is started |
-//! | parent closes while the message is under way | the child obeys its policy; an abandoned one goes on |
-//! | parent is closed or gone when the child closes | nothing happens |
 //!
-//! # Used by
-//! `lib.rs`, `outbox.rs` (answers), `close.rs`.
+//! | Race | Result |
+//! |---|---|
+//! | The child closes before the parent records its start | The parent records the start, then the close |
+//! | The parent closes in the step that initiates the child | `StartChild` is never sent |
+//! | The parent closes while `StartChild` is in flight | The parent close policy applies; an abandoned child runs |
+//! | The parent is closed or deleted when the child closes | `ChildClosed` is ignored |
 
 mod after_reset;
 
-pub(crate) use after_reset::{await_child, await_children, awaited};
+pub(crate) use after_reset::{await_child, await_children, on_await_reply};
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -52,9 +52,9 @@ use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{event, new_run, start, terminate};
 use crate::{Step, reply};
 
-// ---------------------------------------------------------------- on the child's side
+// ---------------------------------------------------------------- child side
 
-/// Starts the run that a parent asks for, without its first workflow task.
+/// Handles `StartChild`: creates the child run, but leaves its first workflow task to [`parent_recorded`].
 pub(crate) fn start_child(mut draft: Draft<'_>, input: &StartChild) -> Step {
     let (Some(parent), Some(child)) = (&input.parent, &input.attributes) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
@@ -63,13 +63,14 @@ pub(crate) fn start_child(mut draft: Draft<'_>, input: &StartChild) -> Step {
         Ok(request) => request,
         Err(rejection) => return draft.reject(rejection),
     };
-    let repeated = draft.record().filter(|record| {
+    let retried = draft.record().filter(|record| {
         let info = record.request_ids.get(&request.request_id);
         info.is_some_and(|info| info.event_type == EventType::WorkflowExecutionStarted as i32)
     });
-    if let Some(record) = repeated {
-        let answer = ChildStarted { run_id: record.current_run_id.clone(), first_run_id: record.first_run_id.clone() };
-        return draft.unchanged(reply::of(ReplyKind::ChildStarted(answer)));
+    if let Some(record) = retried {
+        let response =
+            ChildStarted { run_id: record.current_run_id.clone(), first_run_id: record.first_run_id.clone() };
+        return draft.unchanged(reply::of(ReplyKind::ChildStarted(response)));
     }
     match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
         Ok(Decision::Create) => {}
@@ -78,7 +79,7 @@ pub(crate) fn start_child(mut draft: Draft<'_>, input: &StartChild) -> Step {
             start::terminate_existing(&mut draft, &existing, &run_id);
             return create(draft, input, parent, request, run_id);
         }
-        // A child never joins a run that is there already.
+        // A child never attaches to an existing run.
         Ok(Decision::UseExisting(existing)) => {
             let message = "Workflow execution is already running.";
             return draft.reject(reply::already_started(message, "", &existing, ""));
@@ -98,17 +99,17 @@ fn create(
 ) -> Step {
     let backoff = start::first_backoff(&draft, &request);
     let mut new = start::new_run(&draft, request, run_id.clone(), backoff, false);
-    let of = parent.entity.clone().unwrap_or_default();
-    new.attributes.parent_workflow_namespace = of.namespace;
-    new.attributes.parent_workflow_namespace_id = of.namespace_id;
+    let parent_id = parent.entity.clone().unwrap_or_default();
+    new.attributes.parent_workflow_namespace = parent_id.namespace;
+    new.attributes.parent_workflow_namespace_id = parent_id.namespace_id;
     new.attributes.parent_workflow_execution =
-        Some(WorkflowExecution { workflow_id: of.encoded_id, run_id: parent.run_id.clone() });
+        Some(WorkflowExecution { workflow_id: parent_id.encoded_id, run_id: parent.run_id.clone() });
     new.attributes.parent_initiated_event_id = input.initiated_event_id;
     new.attributes.root_workflow_execution.clone_from(&input.root);
     draft.create_run(new);
     draft.run_mut(&run_id).head.awaits_parent = true;
-    let answer = ChildStarted { run_id: run_id.clone(), first_run_id: run_id };
-    draft.finish(reply::of(ReplyKind::ChildStarted(answer)))
+    let response = ChildStarted { run_id: run_id.clone(), first_run_id: run_id };
+    draft.finish(reply::of(ReplyKind::ChildStarted(response)))
 }
 
 fn request(
@@ -138,7 +139,7 @@ fn request(
     }
 }
 
-/// The parent's history tells that this run started: now the workflow may begin.
+/// Handles `ParentRecorded`: the child's start is now in the parent's history, so the child may begin executing.
 pub(crate) fn parent_recorded(mut draft: Draft<'_>, input: &ParentRecorded) -> Step {
     let run_id = &input.run_id;
     if !draft.get(run_id).is_some_and(|run| run.is_running() && run.head.awaits_parent) {
@@ -150,7 +151,7 @@ pub(crate) fn parent_recorded(mut draft: Draft<'_>, input: &ParentRecorded) -> S
     draft.finish(reply::done())
 }
 
-/// The parent closed: the current run of the chain that it started does what its policy says.
+/// Handles `ParentClosed`: applies the parent close policy to the current run of the child's chain of runs.
 pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step {
     let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
     let child = draft.find_run("").ok().filter(|run_id| {
@@ -177,7 +178,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                 let cancel = Cancel { reason: "", identity: event::SERVER, request_id: "", links: &[], sender };
                 cancel::deliver(&mut draft, &run_id, &cancel);
             }
-            // No parent will let it begin any more: a paused one begins when it goes on.
+            // `ParentRecorded` may never arrive now. Stop waiting for it, so that a paused child starts when unpaused.
             draft.run_mut(&run_id).head.awaits_parent = false;
             draft.finish(reply::done())
         }
@@ -188,20 +189,20 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
     }
 }
 
-/// Whether the run was started by this run of another workflow.
+/// Returns whether `sender` is the exact run that started `run`.
 pub(crate) fn is_parent(run: &Run, sender: &RunRef) -> bool {
     let parent = run.started.parent_workflow_execution.as_ref();
     is_child_of(run, sender) && parent.is_some_and(|parent| parent.run_id == sender.run_id)
 }
 
-/// A run that began as a reset is the parent of children that it names by their first runs, or, when it has
-/// not heard of their start, by what initiated them.
+/// Returns whether the sender is a reset run that inherited `run` as a child. The sender identifies the child by its
+/// first run id, or by the initiated event id if it has not recorded the child's start yet.
 fn is_parent_after_reset(run: &Run, input: &ParentClosed) -> bool {
     let named = !input.first_run_id.is_empty() || run.started.parent_initiated_event_id == input.initiated_event_id;
     named && input.parent.as_ref().is_some_and(|sender| is_child_of(run, sender))
 }
 
-/// Whether a run of the sender's workflow started the run.
+/// Returns whether any run of the sender's workflow started `run`.
 fn is_child_of(run: &Run, sender: &RunRef) -> bool {
     let parent = run.started.parent_workflow_execution.as_ref();
     parent.zip(sender.entity.as_ref()).is_some_and(|(parent, entity)| {
@@ -209,39 +210,39 @@ fn is_child_of(run: &Run, sender: &RunRef) -> bool {
     })
 }
 
-// ---------------------------------------------------------------- on the parent's side
+// ---------------------------------------------------------------- parent side
 
-/// The child's chain answered: the child started, or it never will.
-pub(crate) fn answered(
+/// Handles the reply to `StartChild`: records that the child started or failed to start.
+pub(crate) fn on_start_reply(
     draft: &mut Draft<'_>,
     run_id: &str,
     message: &StartChild,
     target: &EntityId,
-    answer: &Result<ReplyKind, Rejection>,
+    response: &Result<ReplyKind, Rejection>,
 ) {
     let id = message.initiated_event_id;
-    let waits_now = after_reset(draft, run_id, id);
-    let run_id = waits_now.as_deref().unwrap_or(run_id);
-    // The run may be closed, or even removed, by now.
+    let reset_run = run_awaiting_start(draft, run_id, id);
+    let run_id = reset_run.as_deref().unwrap_or(run_id);
+    // The run may have been closed or deleted in the meantime.
     let run = draft.get(run_id).filter(|run| run.is_running());
     let is_running = run.is_some();
     let child = run.and_then(|run| run.children.get(&id)).cloned();
-    match (answer, child) {
+    match (response, child) {
         (Ok(ReplyKind::ChildStarted(started)), Some(child)) if child.started_event_id == 0 => {
             draft.begin_transition(run_id);
             let header = message.attributes.as_ref().and_then(|attributes| attributes.header.clone());
             add_started(draft, run_id, &child, &started.run_id, header);
             draft.schedule_workflow_task(run_id);
-            tell_recorded(draft, run_id, target, id, &started.run_id);
+            send_parent_recorded(draft, run_id, target, id, &started.run_id);
         }
         (Ok(ReplyKind::ChildStarted(started)), None) if !is_running => {
-            // It would wait for ever. Any other policy has its own message under way.
+            // An abandoned child would otherwise wait forever. With any other policy, `ParentClosed` releases it.
             let policy = message
                 .attributes
                 .as_ref()
                 .map(StartChildWorkflowExecutionInitiatedEventAttributes::parent_close_policy);
             if policy == Some(ParentClosePolicy::Abandon) {
-                tell_recorded(draft, run_id, target, id, &started.run_id);
+                send_parent_recorded(draft, run_id, target, id, &started.run_id);
             }
         }
         (Err(rejection), Some(child)) if child.started_event_id == 0 => {
@@ -249,12 +250,18 @@ pub(crate) fn answered(
             add_failed(draft, run_id, &child, message, rejection);
             draft.schedule_workflow_task(run_id);
         }
-        // Closed meanwhile, as a message that overtook this answer told.
+        // `ChildClosed` overtook this reply, so the start is already recorded.
         _ => {}
     }
 }
 
-fn tell_recorded(draft: &mut Draft<'_>, run_id: &str, target: &EntityId, initiated_event_id: i64, child_run_id: &str) {
+fn send_parent_recorded(
+    draft: &mut Draft<'_>,
+    run_id: &str,
+    target: &EntityId,
+    initiated_event_id: i64,
+    child_run_id: &str,
+) {
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let message = ParentRecorded { parent: Some(parent), run_id: child_run_id.into(), initiated_event_id };
     let input = Input { kind: Some(input::Kind::ParentRecorded(message)), ..Input::default() };
@@ -296,10 +303,10 @@ fn add_failed(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, messag
     draft.add(run_id, Attributes::StartChildWorkflowExecutionFailedEventAttributes(attributes));
 }
 
-/// A child came to its end. Its start is recorded first, when the answer to that is still under way.
+/// Handles `ChildClosed`. If the reply to `StartChild` is still in flight, records the child's start first.
 pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
     let id = input.initiated_event_id;
-    let run_id = &parent_now(&draft, input);
+    let run_id = &current_parent(&draft, input);
     let child = draft.get(run_id).filter(|run| run.is_running()).and_then(|run| run.children.get(&id)).cloned();
     let (Some(child), Some(closed)) = (child, &input.child) else { return draft.unchanged(reply::done()) };
     let expected = child.first_run_id.is_empty() || child.first_run_id == input.first_run_id;
@@ -316,37 +323,38 @@ pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
         add_started(&mut draft, run_id, &child, &input.first_run_id, header);
     }
     let started_event_id = draft.run(run_id).children.get(&id).map_or(0, |child| child.started_event_id.max(0));
-    let ended = Ended { child: &child, execution: closed, started_event_id };
-    let Some(event) = ended.event(end) else { return draft.unchanged(reply::done()) };
+    let closed_child = ClosedChild { child: &child, execution: closed, started_event_id };
+    let Some(event) = closed_child.event(end) else { return draft.unchanged(reply::done()) };
     draft.add(run_id, event);
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
 }
 
-/// The run that waits for the child: the one that started it, or the one as which that began anew.
-fn parent_now(draft: &Draft<'_>, input: &ChildClosed) -> String {
+/// Returns the run that is waiting for the child: the run that started it, or the run that replaced it in a reset.
+fn current_parent(draft: &Draft<'_>, input: &ChildClosed) -> String {
     let (run_id, id) = (&input.parent_run_id, input.initiated_event_id);
-    let starting = || after_reset(draft, run_id, id).filter(|_| outbox::start_child_of(draft, run_id, id).is_some());
-    waits_for(draft, id, &input.first_run_id).or_else(starting).unwrap_or_else(|| run_id.clone())
+    let starting =
+        || run_awaiting_start(draft, run_id, id).filter(|_| outbox::start_child_of(draft, run_id, id).is_some());
+    run_with_started_child(draft, id, &input.first_run_id).or_else(starting).unwrap_or_else(|| run_id.clone())
 }
 
-/// The current run, if it knows this very child as started. A first run's id is of one child only.
-fn waits_for(draft: &Draft<'_>, initiated_event_id: i64, first_run_id: &str) -> Option<String> {
+/// Returns the current run if it has recorded the start of this child. A first run id identifies exactly one child.
+fn run_with_started_child(draft: &Draft<'_>, initiated_event_id: i64, first_run_id: &str) -> Option<String> {
     let knows =
         |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.first_run_id == first_run_id);
     draft.entity().current().filter(|_| !first_run_id.is_empty()).filter(knows).map(|run| run.id.clone())
 }
 
-/// The open run that waits for the answer to the start of a child that a run asked for which was reset
-/// since. A run that asked by itself waits for its own answer.
-fn after_reset(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<String> {
+/// If `run_id` was reset, returns the open run that inherited its pending `StartChild`. Returns `None` if the open
+/// run sent a `StartChild` itself, because it then waits for the reply to that message.
+fn run_awaiting_start(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<String> {
     let waits = |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.started_event_id == 0);
     let run = draft.entity().current().filter(|run| run.is_running() && was_reset(draft, run_id)).filter(waits)?;
     outbox::start_child_of(draft, &run.id, initiated_event_id).is_none().then(|| run.id.clone())
 }
 
-/// Initiated event ids of the children whose start is in flight for a run that was reset since, perhaps more than once.
-/// Their replies go to the run that waits now.
+/// Returns the initiated event ids of in-flight `StartChild` messages whose sender has since been reset, possibly more
+/// than once. Their replies are redirected to the current run.
 pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
     let starts = draft.entity().sends.iter().filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
         input::Kind::StartChild(start) if was_reset(draft, &send.run_id) => Some(start.initiated_event_id),
@@ -355,7 +363,7 @@ pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
     starts.collect()
 }
 
-/// A run that is gone may have been.
+/// Returns whether the run was reset. A run that no longer exists may have been, so it counts as reset.
 fn was_reset(draft: &Draft<'_>, run_id: &str) -> bool {
     draft.get(run_id).is_none_or(|run| !run.is_running() && !run.head.reset_run_id.is_empty())
 }
@@ -364,16 +372,16 @@ fn workflow_type(child: &record::Child) -> Option<WorkflowType> {
     Some(WorkflowType { name: child.workflow_type.clone() })
 }
 
-/// A child that ended: what the parent's events about it have in common.
-struct Ended<'a> {
+/// The fields shared by all events that record a child's close in the parent.
+struct ClosedChild<'a> {
     child: &'a record::Child,
     execution: &'a WorkflowExecution,
-    /// 0 while the started event waits in the buffer: the flush of the buffer fills it in.
+    /// 0 while the started event is buffered. Flushing the buffer fills it in.
     started_event_id: i64,
 }
 
-impl Ended<'_> {
-    /// The parent's event for the child's close event; `None` for one that does not end a workflow.
+impl ClosedChild<'_> {
+    /// Converts the child's close event into the parent's event. Returns `None` if `end` does not end the workflow.
     fn event(&self, end: &Attributes) -> Option<Attributes> {
         use Attributes as A;
         let namespace = self.child.namespace.clone();

@@ -1,9 +1,9 @@
-//! What the end of a run means to others: its parent hears of it, and so do its children.
+//! Closes a run and notifies its parent, its children and its schedule.
 //!
 //! # Contract
-//! Every close event is added through [`close`], so that nobody is forgotten. The parent hears only of
-//! the last run of a chain of runs; children hear of every run's end, continued or not. What the run
-//! asked of other workflows in the very step that ends it is taken back.
+//! Every close event is added through [`close`], so that no notification is missed. The parent is notified only when
+//! the last run of a chain of runs closes. Children are notified whenever a run closes, even if it has a successor.
+//! Child starts, signals and cancellations that the run issued in the closing step are dropped.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -18,7 +18,7 @@ use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::schedule;
 
-/// Adds the close event and tells parent and children. Returns the event's id.
+/// Adds the close event and sends the notifications. Returns the event id.
 pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) -> i64 {
     let not_started = outbox::take_back(draft, run_id);
     let children: Vec<(i64, EntityId, String, ParentClosePolicy)> = draft
@@ -27,23 +27,23 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
         .iter()
         .filter(|(initiated_event_id, _)| !not_started.contains(initiated_event_id))
         .filter_map(|(id, child)| {
-            follower(child).map(|(target, first_run_id, policy)| (*id, target, first_run_id, policy))
+            close_target(child).map(|(target, first_run_id, policy)| (*id, target, first_run_id, policy))
         })
         .collect();
     let event_id = draft.add_event(run_id, event);
-    tell_parent(draft, run_id, event_id);
+    notify_parent(draft, run_id, event_id);
     schedule::notify_closed(draft, run_id, event_id);
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     for (initiated_event_id, target, first_run_id, policy) in children {
         let parent = Some(parent.clone());
         let message = ParentClosed { parent, policy: policy.into(), first_run_id, initiated_event_id };
-        draft.send(run_id, target, of(input::Kind::ParentClosed(message)));
+        draft.send(run_id, target, to_input(input::Kind::ParentClosed(message)));
     }
     event_id
 }
 
-/// A child that ends, or is asked to, when its parent does.
-fn follower(child: &record::Child) -> Option<(EntityId, String, ParentClosePolicy)> {
+/// Returns the child's entity, first run id and parent close policy, or `None` if the policy is to abandon it.
+fn close_target(child: &record::Child) -> Option<(EntityId, String, ParentClosePolicy)> {
     let policy = child.parent_close_policy();
     match policy {
         ParentClosePolicy::Abandon => None,
@@ -58,7 +58,7 @@ fn follower(child: &record::Child) -> Option<(EntityId, String, ParentClosePolic
     }
 }
 
-fn tell_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
+fn notify_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let run = draft.run(run_id);
     let started = run.started.clone();
     let Some(parent) = started.parent_workflow_execution.as_ref() else { return };
@@ -78,9 +78,9 @@ fn tell_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
         encoded_id: parent.workflow_id.clone(),
         namespace: started.parent_workflow_namespace.clone(),
     };
-    draft.send(run_id, target, of(input::Kind::ChildClosed(message)));
+    draft.send(run_id, target, to_input(input::Kind::ChildClosed(message)));
 }
 
-fn of(kind: input::Kind) -> Input {
+fn to_input(kind: input::Kind) -> Input {
     Input { kind: Some(kind), origin: None }
 }

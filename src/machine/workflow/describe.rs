@@ -31,10 +31,11 @@ use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{options, retry, successor};
 use crate::{Step, activity, reply};
 
-/// The expiration of a run without a timeout: the time that Go's clients take for none.
-const NEVER: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+/// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
+const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
 
-/// As in [`crate::workflow::history_head`], a soft start is written before anybody sees it.
+/// Handles DescribeWorkflowExecution. Like [`crate::workflow::history_head`], it persists a soft start before exposing
+/// it.
 pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecutionRequest) -> Step {
     let run_id = match draft.find(request.execution.as_ref()) {
         Ok(run_id) => run_id,
@@ -114,7 +115,7 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
 }
 
 fn extended_info(run: &Run) -> WorkflowExecutionExtendedInfo {
-    // By the id of a reset only its repetition is known.
+    // A reset's request id is stored only to detect retries, so it is not reported.
     let shown = |info: &record::RequestIdInfo| info.event_type != EventType::WorkflowTaskFailed as i32;
     let request_id_infos: BTreeMap<String, RequestIdInfo> = run
         .head
@@ -128,7 +129,7 @@ fn extended_info(run: &Run) -> WorkflowExecutionExtendedInfo {
         .collect();
     WorkflowExecutionExtendedInfo {
         execution_expiration_time: deadline::execution_expiration(run).map(timestamp),
-        run_expiration_time: Some(deadline::run_expiration(run).map_or(NEVER, timestamp)),
+        run_expiration_time: Some(deadline::run_expiration(run).map_or(NO_EXPIRATION, timestamp)),
         cancel_requested: run.head.cancel_requested,
         last_reset_time: run.head.last_reset_time,
         original_start_time: Some(timestamp(run.first_event_time)),
@@ -168,7 +169,7 @@ fn pending_child(child: &record::Child) -> PendingChildExecutionInfo {
 fn pending_activity(pending: &record::Activity, ctx: &StepContext<'_>) -> PendingActivityInfo {
     let policy = pending.retry_policy.clone().unwrap_or_default();
     let started = activity::is_started(pending);
-    let waits = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > ctx.now) && !started;
+    let in_backoff = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > ctx.now) && !started;
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
     let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };
@@ -185,9 +186,9 @@ fn pending_activity(pending: &record::Activity, ctx: &StepContext<'_>) -> Pendin
         expiration_time: (schedule_to_close > 0).then(|| timestamp(first.saturating_add(schedule_to_close))),
         last_failure: pending.last_failure.clone(),
         last_worker_identity: worker.clone(),
-        current_retry_interval: retry_interval(pending, started, waits),
+        current_retry_interval: retry_interval(pending, started, in_backoff),
         last_attempt_complete_time: pending.last_attempt_complete_time,
-        next_attempt_schedule_time: if waits { pending.scheduled_time } else { None },
+        next_attempt_schedule_time: if in_backoff { pending.scheduled_time } else { None },
         paused: pending.paused,
         last_deployment_version: pending.last_deployment_version.clone(),
         priority: pending.priority.clone(),
@@ -197,16 +198,18 @@ fn pending_activity(pending: &record::Activity, ctx: &StepContext<'_>) -> Pendin
     }
 }
 
-/// Between the last attempt and the next one; of one that waits for a worker, what its policy says.
-fn retry_interval(pending: &record::Activity, started: bool, waits: bool) -> Option<Duration> {
+/// Returns the time between the last attempt and the next one. For an activity that is waiting for a worker, returns
+/// the interval computed from its retry policy.
+fn retry_interval(pending: &record::Activity, started: bool, in_backoff: bool) -> Option<Duration> {
     let policy = pending.retry_policy.as_ref().filter(|_| !started && !pending.cancel_requested)?;
-    if !waits {
+    if !in_backoff {
         return Some(duration(retry::exponential(policy, pending.attempt.max(1))));
     }
     let (next, last) = (pending.scheduled_time.as_ref()?, pending.last_attempt_complete_time.as_ref());
     Some(duration(nanos(next).saturating_sub(last.map_or(0, nanos))))
 }
 
+/// Returns the state that the API reports for a pending activity.
 pub(crate) fn activity_state(pending: &record::Activity, started: bool) -> PendingActivityState {
     match (pending.cancel_requested, started, pending.paused) {
         (true, ..) => PendingActivityState::CancelRequested,
@@ -217,7 +220,7 @@ pub(crate) fn activity_state(pending: &record::Activity, started: bool) -> Pendi
     }
 }
 
-/// By an operator, or by a rule, of which more is told while it is there.
+/// Describes who paused the activity: an operator or a rule. A rule's details are included only while it exists.
 fn pause(pending: &record::Activity, rules: &[Rule]) -> Option<PauseInfo> {
     let rule_id = &pending.paused_by_rule;
     let paused_by = if rule_id.is_empty() {
@@ -248,7 +251,7 @@ fn options(pending: &record::Activity, policy: RetryPolicy) -> ActivityOptions {
     }
 }
 
-/// Callbacks that are called when the run closes; those of a closed run are not told of here.
+/// Returns the completion callbacks of an open run. A closed run reports none.
 fn callbacks(run: &Run) -> Vec<CallbackInfo> {
     if !run.is_running() {
         return Vec::new();

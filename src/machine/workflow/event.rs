@@ -1,8 +1,8 @@
-//! What kind an event is: its type, and whether it waits in the buffer.
+//! Creates and classifies history events.
 //!
 //! # Contract
-//! Classification depends on the type alone. The tables follow semantics of the API's original server,
-//! because SDKs replay events in exactly the order that follows from them.
+//! Classification depends only on the event type. It matches Temporal's server, because it determines the order of
+//! events, and SDKs replay them in exactly that order.
 
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -10,10 +10,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use crate::time::{UnixNanos, timestamp};
 
-/// The server's identity in events of its own making, as the original server names itself.
+/// The identity recorded in events that the server generates. Temporal uses the same value.
 pub const SERVER: &str = "history-service";
 
-/// An event without id.
+/// Creates an event that has no id yet.
 pub fn new(time: UnixNanos, attributes: Attributes) -> HistoryEvent {
     HistoryEvent {
         event_time: Some(timestamp(time)),
@@ -23,7 +23,7 @@ pub fn new(time: UnixNanos, attributes: Attributes) -> HistoryEvent {
     }
 }
 
-/// Whether nothing follows an event of this type.
+/// Returns whether an event of this type is the last event of its run.
 pub fn ends_run(event_type: EventType) -> bool {
     use EventType as E;
     matches!(
@@ -37,7 +37,7 @@ pub fn ends_run(event_type: EventType) -> bool {
     )
 }
 
-/// Whether an event of this type goes to the buffer before it gets its id.
+/// Returns whether an event of this type passes through the buffer before it is assigned an id.
 pub fn is_buffered(event_type: EventType) -> bool {
     use EventType as E;
     match event_type {
@@ -105,8 +105,8 @@ pub fn is_buffered(event_type: EventType) -> bool {
     }
 }
 
-/// Whether the event goes behind the others when the buffer is flushed: it ends an activity, a child
-/// or a Nexus operation.
+/// Returns whether the event is ordered after the others when the buffer is flushed. This applies to events that close
+/// an activity, a child workflow or a Nexus operation.
 pub fn is_flushed_last(event_type: EventType) -> bool {
     use EventType as E;
     matches!(
@@ -127,15 +127,18 @@ pub fn is_flushed_last(event_type: EventType) -> bool {
     )
 }
 
-/// The id of what started the thing that this event belongs to (activity or child), and of the event
-/// that records its start: `Started(scheduled id)` or `Closed(scheduled id, field of the started id)`.
+/// An event's role in the lifecycle of an activity or child workflow, identified by its scheduled or initiated event
+/// id.
 pub enum Link<'a> {
+    /// The event records the start.
     Started(i64),
+    /// The event records the close. The reference points to its `started_event_id` field.
     Closed(i64, &'a mut i64),
+    /// Any other event.
     None,
 }
 
-/// How an event takes part in wiring started event ids when the buffer is flushed.
+/// Returns the event's role. Flushing the buffer uses it to fill in `started_event_id` in close events.
 pub fn link(event: &mut HistoryEvent) -> Link<'_> {
     use Attributes as A;
     match event.attributes.as_mut() {
@@ -164,7 +167,7 @@ pub fn link(event: &mut HistoryEvent) -> Link<'_> {
     }
 }
 
-/// The type that goes with the attributes.
+/// Returns the event type that corresponds to `attributes`.
 pub fn type_of(attributes: &Attributes) -> EventType {
     use Attributes as A;
     use EventType as E;

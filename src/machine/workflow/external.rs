@@ -1,18 +1,16 @@
-//! Signals to, and cancellations of, other workflows: what passes between the two chains.
+//! Signals and cancellation requests that one workflow sends to another.
 //!
 //! # Contract
 //! ```text
 //! sender                                     target
 //! SignalExternal…Initiated ── SignalExternal ──► WorkflowExecutionSignaled
-//! …Signaled or …Failed ◄── answer ──────────────
+//! …Signaled or …Failed ◄── reply ───────────────
 //! RequestCancelExternal…Initiated ── CancelExternal ──► WorkflowExecutionCancelRequested
-//! …CancelRequested or …Failed ◄── answer ───────
+//! …CancelRequested or …Failed ◄── reply ────────
 //! ```
-//! A message is taken once: its receipt answers a repetition. A workflow never reaches itself this way.
-//! A sender that closed in the step that initiated sends nothing; one that closes later hears no more.
-//!
-//! # Used by
-//! `lib.rs`, `outbox.rs` (answers).
+//! Each message is applied once, because its receipt makes redelivery idempotent. A workflow cannot target itself.
+//! If the sender closes in the step that initiates the message, it is not sent. If the sender closes later, the reply
+//! is ignored.
 
 use alloc::string::String;
 
@@ -36,9 +34,9 @@ use crate::workflow::signal::{self, Signal};
 use crate::workflow::{child, event};
 use crate::{Step, reply};
 
-// ---------------------------------------------------------------- on the target's side
+// ---------------------------------------------------------------- target side
 
-/// Another workflow signals a run of this chain.
+/// Handles a signal from another workflow.
 pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> Step {
     let (run_id, sender, execution) = match target(&draft, input.sender.as_ref(), &input.run_id) {
         Ok(target) => target,
@@ -49,7 +47,7 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
         input: input.input.as_ref(),
         header: input.header.as_ref(),
         identity: event::SERVER,
-        // The receipt of the message recognises repetitions.
+        // No request id is needed, because the message's receipt deduplicates it.
         request_id: "",
         links: &[],
         sender: Some(&execution),
@@ -58,7 +56,7 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
         return draft.reject(rejection);
     }
     if input.child_workflow_only && !child::is_parent(draft.run(&run_id), &sender) {
-        return draft.reject(not_its_parent());
+        return draft.reject(parent_mismatch());
     }
     let backing_off = draft.run(&run_id).is_backing_off();
     signal::deliver(&mut draft, &run_id, &signal);
@@ -68,8 +66,8 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
     draft.finish(reply::done())
 }
 
-/// Another workflow asks a run of this chain to cancel. A run that is closed, or was asked before, has
-/// nothing to do.
+/// Handles a cancellation request from another workflow. Succeeds without a change if the run is closed or
+/// cancellation was already requested.
 pub(crate) fn cancel_external(mut draft: Draft<'_>, input: &CancelExternal) -> Step {
     let (run_id, sender, execution) = match target(&draft, input.sender.as_ref(), &input.run_id) {
         Ok(target) => target,
@@ -80,7 +78,7 @@ pub(crate) fn cancel_external(mut draft: Draft<'_>, input: &CancelExternal) -> S
         return draft.unchanged(reply::done());
     }
     if input.child_workflow_only && !child::is_parent(run, &sender) {
-        return draft.reject(not_its_parent());
+        return draft.reject(parent_mismatch());
     }
     if run.head.cancel_requested {
         return draft.unchanged(reply::done());
@@ -96,7 +94,7 @@ pub(crate) fn cancel_external(mut draft: Draft<'_>, input: &CancelExternal) -> S
     draft.finish(reply::done())
 }
 
-/// The run that is meant, and the sender, which must be another workflow.
+/// Returns the target run id and the sender. Rejects a message that a workflow sent to itself.
 fn target(
     draft: &Draft<'_>,
     sender: Option<&RunRef>,
@@ -113,24 +111,24 @@ fn target(
     Ok((run_id, sender.clone(), execution))
 }
 
-fn not_its_parent() -> Rejection {
+fn parent_mismatch() -> Rejection {
     reply::not_found("workflow parent does not match")
 }
 
-// ---------------------------------------------------------------- on the sender's side
+// ---------------------------------------------------------------- sender side
 
-/// The target's chain answered a signal.
-pub(crate) fn signal_answered(
+/// Handles the reply to `SignalExternal`: records success or failure and schedules a workflow task.
+pub(crate) fn on_signal_reply(
     draft: &mut Draft<'_>,
     run_id: &str,
     message: &SignalExternal,
-    answer: &Result<ReplyKind, Rejection>,
+    response: &Result<ReplyKind, Rejection>,
 ) {
     let id = message.initiated_event_id;
     let run = draft.get(run_id).filter(|run| run.is_running());
     let Some(external) = run.and_then(|run| run.external_signals.get(&id)).cloned() else { return };
     let Target { namespace, namespace_id, execution } = Target::of(draft, &external);
-    let attributes = match answer {
+    let attributes = match response {
         Ok(_) => Attributes::ExternalWorkflowExecutionSignaledEventAttributes(
             ExternalWorkflowExecutionSignaledEventAttributes {
                 initiated_event_id: id,
@@ -167,18 +165,18 @@ fn signal_failed(rejection: &Rejection) -> SignalFailed {
     }
 }
 
-/// The target's chain answered a request to cancel.
-pub(crate) fn cancel_answered(
+/// Handles the reply to `CancelExternal`: records success or failure and schedules a workflow task.
+pub(crate) fn on_cancel_reply(
     draft: &mut Draft<'_>,
     run_id: &str,
     message: &CancelExternal,
-    answer: &Result<ReplyKind, Rejection>,
+    response: &Result<ReplyKind, Rejection>,
 ) {
     let id = message.initiated_event_id;
     let run = draft.get(run_id).filter(|run| run.is_running());
     let Some(external) = run.and_then(|run| run.external_cancels.get(&id)).cloned() else { return };
     let Target { namespace, namespace_id, execution } = Target::of(draft, &external);
-    let attributes = match answer {
+    let attributes = match response {
         Ok(_) => Attributes::ExternalWorkflowExecutionCancelRequestedEventAttributes(
             ExternalWorkflowExecutionCancelRequestedEventAttributes {
                 initiated_event_id: id,
@@ -211,7 +209,7 @@ pub(crate) fn cancel_answered(
     draft.schedule_workflow_task(run_id);
 }
 
-/// The other workflow as the sender's events name it.
+/// The target workflow, as recorded in the sender's events.
 struct Target {
     namespace: String,
     namespace_id: String,

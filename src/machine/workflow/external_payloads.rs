@@ -1,7 +1,5 @@
-//! Payloads that workers keep in a store of their own: how many a run's history refers to, and of how many bytes.
-//!
-//! # Used by
-//! `draft.rs` and `rebuild.rs`, for each event that history gets.
+//! Tracks the number and total size of the external payloads that a run's history refers to. Workers keep these
+//! payloads in their own storage.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,6 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::{Request, outcome};
 
+/// Adds the external payloads in `event` to the run's totals. Called for every event appended to the history.
 pub(crate) fn count(head: &mut record::Head, event: &HistoryEvent) {
     let mut sum = Sum::default();
     if let Some(metadata) = &event.user_metadata {

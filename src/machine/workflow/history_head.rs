@@ -1,4 +1,4 @@
-//! Where the history of a run ends now, for whoever is about to read it.
+//! Reports the current end of a run's history to a caller that is about to read it.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -11,8 +11,8 @@ use crate::entity::draft::Draft;
 use crate::workflow::workflow_task::response;
 use crate::{Step, reply};
 
-/// A reader that is to see the workflow task in a worker's hands has its start written first, so that
-/// nobody ever sees an event that a change of leaders takes back.
+/// Handles `HistoryHead`. If the caller wants to see the started workflow task, a soft start is persisted first, so
+/// that no reader sees an event that a leader change could roll back.
 pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
     let run_id = match draft.find(input.execution.as_ref()) {
         Ok(run_id) => run_id,
@@ -29,7 +29,7 @@ pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
 }
 
 fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
-    // Readers of a standalone activity wait for its state to change: no event tells of it.
+    // A standalone activity changes state without adding events, so its long polls watch the transition count.
     let changes = run.head.standalone.as_ref().map(|_| run.head.transitions);
     HistoryEnd {
         run_id: run.id.clone(),
@@ -40,7 +40,7 @@ fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
     }
 }
 
-/// Events of a repeated attempt of the workflow task, or of a speculative one, which stand in no row.
+/// Returns the events of a retried or speculative workflow task. They are not stored in the history.
 fn virtual_events(run: &Run) -> Vec<HistoryEvent> {
     if let Some(task) = &run.speculative {
         let started = run.soft_start.as_ref().map(|soft| soft.started_event.clone());
@@ -49,7 +49,7 @@ fn virtual_events(run: &Run) -> Vec<HistoryEvent> {
     let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.attempt > 1) else { return Vec::new() };
     match &task.started_event {
         Some(started) => vec![response::scheduled_event(run, task), started.clone()],
-        // The ids of a task that waits are those it would have now.
+        // A task that has not started is shown only if its event id is still the next one.
         None if task.scheduled_event_id == run.head.next_event_id => vec![response::scheduled_event(run, task)],
         None => Vec::new(),
     }

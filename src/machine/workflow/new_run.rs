@@ -1,4 +1,4 @@
-//! A run that is about to be started: by a client, by a parent, or by the run before it.
+//! Helpers for creating a run, whether a client, a parent or the previous run starts it.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,25 +13,25 @@ use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, duration, duration_nanos, timestamp};
 use crate::workflow::fold;
 
-/// What [`Draft::create_run`] needs.
+/// The arguments of [`Draft::create_run`].
 #[derive(Debug, Clone)]
 pub(crate) struct NewRun {
     pub run_id: String,
-    /// With which a repeated start finds this run.
+    /// Lets a retried start request find this run.
     pub request_id: String,
     pub attributes: WorkflowExecutionStartedEventAttributes,
     pub user_metadata: Option<UserMetadata>,
     pub links: Vec<Link>,
 }
 
-/// Schedules the first workflow task, unless it has to wait.
+/// Schedules the first workflow task, unless a backoff delays it.
 pub(crate) fn first_task(draft: &mut Draft<'_>, run_id: &str) {
     if draft.run(run_id).head.first_task_backoff_until.is_none() {
         draft.schedule_workflow_task(run_id);
     }
 }
 
-/// The run timeout, within the execution timeout. 0 is none.
+/// Returns the run timeout, capped by the execution timeout. Zero means no timeout.
 pub(crate) fn run_timeout(run: Option<&Duration>, execution: Option<&Duration>) -> Option<Duration> {
     match (duration_nanos(run), duration_nanos(execution)) {
         (_, 0) => run.copied(),
@@ -41,22 +41,22 @@ pub(crate) fn run_timeout(run: Option<&Duration>, execution: Option<&Duration>) 
     }
 }
 
-/// The workflow task timeout: its default when unset, within its maximum and the run timeout.
+/// Returns the workflow task timeout, or the default if unset, capped by the configured maximum and the run timeout.
 pub(crate) fn task_timeout(task: Option<&Duration>, run: Option<&Duration>, limits: &Limits) -> Option<Duration> {
     const NANOS_PER_MS: i64 = 1_000_000;
-    let asked = match duration_nanos(task) {
+    let requested = match duration_nanos(task) {
         0 => limits.workflow_task_timeout_ms_default.saturating_mul(NANOS_PER_MS),
-        asked => asked,
+        requested => requested,
     };
-    let most = limits.workflow_task_timeout_ms_max.saturating_mul(NANOS_PER_MS);
+    let maximum = limits.workflow_task_timeout_ms_max.saturating_mul(NANOS_PER_MS);
     let nanos = match duration_nanos(run) {
-        0 => asked.min(most),
-        run => asked.min(most).min(run),
+        0 => requested.min(maximum),
+        run => requested.min(maximum).min(run),
     };
     Some(duration(nanos))
 }
 
-/// When an execution that starts now has to be over, in whole milliseconds.
+/// Returns when an execution that starts at `now` times out, rounded to the nearest millisecond.
 pub(crate) fn expiration(now: UnixNanos, execution_timeout: Option<&Duration>) -> Option<Timestamp> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let timeout = duration_nanos(execution_timeout);
@@ -67,14 +67,14 @@ pub(crate) fn expiration(now: UnixNanos, execution_timeout: Option<&Duration>) -
     Some(timestamp(at - at.rem_euclid(NANOS_PER_MS)))
 }
 
-/// Search attributes without those that say nothing; `None` when none is left.
+/// Removes search attributes with a nil value. Returns `None` if none remain.
 pub(crate) fn search_attributes(attributes: Option<SearchAttributes>) -> Option<SearchAttributes> {
     let mut attributes = attributes?;
     attributes.indexed_fields.retain(|_, payload| !fold::is_nil(payload));
     (!attributes.indexed_fields.is_empty()).then_some(attributes)
 }
 
-/// A memo without the fields that say nothing; `None` when none is left.
+/// Removes memo fields with a nil value. Returns `None` if none remain.
 pub(crate) fn memo(memo: Option<Memo>) -> Option<Memo> {
     let mut memo = memo?;
     memo.fields.retain(|_, payload| !fold::is_nil(payload));

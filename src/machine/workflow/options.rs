@@ -1,8 +1,8 @@
-//! UpdateWorkflowExecutionOptions: which workers an open run is for, and how urgent it is.
+//! UpdateWorkflowExecutionOptions: changes the versioning override and priority of an open run.
 //!
 //! # Contract
-//! The mask says which of the given options replace those of the run; all of the result stands in the event.
-//! What changes nothing leaves no trace. No workflow task tells the worker: the options are the server's.
+//! The update mask selects the options to replace, and the event records the complete result. A request that changes
+//! nothing adds no event. No workflow task is scheduled, because only the server uses these options.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -28,8 +28,9 @@ use crate::entity::draft::Draft;
 use crate::workflow::event;
 use crate::{Step, reply, validate};
 
+/// Handles UpdateWorkflowExecutionOptions.
 pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Step {
-    let run_id = match checked(&draft, request) {
+    let run_id = match validate_request(&draft, request) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -48,8 +49,8 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
     }
 }
 
-/// The open run that is meant, if the request makes sense.
-fn checked(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Result<String, Rejection> {
+/// Validates the request and returns the id of the open run that it targets.
+fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Result<String, Rejection> {
     if request.workflow_execution.as_ref().is_none_or(|execution| execution.workflow_id.is_empty()) {
         return Err(reply::invalid_argument("WorkflowId is not set on request."));
     }
@@ -57,33 +58,33 @@ fn checked(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -
     let Some(options) = &request.workflow_execution_options else {
         return Err(reply::invalid_argument("WorkflowExecutionOptions is required"));
     };
-    if let Some(error) = wrong_path(&mask.paths) {
+    if let Some(error) = unknown_path_error(&mask.paths) {
         return Err(reply::invalid_argument(format!("error parsing UpdateMask: {error}")));
     }
     validate::priority(options.priority.as_ref()).map_err(reply::invalid_argument)?;
     draft.find_running(request.workflow_execution.as_ref())
 }
 
-/// Gives an open run the options that the mask names; answers with all that it has then, and whether any of
-/// them changed. The transition begins here if so.
+/// Applies the options selected by `paths` to an open run. Returns the resulting options and whether they changed.
+/// Begins a transition only if they did.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     run_id: &str,
-    mut wanted: WorkflowExecutionOptions,
+    mut requested: WorkflowExecutionOptions,
     paths: &[String],
     identity: &str,
 ) -> Result<(WorkflowExecutionOptions, bool), Rejection> {
-    validate::versioning_override(wanted.versioning_override.as_ref(), draft.ctx().limits)
+    validate::versioning_override(requested.versioning_override.as_ref(), draft.ctx().limits)
         .map_err(reply::invalid_argument)?;
-    validate::priority(wanted.priority.as_ref()).map_err(reply::invalid_argument)?;
+    validate::priority(requested.priority.as_ref()).map_err(reply::invalid_argument)?;
     let workflow_id = draft.id().encoded_id.clone();
     let run = draft.run(run_id);
-    pin_where_it_is(run, &workflow_id, &mut wanted)?;
-    if let Some(versioning_override) = &wanted.versioning_override {
+    default_pinned_version(run, &workflow_id, &mut requested)?;
+    if let Some(versioning_override) = &requested.versioning_override {
         check_override(versioning_override).map_err(reply::invalid_argument)?;
     }
-    let current = of(run);
-    let merged = merged(current.clone(), &wanted, paths)
+    let current = current_options(run);
+    let merged = merged(current.clone(), &requested, paths)
         .map_err(|error| reply::invalid_argument(format!("error applying update_options: {error}")))?;
     if merged == current {
         return Ok((merged, false));
@@ -101,8 +102,8 @@ pub(crate) fn apply(
     Ok((merged, true))
 }
 
-/// The options that a run has.
-fn of(run: &Run) -> WorkflowExecutionOptions {
+/// Returns the run's current options.
+fn current_options(run: &Run) -> WorkflowExecutionOptions {
     WorkflowExecutionOptions {
         versioning_override: run.head.versioning.as_ref().and_then(|versioning| versioning.versioning_override.clone()),
         priority: run.head.priority.clone(),
@@ -110,9 +111,14 @@ fn of(run: &Run) -> WorkflowExecutionOptions {
     }
 }
 
-/// An override that pins without naming a version means the one that the run is pinned to already.
-fn pin_where_it_is(run: &Run, workflow_id: &str, wanted: &mut WorkflowExecutionOptions) -> Result<(), Rejection> {
-    let versioning_override = wanted.versioning_override.as_mut().and_then(|wanted| wanted.r#override.as_mut());
+/// Completes a pinned override that has no version with the version that the run is already pinned to.
+fn default_pinned_version(
+    run: &Run,
+    workflow_id: &str,
+    requested: &mut WorkflowExecutionOptions,
+) -> Result<(), Rejection> {
+    let versioning_override =
+        requested.versioning_override.as_mut().and_then(|requested| requested.r#override.as_mut());
     let Some(Override::Pinned(pinned)) = versioning_override else { return Ok(()) };
     if pinned.behavior() == PinnedOverrideBehavior::Unspecified || pinned.version.is_some() {
         return Ok(());
@@ -128,52 +134,53 @@ fn pin_where_it_is(run: &Run, workflow_id: &str, wanted: &mut WorkflowExecutionO
     Ok(())
 }
 
-/// How a run is routed: by its override, else by what its worker said with its last workflow task.
+/// Returns the run's effective versioning behavior and version. An override takes precedence over the values that the
+/// worker reported with its last workflow task.
 pub(crate) fn effective(
     versioning: Option<&WorkflowExecutionVersioningInfo>,
 ) -> (VersioningBehavior, Option<WorkerDeploymentVersion>) {
     let Some(versioning) = versioning else { return (VersioningBehavior::Unspecified, None) };
     let own = versioning.deployment_version.clone();
-    match versioning.versioning_override.as_ref().map(|wanted| in_new_fields(wanted).r#override) {
+    match versioning.versioning_override.as_ref().map(|requested| in_new_fields(requested).r#override) {
         Some(Some(Override::Pinned(pinned))) => (VersioningBehavior::Pinned, pinned.version),
         Some(Some(Override::AutoUpgrade(true))) => (VersioningBehavior::AutoUpgrade, own),
         _ => (versioning.behavior(), own),
     }
 }
 
-/// An override as the API spells it today: older spellings are understood, and kept in the new one.
-pub(crate) fn in_new_fields(wanted: &VersioningOverride) -> VersioningOverride {
+/// Converts an override that uses deprecated fields to the current `override` field.
+pub(crate) fn in_new_fields(requested: &VersioningOverride) -> VersioningOverride {
     let pinned = |deployment_name: &str, build_id: &str| {
         let version = WorkerDeploymentVersion { deployment_name: deployment_name.into(), build_id: build_id.into() };
         Override::Pinned(PinnedOverride { behavior: PinnedOverrideBehavior::Pinned.into(), version: Some(version) })
     };
-    let mut now = wanted.r#override.clone();
-    if wanted.behavior() == VersioningBehavior::AutoUpgrade {
+    let mut now = requested.r#override.clone();
+    if requested.behavior() == VersioningBehavior::AutoUpgrade {
         now = Some(Override::AutoUpgrade(true));
     }
-    if let Some(deployment) = &wanted.deployment {
+    if let Some(deployment) = &requested.deployment {
         now = Some(pinned(&deployment.series_name, &deployment.build_id));
     }
-    if let Some((deployment_name, build_id)) = wanted.pinned_version.split_once('.') {
+    if let Some((deployment_name, build_id)) = requested.pinned_version.split_once('.') {
         now = Some(pinned(deployment_name, build_id));
     }
     VersioningOverride { r#override: now, ..VersioningOverride::default() }
 }
 
-/// An override as events record it: in the current fields only. `None` if it overrides nothing.
+/// Returns the override as events record it, without deprecated fields. Returns `None` if it overrides nothing.
 pub(crate) fn for_event(sent: &VersioningOverride) -> Option<VersioningOverride> {
     let current = sent.r#override.clone().or_else(|| in_new_fields(sent).r#override)?;
     Some(VersioningOverride { r#override: Some(current), ..VersioningOverride::default() })
 }
 
-/// Versioning info as descriptions show it: with the deprecated fields that older clients read filled in too.
+/// Returns the versioning info for a describe response, including the deprecated fields that older clients read.
 pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> WorkflowExecutionVersioningInfo {
     let text = |version: &WorkerDeploymentVersion| format!("{}.{}", version.deployment_name, version.build_id);
     let mut info = stored.clone();
     if let Some(version) = info.deployment_version.as_ref().filter(|_| info.version.is_empty()) {
         info.version = text(version);
     }
-    // Runs started by earlier versions hold the override as it was sent.
+    // Runs started by earlier server versions store the override exactly as it was sent.
     info.versioning_override = stored.versioning_override.as_ref().and_then(for_event);
     if let Some(shown) = &mut info.versioning_override {
         match &shown.r#override {
@@ -188,9 +195,9 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
     info
 }
 
-/// Whether an override says all that it has to.
-fn check_override(wanted: &VersioningOverride) -> Result<(), String> {
-    match &wanted.r#override {
+/// Checks that an override is complete and consistent.
+fn check_override(requested: &VersioningOverride) -> Result<(), String> {
+    match &requested.r#override {
         Some(Override::Pinned(pinned)) if pinned.version.is_none() => {
             return Err("must provide version if override is pinned.".into());
         }
@@ -200,8 +207,8 @@ fn check_override(wanted: &VersioningOverride) -> Result<(), String> {
         Some(Override::Pinned(_) | Override::AutoUpgrade(true)) => return Ok(()),
         _ => {}
     }
-    let (deployment, version) = (wanted.deployment.as_ref(), wanted.pinned_version.as_str());
-    match VersioningBehavior::try_from(wanted.behavior) {
+    let (deployment, version) = (requested.deployment.as_ref(), requested.pinned_version.as_str());
+    match VersioningBehavior::try_from(requested.behavior) {
         Ok(VersioningBehavior::Pinned) => match deployment {
             Some(deployment) if deployment.series_name.is_empty() => Err("deployment name cannot be empty".into()),
             Some(deployment) if deployment.series_name.contains(['.', ':']) => {
@@ -225,17 +232,17 @@ fn check_override(wanted: &VersioningOverride) -> Result<(), String> {
         }
         Ok(VersioningBehavior::AutoUpgrade) => Ok(()),
         Ok(VersioningBehavior::Unspecified) => Err("override behavior is required".into()),
-        Err(_) => Err(format!("override behavior {} not recognized", wanted.behavior)),
+        Err(_) => Err(format!("override behavior {} not recognized", requested.behavior)),
     }
 }
 
-/// The options with those that the mask names taken from the wanted ones, or what is wrong with the mask.
+/// Copies the options selected by `paths` from `requested` to `into`. Fails if the mask is invalid.
 fn merged(
     mut into: WorkflowExecutionOptions,
-    wanted: &WorkflowExecutionOptions,
+    requested: &WorkflowExecutionOptions,
     paths: &[String],
 ) -> Result<WorkflowExecutionOptions, String> {
-    if let Some(error) = wrong_path(paths) {
+    if let Some(error) = unknown_path_error(paths) {
         return Err(error);
     }
     let named = |name: &str| paths.iter().any(|path| path == name);
@@ -244,12 +251,12 @@ fn merged(
         return Err("versioning_override fields must be updated together".into());
     }
     if named("versioning_override") || parts.0 {
-        into.versioning_override.clone_from(&wanted.versioning_override);
+        into.versioning_override.clone_from(&requested.versioning_override);
     }
     if named("priority") {
-        into.priority.clone_from(&wanted.priority);
+        into.priority.clone_from(&requested.priority);
     }
-    let given = wanted.priority.clone().unwrap_or_default();
+    let given = requested.priority.clone().unwrap_or_default();
     if named("priority.priority_key") {
         into.priority.get_or_insert_default().priority_key = given.priority_key;
     }
@@ -262,8 +269,8 @@ fn merged(
     Ok(into)
 }
 
-/// What is said of the first path that options do not have.
-fn wrong_path(paths: &[String]) -> Option<String> {
+/// Returns the error message for the first unknown path, if there is one.
+fn unknown_path_error(paths: &[String]) -> Option<String> {
     const KNOWN: [&str; 16] = [
         "versioning_override",
         "versioning_override.behavior",
@@ -304,19 +311,19 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_mask_names_is_taken() {
-        let wanted = WorkflowExecutionOptions {
+    fn merges_only_masked_fields() {
+        let requested = WorkflowExecutionOptions {
             versioning_override: Some(VersioningOverride { r#override: pinned("d", "1"), ..Default::default() }),
             priority: Some(Priority { priority_key: 2, fairness_key: "k".into(), fairness_weight: 3.0 }),
             ..WorkflowExecutionOptions::default()
         };
         let nothing = WorkflowExecutionOptions::default;
-        let merge = |names: &[&str]| merged(nothing(), &wanted, &paths(names));
+        let merge = |names: &[&str]| merged(nothing(), &requested, &paths(names));
         assert_eq!(merge(&[]), Ok(nothing()));
-        assert_eq!(merge(&["priority"]).map(|m| m.priority), Ok(wanted.priority.clone()));
+        assert_eq!(merge(&["priority"]).map(|m| m.priority), Ok(requested.priority.clone()));
         let key = Some(Priority { priority_key: 2, ..Priority::default() });
         assert_eq!(merge(&["priority.priority_key"]).map(|m| m.priority), Ok(key));
-        assert_eq!(merge(&["versioning_override"]).map(|m| m.versioning_override), Ok(wanted.versioning_override));
+        assert_eq!(merge(&["versioning_override"]).map(|m| m.versioning_override), Ok(requested.versioning_override));
         let apart = "versioning_override fields must be updated together";
         assert_eq!(merged(nothing(), &nothing(), &paths(&["versioning_override.behavior"])), Err(apart.into()));
         let unknown = merged(nothing(), &nothing(), &paths(&["priorities"])).expect_err("no such path");
@@ -324,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn events_hold_the_current_fields_and_descriptions_both() {
+    fn deprecated_fields_appear_in_descriptions_but_not_events() {
         let behavior = VersioningBehavior::Pinned.into();
         let old = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
         let new = VersioningOverride { r#override: pinned("d", "1"), ..Default::default() };
@@ -338,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn older_spellings_of_an_override_mean_the_same() {
+    fn converts_deprecated_override_fields() {
         let deployment = Some(Deployment { series_name: "d".into(), build_id: "1".into() });
         let behavior = VersioningBehavior::Pinned.into();
         let by_deployment = VersioningOverride { behavior, deployment, ..Default::default() };

@@ -1,16 +1,16 @@
 //! PauseWorkflowExecution and UnpauseWorkflowExecution.
 //!
 //! # Contract
-//! | of a paused run | |
+//! | While a run is paused | Behaviour |
 //! |---|---|
-//! | workflow task that waits | out of the backlog until the run goes on |
-//! | workflow task in a worker's hands | goes on; none follows it |
-//! | activities that wait, or wait for their next attempt | out of the backlog; their timeouts run |
-//! | activities in a worker's hands | go on |
-//! | an activity that an operator then unpauses, resets or updates | runs and retries, as in Temporal 1.31 |
-//! | timers, signals, requests to cancel | noted; no workflow task tells the worker yet |
-//! | queries, updates | refused |
-//! | the run's own timeouts, termination, reset | as ever |
+//! | Scheduled workflow task | Removed from the backlog until the run is unpaused |
+//! | Started workflow task | Continues, but no new task follows it |
+//! | Activities that are scheduled or in retry backoff | Removed from the backlog; their timeouts still apply |
+//! | Started activities | Continue |
+//! | An activity that an operator then unpauses, resets or updates | Runs and retries, as in Temporal 1.31 |
+//! | Timers, signals, cancellation requests | Recorded, but no workflow task is scheduled yet |
+//! | Queries, updates | Rejected |
+//! | Workflow timeouts, termination, reset | Unaffected |
 
 use alloc::string::ToString;
 
@@ -29,9 +29,10 @@ use crate::entity::draft::Draft;
 use crate::workflow::event;
 use crate::{Step, reply};
 
+/// Handles PauseWorkflowExecution. A retry with the same request id succeeds without a change.
 pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionRequest) -> Step {
     let limits = draft.ctx().limits;
-    let fits = check_texts(&request.reason, &request.request_id, &request.identity, limits);
+    let fits = check_lengths(&request.reason, &request.request_id, &request.identity, limits);
     let run_id = match fits.and_then(|()| find(&draft, &request.workflow_id, &request.run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -55,9 +56,10 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionReques
     draft.finish(reply::done())
 }
 
+/// Handles UnpauseWorkflowExecution.
 pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRequest) -> Step {
     let limits = draft.ctx().limits;
-    let fits = check_texts(&request.reason, &request.request_id, &request.identity, limits);
+    let fits = check_lengths(&request.reason, &request.request_id, &request.identity, limits);
     let run_id = match fits.and_then(|()| find(&draft, &request.workflow_id, &request.run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -73,14 +75,14 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRe
     };
     add(&mut draft, &run_id, Attributes::WorkflowExecutionUnpausedEventAttributes(attributes));
     let run = draft.run(&run_id);
-    // A run that has not begun begins when its delay is over, or its parent has noted it.
+    // The first workflow task still has to wait for its backoff, or for the parent to record the child's start.
     if !run.is_backing_off() && !run.head.awaits_parent {
         draft.schedule_workflow_task(&run_id);
     }
     draft.finish(reply::done())
 }
 
-/// SDKs that don't know these events pass over them.
+/// Adds the event with `worker_may_ignore` set, so that SDKs that do not know its type skip it.
 fn add(draft: &mut Draft<'_>, run_id: &str, attributes: Attributes) {
     let event = event::new(draft.now(), attributes);
     draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event });
@@ -90,7 +92,7 @@ fn find(draft: &Draft<'_>, workflow_id: &str, run_id: &str) -> Result<alloc::str
     draft.find_running(Some(&WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() }))
 }
 
-fn check_texts(reason: &str, request_id: &str, identity: &str, limits: &Limits) -> Result<(), Rejection> {
+fn check_lengths(reason: &str, request_id: &str, identity: &str, limits: &Limits) -> Result<(), Rejection> {
     for (text, what) in [(reason, "reason"), (request_id, "request id"), (identity, "identity")] {
         if text.len() > limits.id_bytes_max {
             return Err(reply::invalid_argument(alloc::format!("{what} is too long.")));

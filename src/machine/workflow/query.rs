@@ -1,4 +1,4 @@
-//! QueryWorkflow: how a query has to be answered, so that it sees all that came before it.
+//! QueryWorkflow: decides how to deliver a query so that it observes every earlier event.
 
 use bristlecone_proto::entity::{DirectQuery, QueryRoute, Rejection, query_route::Route, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{QueryRejectCondition, WorkflowExecutionStatus as Status};
@@ -11,6 +11,7 @@ use crate::entity::draft::{Draft, normal_queue};
 use crate::time::nanos;
 use crate::{Step, reply};
 
+/// Validates the query and replies with its [`QueryRoute`]. Changes no state.
 pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     let query_type = request.query.as_ref().map(|query| query.query_type.as_str());
     let missing = match query_type {
@@ -62,12 +63,13 @@ fn route(run: &Run, condition: QueryRejectCondition, ctx: &StepContext<'_>) -> R
     Ok(Route::Buffered(true))
 }
 
-/// The first workflow task is still to come; a caller who will be gone by then hears it now.
+/// Routes a query that arrives before the first workflow task is scheduled. Fails immediately if the caller would
+/// time out before then.
 fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     const NANOS_PER_MS: u64 = 1_000_000;
     let until = run.head.first_task_backoff_until.as_ref().map_or(ctx.now, nanos);
-    let patience = i64::try_from(ctx.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
-    if ctx.caller_timeout_ms > 0 && ctx.now.saturating_add(patience) < until {
+    let caller_timeout = i64::try_from(ctx.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
+    if ctx.caller_timeout_ms > 0 && ctx.now.saturating_add(caller_timeout) < until {
         return Err(reply::workflow_not_ready("Workflow task is not scheduled yet."));
     }
     Ok(Route::NotReadyYet(true))

@@ -1,11 +1,8 @@
-//! A run rebuilt from its history alone.
+//! Rebuilds a run from its history, for resets and for the replay check in tests.
 //!
 //! # Contract
-//! What history does not tell is at its beginning: attempts of activities and of the workflow task,
-//! heartbeats, sticky queues, request ids.
-//!
-//! # Used by
-//! Resets, and the tests' replay check.
+//! State that the history does not record gets its initial value: activity and workflow task attempts, heartbeats,
+//! sticky queues and request ids.
 
 use alloc::vec::Vec;
 
@@ -16,8 +13,9 @@ use crate::context::Limits;
 use crate::entity::Run;
 use crate::workflow::{external_payloads, fold};
 
-/// The run after these batches of events, and the events that wait behind them without an id. `None`
-/// when the first event is no first event.
+/// Returns the state of a run after applying `batches` and then the `buffered` events, which have no ids yet.
+///
+/// Returns `None` if the history does not begin with a `WorkflowExecutionStarted` event, or if a batch is empty.
 pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryEvent], limits: &Limits) -> Option<Run> {
     let mut run = fold::start::run(run_id, batches.first()?.first()?, limits)?;
     let mut deferred = fold::Deferred::default();

@@ -1,16 +1,16 @@
-//! ResetWorkflowExecution: a run begins anew from a point of another's history.
+//! ResetWorkflowExecution: creates a new run from a prefix of another run's history.
 //!
 //! # Contract
-//! The new run's history is a copy of the base run's up to the workflow task that is named, which then
-//! fails; activities that were started by then fail, the others are offered again, and what others said
-//! to the workflow after the point is applied again (`reset/reapply.rs`). The current run, if it is open,
-//! is terminated in the same step. Timeouts begin anew.
+//! The new run copies the history of the *base run* up to the *reset point*, a workflow task, and then fails that
+//! task. Activities that had started by then fail, and the other pending activities are dispatched again. External
+//! events after the reset point, such as signals, are reapplied (`reset/reapply.rs`). If the current run is open, it is
+//! terminated in the same step. Timeouts restart.
 //!
-//! Children of the run that is reset go on. Those that it had initiated by the point are the new run's from now
-//! on; of the others it knows nothing, and a child that it starts under the id of one that is open fails.
+//! The base run's children keep running. The new run inherits those initiated before the reset point. It does not
+//! know about the others, so starting a child with the workflow id of one that is still open fails.
 //!
-//! Histories come with the input, since the core reads no rows; a run that has gone on since they were
-//! read refuses with `ABORTED`, and the caller reads again.
+//! The state machine reads no rows, so the input carries the histories. If a run has advanced since they were read,
+//! the reset is rejected with `ABORTED` and the caller reads them again.
 
 mod bad_binary;
 mod reapply;
@@ -46,35 +46,36 @@ use crate::workflow::workflow_task::start::start_now;
 use crate::workflow::{child, event, fold, options, rebuild};
 use crate::{Step, activity, reply};
 
-/// Id of the request that starts a workflow task which no worker polled.
+/// The request id recorded for a workflow task that is started without a poll.
 const NO_REQUEST: &str = "emptyUuid";
 const RESETTER: &str = "history-resetter";
 
+/// Handles ResetWorkflowExecution, and automatic resets caused by a bad binary. Idempotent by request id.
 pub(crate) fn reset(mut draft: Draft<'_>, input: &Reset) -> Step {
     let Some(request) = &input.request else { return draft.reject(reply::invalid_argument("Request is nil.")) };
-    if !input.bad_run_id.is_empty() && !bad_binary::is_wanted(&draft, &input.bad_run_id) {
+    if !input.bad_run_id.is_empty() && !bad_binary::is_still_needed(&draft, &input.bad_run_id) {
         return draft.unchanged(reply::done());
     }
-    if let Some(run_id) = done_before(&draft, request) {
-        return draft.unchanged(answer(run_id));
+    if let Some(run_id) = retried_reset(&draft, request) {
+        return draft.unchanged(response(run_id));
     }
-    match carry_out(&mut draft, request, &input.runs) {
-        Ok(run_id) => draft.finish(answer(run_id)),
+    match execute(&mut draft, request, &input.runs) {
+        Ok(run_id) => draft.finish(response(run_id)),
         Err(rejection) => draft.reject(rejection),
     }
 }
 
-fn answer(run_id: String) -> bristlecone_proto::entity::Reply {
+fn response(run_id: String) -> bristlecone_proto::entity::Reply {
     reply::of(Kind::Reset(ResetWorkflowExecutionResponse { run_id }))
 }
 
-/// The current run, if this request made it.
-fn done_before(draft: &Draft<'_>, request: &ResetWorkflowExecutionRequest) -> Option<String> {
+/// Returns the current run if an earlier attempt of this request created it.
+fn retried_reset(draft: &Draft<'_>, request: &ResetWorkflowExecutionRequest) -> Option<String> {
     let record = draft.record()?;
     record.request_ids.contains_key(&request.request_id).then(|| record.current_run_id.clone())
 }
 
-fn carry_out(
+fn execute(
     draft: &mut Draft<'_>,
     request: &ResetWorkflowExecutionRequest,
     runs: &[RunHistory],
@@ -85,11 +86,11 @@ fn carry_out(
         return Err(reply::invalid_argument("Workflow task finish ID must be > 1 && <= workflow last event ID."));
     }
     let operations = operations(request)?;
-    let mut histories = read(draft, &base_id, runs)?;
+    let mut histories = decode_histories(draft, &base_id, runs)?;
     check_boundary(histories.first(), finish)?;
     let new_run_id = draft.new_run_id();
     let was_open = draft.run(&base_id).is_running();
-    end_current(draft, request, &base_id, &new_run_id, &mut histories);
+    terminate_current(draft, request, &base_id, &new_run_id, &mut histories);
 
     let (before, after) = split(histories, finish);
     draft.spend(before.iter().map(Vec::len).sum::<usize>() * EVENT_WORK);
@@ -98,7 +99,7 @@ fn carry_out(
     fail_started_activities(draft, &new_run_id, &request.reason);
     reapply::reapply(draft, &new_run_id, after, request)?;
     resend::resend(draft, &new_run_id);
-    // In both cases the new run may have missed the end of a child.
+    // In both cases the new run may have missed a child's close.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
     }
@@ -139,9 +140,9 @@ struct RunEvents {
     batches: Vec<Vec<HistoryEvent>>,
 }
 
-/// The histories, complete as of now: that of the base run first.
-fn read(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Result<Vec<RunEvents>, Rejection> {
-    let stale = || reply::plain(reply::code::ABORTED, "the workflow went on since its history was read");
+/// Decodes the histories, base run first, and checks that they are still up to date.
+fn decode_histories(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Result<Vec<RunEvents>, Rejection> {
+    let stale = || reply::plain(reply::code::ABORTED, "the workflow has changed since its history was read");
     if runs.first().is_none_or(|run| run.run_id != base_id) {
         return Err(stale());
     }
@@ -150,16 +151,16 @@ fn read(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Result<Vec<Run
         let mut batches = Vec::with_capacity(run.batches.len());
         for batch in &run.batches {
             let history = History::decode(batch.clone());
-            let damaged = |_| reply::plain(reply::code::INTERNAL, "a batch of events cannot be decoded");
-            batches.push(history.map_err(damaged)?.events);
+            let corrupt = |_| reply::plain(reply::code::INTERNAL, "a batch of events cannot be decoded");
+            batches.push(history.map_err(corrupt)?.events);
         }
         let last = batches.iter().flatten().last();
-        // A run that is not loaded is closed: its history has to say so.
-        let is_whole = match draft.get(&run.run_id) {
+        // A run that is not loaded is closed, so its history must end with a close event.
+        let is_complete = match draft.get(&run.run_id) {
             Some(known) => known.head.next_event_id == last.map_or(0, |event| event.event_id) + 1,
             None => last.is_some_and(|event| event::ends_run(event.event_type())),
         };
-        if !is_whole {
+        if !is_complete {
             return Err(stale());
         }
         histories.push(RunEvents { run_id: run.run_id.clone(), batches });
@@ -174,7 +175,7 @@ fn read(draft: &Draft<'_>, base_id: &str, runs: &[RunHistory]) -> Result<Vec<Run
     Ok(histories)
 }
 
-/// Batches are kept whole: what comes before the point has to end one.
+/// Checks that the reset point is on a batch boundary, because batches are copied whole.
 fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection> {
     let id = |event: Option<&HistoryEvent>| event.map_or(0, |event| event.event_id);
     let is_cut = |batch: &Vec<HistoryEvent>| id(batch.first()) < finish && finish <= id(batch.last());
@@ -187,9 +188,9 @@ fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection
     )))
 }
 
-/// Terminates the open run, and notes on both runs that they go on in the new one. What waited in the buffer of the
-/// open run becomes part of its history, which is extended by it.
-fn end_current(
+/// Points the base run and the current run at the new run, and terminates the current run if it is open. Terminating
+/// flushes its buffered events, so the events written here are also appended to `histories`.
+fn terminate_current(
     draft: &mut Draft<'_>,
     request: &ResetWorkflowExecutionRequest,
     base_id: &str,
@@ -204,12 +205,12 @@ fn end_current(
     draft.run_mut(base_id).head.reset_run_id = new_run_id.to_string();
     let Some(current) = current else { return };
     draft.begin_transition(&current);
-    // One that has only the workflow id in common does not go on in the new run: its parent hears of its end.
+    // A current run from another chain of runs is not continued by the new run, so its parent must see it close.
     let first_run_id = &draft.run(&current).started.first_execution_run_id;
     if draft.belongs_to_chain(base_id, first_run_id) {
         draft.run_mut(&current).head.reset_run_id = new_run_id.to_string();
     }
-    // Out of the way while the run ends, these children hear nothing of it.
+    // Remove these children during the termination, so that the parent close policy is not applied to them.
     let spared = spared_children(draft.run(&current), base_id, histories, request.workflow_task_finish_event_id);
     for (id, _) in &spared {
         draft.run_mut(&current).children.remove(id);
@@ -221,7 +222,7 @@ fn end_current(
     }
     let written: Vec<HistoryEvent> = draft.new_events(&current).cloned().collect();
     for event in &written {
-        // The start of one of them may have waited in the buffer until now.
+        // A child's started event may have been buffered until now. Record the id that it was assigned.
         fold::number(draft.run_mut(&current), event);
     }
     if let Some(last) = histories.iter_mut().find(|run| run.run_id == current) {
@@ -229,8 +230,10 @@ fn end_current(
     }
 }
 
-/// Children of the open run that do not hear of its end. One that was still to be started after the point never
-/// will be; a run that followed the one that is reset answers for those that it started itself.
+/// Returns the children of the open run that are exempt from its parent close policy.
+///
+/// For the base run, these are all children except those initiated after the reset point and not yet started. For a
+/// later run, they are only the children that the base run had started before the reset point.
 fn spared_children(run: &Run, base_id: &str, histories: &[RunEvents], finish: i64) -> Vec<(i64, record::Child)> {
     let started = started_before(histories, finish);
     let is_spared = |id: i64, child: &record::Child| {
@@ -244,7 +247,7 @@ fn spared_children(run: &Run, base_id: &str, histories: &[RunEvents], finish: i6
     spared.map(|(id, child)| (*id, child.clone())).collect()
 }
 
-/// First runs of the children that the base run knew as started by the point.
+/// Returns the first run ids of the children whose start the base run recorded before the reset point.
 fn started_before(histories: &[RunEvents], finish: i64) -> BTreeSet<String> {
     let events = histories.first().into_iter().flat_map(|base| base.batches.iter().flatten());
     let before = events.take_while(|event| event.event_id < finish);
@@ -255,8 +258,8 @@ fn started_before(histories: &[RunEvents], finish: i64) -> BTreeSet<String> {
     before.filter_map(child).map(|execution| execution.run_id).collect()
 }
 
-/// What the new run begins with, and what happened after the point, in the base run and in those that
-/// followed it.
+/// Splits the histories into the batches before the reset point and the events after it. The latter include the events
+/// of the base run's successors.
 fn split(histories: Vec<RunEvents>, finish: i64) -> (Vec<Vec<HistoryEvent>>, Vec<HistoryEvent>) {
     let mut before = Vec::new();
     let mut after = Vec::new();
@@ -276,7 +279,8 @@ fn split(histories: Vec<RunEvents>, finish: i64) -> (Vec<Vec<HistoryEvent>>, Vec
     (before, after)
 }
 
-/// The new run, as the base run was at the point. It answers to the request that started the base run.
+/// Creates the new run in the state that the base run had at the reset point. It inherits the base run's start request
+/// id.
 fn create(
     draft: &mut Draft<'_>,
     base_id: &str,
@@ -310,7 +314,7 @@ fn create(
     Err(reply::invalid_argument("Cannot reset a workflow to a point after its end."))
 }
 
-/// The point is a workflow task: it ends here, so that the workflow goes on from what it had seen by then.
+/// Fails the workflow task at the reset point, so that the workflow resumes from the events it had seen by then.
 fn fail_workflow_task(
     draft: &mut Draft<'_>,
     base_id: &str,
@@ -346,7 +350,7 @@ fn fail_workflow_task(
     Ok(())
 }
 
-/// An attempt that a worker had begun belongs to the run that was reset. What waited is offered anew.
+/// Fails started activities, because their attempts belong to the base run. Reschedules the other pending activities.
 fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
     let now = timestamp(draft.now());
     let pending: Vec<(i64, record::Activity)> =
@@ -389,7 +393,7 @@ fn failure(
     }
 }
 
-/// An operation that goes with the reset: the new run's options change.
+/// Applies a post-reset operation that updates the new run's options.
 fn add_options(draft: &mut Draft<'_>, run_id: &str, operation: &UpdateWorkflowOptions) -> Result<(), Rejection> {
     let options = operation.workflow_execution_options.clone().unwrap_or_default();
     let paths = operation.update_mask.as_ref().map(|mask| mask.paths.as_slice()).unwrap_or_default();
@@ -397,8 +401,8 @@ fn add_options(draft: &mut Draft<'_>, run_id: &str, operation: &UpdateWorkflowOp
 }
 
 impl Draft<'_> {
-    /// Makes a run that was put together from another's history the current one. The current one, if it was
-    /// open, must have been closed in this step.
+    /// Inserts a run rebuilt from another run's history and makes it current. The previous current run must already be
+    /// closed, at the latest in this step.
     fn adopt_run(&mut self, run: Run, batches: Vec<Vec<HistoryEvent>>) {
         let first_run_id = run.started.first_execution_run_id.clone();
         let record = self.record_mut();

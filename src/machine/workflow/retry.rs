@@ -1,7 +1,4 @@
-//! Whether a failure is tried again, and after how long.
-//!
-//! # Used by
-//! Retries of activities and of whole workflows, which share this arithmetic.
+//! Evaluates retry policies, for both activities and workflows.
 
 use alloc::string::String;
 
@@ -12,15 +9,17 @@ use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 
 use crate::time::{UnixNanos, duration_nanos};
 
-/// Nanoseconds until the next attempt, or why there is none. `expiration` is when it all has to be over;
-/// `delay_beats_maximum`: a delay that the failure asks for may be longer than the policy's intervals.
+/// Returns the delay before the next attempt in nanoseconds, or the reason not to retry.
+///
+/// The next attempt must not start after `expiration`. If `delay_overrides_maximum` is set, a delay requested by the
+/// failure may exceed the policy's maximum interval.
 pub(crate) fn backoff(
     now: UnixNanos,
     attempt: i32,
     policy: &RetryPolicy,
     expiration: Option<UnixNanos>,
     failure: Option<&Failure>,
-    delay_beats_maximum: bool,
+    delay_overrides_maximum: bool,
 ) -> Result<i64, RetryState> {
     if !is_retryable(failure, &policy.non_retryable_error_types) {
         return Err(RetryState::NonRetryableFailure);
@@ -31,7 +30,7 @@ pub(crate) fn backoff(
     }
     let delay = next_retry_delay(failure);
     let maximum = match delay {
-        Some(delay) if delay_beats_maximum => delay,
+        Some(delay) if delay_overrides_maximum => delay,
         _ => duration_nanos(policy.maximum_interval.as_ref()),
     };
     let mut interval = delay.unwrap_or_else(|| exponential(policy, attempt));
@@ -47,24 +46,24 @@ pub(crate) fn backoff(
     Ok(interval)
 }
 
-/// Whether a failure of this kind may be tried again at all.
+/// Returns whether this kind of failure may be retried.
 pub(crate) fn is_retryable(failure: Option<&Failure>, non_retryable_types: &[String]) -> bool {
     match failure.and_then(|failure| failure.failure_info.as_ref()) {
         Some(FailureInfo::TerminatedFailureInfo(_) | FailureInfo::CanceledFailureInfo(_)) => false,
         Some(FailureInfo::TimeoutFailureInfo(info)) => match info.timeout_type() {
-            TimeoutType::StartToClose => !lists(non_retryable_types, "TemporalTimeout:StartToClose"),
-            TimeoutType::Heartbeat => !lists(non_retryable_types, "TemporalTimeout:Heartbeat"),
+            TimeoutType::StartToClose => !contains(non_retryable_types, "TemporalTimeout:StartToClose"),
+            TimeoutType::Heartbeat => !contains(non_retryable_types, "TemporalTimeout:Heartbeat"),
             TimeoutType::Unspecified | TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose => false,
         },
         Some(FailureInfo::ServerFailureInfo(info)) => !info.non_retryable,
         Some(FailureInfo::ApplicationFailureInfo(info)) => {
-            !info.non_retryable && !lists(non_retryable_types, &info.r#type)
+            !info.non_retryable && !contains(non_retryable_types, &info.r#type)
         }
         _ => true,
     }
 }
 
-/// The delay that an application failure asks for, in nanoseconds.
+/// Returns the retry delay requested by an application failure, in nanoseconds.
 pub(crate) fn next_retry_delay(failure: Option<&Failure>) -> Option<i64> {
     match failure?.failure_info.as_ref()? {
         FailureInfo::ApplicationFailureInfo(info) => {
@@ -74,13 +73,13 @@ pub(crate) fn next_retry_delay(failure: Option<&Failure>) -> Option<i64> {
     }
 }
 
-fn lists(types: &[String], wanted: &str) -> bool {
+fn contains(types: &[String], wanted: &str) -> bool {
     types.iter().any(|listed| listed == wanted)
 }
 
-/// `initial × coefficient^(attempt − 1)`; 0 when that is beyond all measure.
+/// Returns `initial × coefficient^(attempt − 1)` in nanoseconds, or 0 on overflow.
 pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
-    const BEYOND: f64 = 9.2e18;
+    const OVERFLOW_NANOS: f64 = 9.2e18;
     let initial = duration_nanos(policy.initial_interval.as_ref()) as f64;
     let mut exponent = attempt.unsigned_abs() - 1;
     let mut factor = 1.0_f64;
@@ -93,7 +92,7 @@ pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
         exponent >>= 1;
     }
     let interval = initial * factor;
-    if interval.is_finite() && interval < BEYOND { interval as i64 } else { 0 }
+    if interval.is_finite() && interval < OVERFLOW_NANOS { interval as i64 } else { 0 }
 }
 
 #[cfg(test)]
@@ -129,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn without_a_maximum_an_overflow_is_a_timeout() {
-        let endless = RetryPolicy { maximum_interval: None, ..policy() };
-        assert_eq!(backoff(0, 100, &endless, None, None, false), Err(RetryState::Timeout));
+    fn overflow_without_a_maximum_is_a_timeout() {
+        let uncapped = RetryPolicy { maximum_interval: None, ..policy() };
+        assert_eq!(backoff(0, 100, &uncapped, None, None, false), Err(RetryState::Timeout));
     }
 
     #[test]
-    fn attempts_and_expiration_end_it() {
+    fn stops_at_maximum_attempts_or_expiration() {
         let three = RetryPolicy { maximum_attempts: 3, ..policy() };
         assert_eq!(backoff(0, 2, &three, None, None, false), Ok(2 * SECOND));
         assert_eq!(backoff(0, 3, &three, None, None, false), Err(RetryState::MaximumAttemptsReached));
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_replaces_the_interval() {
+    fn requested_delay_replaces_the_interval() {
         let failure = delayed(300 * SECOND);
         assert_eq!(backoff(0, 1, &policy(), None, Some(&failure), true), Ok(300 * SECOND));
         assert_eq!(backoff(0, 1, &policy(), None, Some(&failure), false), Ok(100 * SECOND));
@@ -154,8 +153,8 @@ mod tests {
     fn listed_types_are_not_retried() {
         let info = ApplicationFailureInfo { r#type: "Fatal".into(), ..Default::default() };
         let failure = Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() };
-        let picky = RetryPolicy { non_retryable_error_types: alloc::vec!["Fatal".into()], ..policy() };
-        assert_eq!(backoff(0, 1, &picky, None, Some(&failure), false), Err(RetryState::NonRetryableFailure));
+        let non_retryable = RetryPolicy { non_retryable_error_types: alloc::vec!["Fatal".into()], ..policy() };
+        assert_eq!(backoff(0, 1, &non_retryable, None, Some(&failure), false), Err(RetryState::NonRetryableFailure));
         assert_eq!(backoff(0, 1, &policy(), None, Some(&failure), false), Ok(SECOND));
     }
 }

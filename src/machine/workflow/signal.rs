@@ -1,4 +1,4 @@
-//! SignalWorkflowExecution, and signals from wherever else they come.
+//! SignalWorkflowExecution, and the code it shares with signal-with-start and signals sent by other workflows.
 
 use alloc::string::ToString;
 
@@ -11,20 +11,21 @@ use bristlecone_proto::temporal::api::workflowservice::v1::SignalWorkflowExecuti
 use crate::entity::draft::Draft;
 use crate::{Step, reply, validate};
 
-/// A signal on its way into a run.
+/// A signal to deliver to a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Signal<'a> {
     pub name: &'a str,
     pub input: Option<&'a Payloads>,
     pub header: Option<&'a Header>,
     pub identity: &'a str,
-    /// Empty: no repetition is recognised.
+    /// Used to deduplicate retries. Empty disables deduplication.
     pub request_id: &'a str,
     pub links: &'a [Link],
-    /// The workflow that sent it.
+    /// The sending workflow, if any.
     pub sender: Option<&'a WorkflowExecution>,
 }
 
+/// Handles SignalWorkflowExecution. Idempotent by request id.
 pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequest) -> Step {
     let signal = Signal {
         name: &request.signal_name,
@@ -35,9 +36,10 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
         links: &request.links,
         sender: None,
     };
-    let outcome = check_texts(&draft, &signal).and_then(|()| draft.find(request.workflow_execution.as_ref())).and_then(
-        |run_id| {
-            if is_repeated(&draft, &run_id, &signal) {
+    let outcome = check_fields(&draft, &signal)
+        .and_then(|()| draft.find(request.workflow_execution.as_ref()))
+        .and_then(|run_id| {
+            if is_duplicate(&draft, &run_id, &signal) {
                 return Ok(false);
             }
             check(&draft, &run_id, &signal)?;
@@ -47,8 +49,7 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
                 draft.schedule_workflow_task(&run_id);
             }
             Ok(true)
-        },
-    );
+        });
     match outcome {
         Ok(true) => draft.finish(reply::done()),
         Ok(false) => draft.unchanged(reply::done()),
@@ -56,8 +57,8 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
     }
 }
 
-/// What can be said of a signal without looking at a run.
-pub(crate) fn check_texts(draft: &Draft<'_>, signal: &Signal<'_>) -> Result<(), Rejection> {
+/// Validates the signal's fields, independently of any run.
+pub(crate) fn check_fields(draft: &Draft<'_>, signal: &Signal<'_>) -> Result<(), Rejection> {
     let limits = draft.ctx().limits;
     validate::required(signal.name, "SignalName", limits)
         .and_then(|()| validate::length(signal.request_id, "RequestId", limits))
@@ -70,12 +71,12 @@ pub(crate) fn check_texts(draft: &Draft<'_>, signal: &Signal<'_>) -> Result<(), 
     }
 }
 
-/// Whether the run took a signal with this request id already. It answers so even when it is closed.
-pub(crate) fn is_repeated(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> bool {
+/// Returns whether the run has already received a signal with this request id. Also works on a closed run.
+pub(crate) fn is_duplicate(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> bool {
     !signal.request_id.is_empty() && draft.run(run_id).signal_requests.contains(&signal.request_id.to_string())
 }
 
-/// Whether the run takes the signal.
+/// Checks that the run can accept the signal.
 pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Result<(), Rejection> {
     let limits = draft.ctx().limits;
     let run = draft.run(run_id);
@@ -94,7 +95,7 @@ pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Res
     Ok(())
 }
 
-/// Adds the event. Whether a workflow task follows is the caller's choice.
+/// Adds the signal event. The caller decides whether to schedule a workflow task.
 pub(crate) fn deliver(draft: &mut Draft<'_>, run_id: &str, signal: &Signal<'_>) {
     draft.begin_transition(run_id);
     let attributes = WorkflowExecutionSignaledEventAttributes {

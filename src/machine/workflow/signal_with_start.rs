@@ -1,10 +1,9 @@
-//! SignalWithStartWorkflowExecution: the open run is signaled, or a new one is started with the signal as
-//! its second event.
+//! SignalWithStartWorkflowExecution: signals the open run, or starts a new run with the signal as its second event.
 //!
 //! # Contract
-//! An open run takes the signal of a request once, and a request that started a run is answered with that run when it
-//! comes again, which nobody but its sender can tell from a lost answer. With another signal, reuse policy or conflict
-//! policy it is a new request, whatever its id: the policies say whether another run starts.
+//! An open run receives each request's signal once. A retry of the request that started a run returns that run,
+//! because the first response may have been lost. A request with a different signal, reuse policy or conflict policy is
+//! not a retry, even if it has the same id. Its policies then decide whether a new run starts.
 
 use alloc::string::String;
 
@@ -21,6 +20,7 @@ use crate::workflow::signal::{self, Signal};
 use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{new_run, start};
 
+/// Handles SignalWithStartWorkflowExecution.
 pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkflowExecutionRequest) -> Step {
     let signal = Signal {
         name: &request.signal_name,
@@ -31,7 +31,7 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
         links: &request.links,
         sender: None,
     };
-    let checked = signal::check_texts(&draft, &signal)
+    let checked = signal::check_fields(&draft, &signal)
         .and_then(|()| start::checked(&draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting))
         .and_then(with_supported_policy);
     let checked = match checked {
@@ -40,7 +40,7 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
     };
     let fingerprint = fingerprint(request, &signal);
     if let Some(run_id) = started_by(&draft, &signal, fingerprint) {
-        let reply = answer(&draft, run_id, false);
+        let reply = response(&draft, run_id, false);
         return draft.unchanged(reply);
     }
     match policy::decide(&draft, checked.workflow_id_reuse_policy(), checked.workflow_id_conflict_policy()) {
@@ -51,7 +51,7 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
     }
 }
 
-/// A signal that must not reach an open run has nowhere to go.
+/// Rejects the `Fail` conflict policy, under which the signal could not be delivered to an open run.
 fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<StartWorkflowExecutionRequest, Rejection> {
     if request.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::Fail {
         return Ok(request);
@@ -61,7 +61,7 @@ fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<Start
     ))
 }
 
-/// The current run, if this very request started it.
+/// Returns the current run if an earlier attempt of this request started it.
 fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Option<String> {
     let record = draft.record()?;
     let info = record.request_ids.get(signal.request_id)?;
@@ -70,30 +70,30 @@ fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Optio
     is_retry.then(|| record.current_run_id.clone())
 }
 
-/// Tells a retry from a new request that reuses the request id. Never 0.
+/// Returns a hash that distinguishes a retry from a new request with the same request id. Never 0.
 fn fingerprint(request: &SignalWithStartWorkflowExecutionRequest, signal: &Signal<'_>) -> u64 {
     let policies = [request.workflow_id_reuse_policy, request.workflow_id_conflict_policy];
     ids::hash(policies.into_iter().flat_map(i32::to_le_bytes).chain(hash(signal).to_le_bytes())).max(1)
 }
 
-/// Of the signal's name and what it brings; never 0, which stands for no signal.
+/// Hashes the signal's name and payload data. Never returns 0, which means "no signal".
 fn hash(signal: &Signal<'_>) -> u64 {
     let payloads = signal.input.iter().flat_map(|input| &input.payloads).flat_map(|payload| &payload.data);
     ids::hash(signal.name.bytes().chain([0]).chain(payloads.copied())).max(1)
 }
 
-/// The signal skips a start delay of the run.
+/// Signals an open run. Schedules a workflow task even if the run's start delay has not elapsed.
 fn signal_existing(mut draft: Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Step {
     if let Err(rejection) = signal::check(&draft, run_id, signal) {
         return draft.reject(rejection);
     }
-    if signal::is_repeated(&draft, run_id, signal) {
-        let reply = answer(&draft, run_id.into(), false);
+    if signal::is_duplicate(&draft, run_id, signal) {
+        let reply = response(&draft, run_id.into(), false);
         return draft.unchanged(reply);
     }
     signal::deliver(&mut draft, run_id, signal);
     draft.schedule_workflow_task(run_id);
-    let reply = answer(&draft, run_id.into(), false);
+    let reply = response(&draft, run_id.into(), false);
     draft.finish(reply)
 }
 
@@ -116,12 +116,12 @@ fn create(
     }
     signal::deliver(&mut draft, &run_id, signal);
     new_run::first_task(&mut draft, &run_id);
-    let reply = answer(&draft, run_id, true);
+    let reply = response(&draft, run_id, true);
     draft.finish(reply)
 }
 
-/// It is the current run that has the signal.
-fn answer(draft: &Draft<'_>, run_id: String, started: bool) -> Reply {
+/// Builds the response. `run_id` must be the current run.
+fn response(draft: &Draft<'_>, run_id: String, started: bool) -> Reply {
     crate::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
         run_id,
         first_execution_run_id: draft.record().map(|record| record.first_run_id.clone()).unwrap_or_default(),

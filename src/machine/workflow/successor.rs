@@ -1,8 +1,8 @@
-//! The run that follows a run: by retry, by its cron schedule, or because it continues as new.
+//! Starts a run's successor: a retry, the next cron run, or a continue-as-new.
 //!
 //! # Contract
-//! The run before must be closed by an event that names the new run id. A retry starts as the first run
-//! was started, whatever was upserted since; what continues as new brings its own memo and attributes.
+//! The previous run must already have a close event that names the new run id. A retry uses the original memo and
+//! search attributes and ignores later upserts. A continue-as-new command supplies its own.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -24,7 +24,7 @@ use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::retry;
 
-/// What follows a run that ends without having said so itself.
+/// A retry or cron run that the server starts after a run closes.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub initiator: ContinueAsNewInitiator,
@@ -32,8 +32,8 @@ pub(crate) struct Plan {
     pub backoff: i64,
 }
 
-/// What follows a failure, or a timeout: a retry, else the next cron start, else nothing. And what the
-/// close event says of retries.
+/// Plans the successor of a run that failed or timed out: a retry if allowed, otherwise the next cron run, if any. Also
+/// returns the retry state for the close event.
 pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Option<Plan>, RetryState) {
     let retried = match &run.started.retry_policy {
         None => Err(RetryState::RetryPolicyNotSet),
@@ -48,13 +48,13 @@ pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Op
     }
 }
 
-/// What follows a completed run: its next cron start, if it has a schedule.
+/// Plans the next cron run, if the run has a cron schedule.
 pub(crate) fn after_success(run: &Run, now: UnixNanos) -> Option<Plan> {
     let backoff = cron::backoff(&run.started.cron_schedule, execution_time(run), now)?;
     Some(Plan { initiator: ContinueAsNewInitiator::CronSchedule, backoff })
 }
 
-/// Starts the run that the plan of a closed run asks for.
+/// Starts the retry or cron run described by `plan`.
 pub(crate) fn start_again(
     draft: &mut Draft<'_>,
     closed_run_id: &str,
@@ -78,7 +78,7 @@ pub(crate) fn start_again(
         retry_policy: started.retry_policy.clone(),
         attempt: if is_retry { started.attempt.saturating_add(1) } else { 1 },
         cron_schedule: started.cron_schedule.clone(),
-        first_workflow_task_backoff: spaced(draft, run, Some(duration(plan.backoff))),
+        first_workflow_task_backoff: with_minimum_spacing(draft, run, Some(duration(plan.backoff))),
         memo: started.memo.clone(),
         search_attributes: started.search_attributes.clone(),
         header: started.header.clone(),
@@ -92,8 +92,8 @@ pub(crate) fn start_again(
     create(draft, closed_run_id, new_run_id, attributes);
 }
 
-/// Starts the run as which a closed run continues. The command must have been completed with the
-/// defaults of the closed run.
+/// Starts the successor for a continue-as-new command. The caller must already have filled the command's unset fields
+/// from the closed run.
 pub(crate) fn continue_as_new(
     draft: &mut Draft<'_>,
     closed_run_id: &str,
@@ -114,7 +114,7 @@ pub(crate) fn continue_as_new(
         retry_policy: command.retry_policy.clone(),
         attempt: if is_retry { run.started.attempt.saturating_add(1) } else { 1 },
         cron_schedule: command.cron_schedule.clone(),
-        first_workflow_task_backoff: spaced(draft, run, command.backoff_start_interval),
+        first_workflow_task_backoff: with_minimum_spacing(draft, run, command.backoff_start_interval),
         memo: new_run::memo(command.memo.clone()),
         search_attributes: new_run::search_attributes(command.search_attributes.clone()),
         header: command.header.clone(),
@@ -142,7 +142,7 @@ fn create(
     new_run::first_task(draft, &new_run_id);
 }
 
-/// What every run of a chain of runs has in common.
+/// Returns the attributes that every successor inherits from its chain of runs.
 fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutionStartedEventAttributes {
     let started = &run.started;
     WorkflowExecutionStartedEventAttributes {
@@ -163,8 +163,8 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
     }
 }
 
-/// The points to which the chain of runs can be reset; those of the run that closed now last as long as
-/// its history does.
+/// Returns the reset points that the successor inherits. Expired points are dropped, and the closed run's points are
+/// set to expire with its history.
 fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
     let now = draft.now();
     let retention = draft.ctx().namespace.retention;
@@ -178,12 +178,12 @@ fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
     Some(points)
 }
 
-/// When the run began in earnest: its start and its first backoff.
+/// Returns the run's execution time: its start time plus the backoff of its first workflow task.
 pub(crate) fn execution_time(run: &Run) -> UnixNanos {
     run.start_time.saturating_add(first_backoff(run))
 }
 
-/// How long the first workflow task had to wait; a run that was reset had it already.
+/// Returns the backoff of the first workflow task in nanoseconds. A run created by a reset has none.
 pub(crate) fn first_backoff(run: &Run) -> i64 {
     if run.head.reset_start_time.is_some() {
         return 0;
@@ -191,13 +191,13 @@ pub(crate) fn first_backoff(run: &Run) -> i64 {
     duration_nanos(run.started.first_workflow_task_backoff.as_ref())
 }
 
-/// The backoff, made longer when the runs of a chain would follow each other too fast.
-fn spaced(draft: &Draft<'_>, run: &Run, backoff: Option<Duration>) -> Option<Duration> {
+/// Extends the backoff if needed to keep the minimum interval between consecutive runs.
+fn with_minimum_spacing(draft: &Draft<'_>, run: &Run, backoff: Option<Duration>) -> Option<Duration> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let lifetime = draft.now().saturating_sub(execution_time(run));
-    let least = draft.ctx().limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
-    if lifetime.saturating_add(duration_nanos(backoff.as_ref())) < least {
-        Some(duration(least.saturating_sub(lifetime)))
+    let minimum = draft.ctx().limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
+    if lifetime.saturating_add(duration_nanos(backoff.as_ref())) < minimum {
+        Some(duration(minimum.saturating_sub(lifetime)))
     } else {
         backoff
     }
@@ -207,12 +207,12 @@ fn callbacks(run: &Run) -> Vec<Callback> {
     run.started.completion_callbacks.iter().chain(&run.head.attached_callbacks).cloned().collect()
 }
 
-/// The build that worked on the run, when it uses versions by build id.
+/// Returns the worker's version stamp if the run uses build id versioning.
 fn versioned(run: &Run) -> Option<WorkerVersionStamp> {
     run.head.worker_version.clone().filter(|version| version.use_versioning)
 }
 
-/// An override that pins the run to a version goes on to its successor.
+/// Returns the run's versioning override if it is pinned. Successors inherit only pinned overrides.
 fn pinned_override(run: &Run) -> Option<VersioningOverride> {
     let versioning_override = run.head.versioning.as_ref()?.versioning_override.clone()?;
     let is_pinned = matches!(versioning_override.r#override, Some(Override::Pinned(_)))

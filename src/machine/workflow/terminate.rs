@@ -1,4 +1,4 @@
-//! TerminateWorkflowExecution, and every other way to end a run by force.
+//! TerminateWorkflowExecution, and terminations initiated by the server.
 
 use alloc::string::ToString;
 
@@ -12,7 +12,7 @@ use crate::entity::draft::Draft;
 use crate::workflow::{close, event};
 use crate::{Step, reply, validate};
 
-/// Who ends a run, and why.
+/// A request to terminate a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Terminate<'a> {
     pub reason: &'a str,
@@ -21,6 +21,7 @@ pub(crate) struct Terminate<'a> {
     pub links: &'a [Link],
 }
 
+/// Handles TerminateWorkflowExecution.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecutionRequest) -> Step {
     if let Err(text) = validate::links(&request.links, draft.ctx().limits) {
         return draft.reject(reply::invalid_argument(text));
@@ -45,12 +46,12 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecuti
     draft.finish(reply::done())
 }
 
-/// Ends an open run in the server's own name.
+/// Terminates an open run with the server's identity.
 pub(crate) fn by_server(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
     run(draft, run_id, Terminate { reason, details: None, identity: event::SERVER, links: &[] });
 }
 
-/// Ends an open run. A workflow task in a worker's hands fails first, and what waited for it is written.
+/// Terminates an open run. A started workflow task is failed first, which flushes the buffered events.
 pub(crate) fn run(draft: &mut Draft<'_>, run_id: &str, terminate: Terminate<'_>) {
     draft.drop_unclaimed_task(run_id);
     draft.begin_transition(run_id);

@@ -1,15 +1,15 @@
-//! Children of a run that was created by a reset, which may have closed while no parent run was open.
+//! Recovers the outcomes of children after their parent is reset. They may have closed while no parent run was open.
 //!
 //! # Contract
-//! The new run sends `AwaitChild` for every child that it knows as started.
+//! The new run sends `AwaitChild` to every child whose start it has recorded.
 //!
-//! | the child | reply | the parent |
+//! | The child | Reply | The parent |
 //! |---|---|---|
 //! | is open | done | waits for `ChildClosed` |
 //! | has closed, and `ChildClosed` is in flight | retry later | waits for `ChildClosed` |
 //! | has closed | its last run and close event | records the child's real outcome |
-//! | has closed, and its workflow id was reused | the next run to look at | asks again, run by run from the first |
-//! | has been deleted, or passed retention | not found | records a failure that says so |
+//! | has closed, and its workflow id was reused | the next run to check | asks again, run by run from the first |
+//! | was deleted, or passed retention | not found | records a failure that explains this |
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -24,7 +24,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionFailedEventAttributes};
 use prost::Message;
 
-use super::{Ended, is_child_of, waits_for};
+use super::{ClosedChild, is_child_of, run_with_started_child};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::validate::failure;
@@ -32,12 +32,12 @@ use crate::{Step, reply};
 
 const OUTCOME_LOST: &str = "the child workflow closed before its parent was reset, and its history no longer exists";
 
-/// On the parent: asks about every child that the new run knows as started.
+/// On the parent: sends `AwaitChild` to every child whose start the new run has recorded.
 pub(crate) fn await_children(draft: &mut Draft<'_>, run_id: &str) {
     let started = draft.run(run_id).children.iter().filter(|(_, child)| child.started_event_id != 0);
     let children: Vec<record::Child> = started.map(|(_, child)| child.clone()).collect();
     for child in children {
-        ask(draft, run_id, child, String::new());
+        send_await_child(draft, run_id, child, String::new());
     }
 }
 
@@ -54,7 +54,8 @@ pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
         matches!(kind, Some(input::Kind::ChildClosed(message)) if message.first_run_id == input.first_run_id)
     });
     if is_in_flight {
-        return draft.reject(reply::plain(reply::code::ABORTED, "the child's end is on its way to its parent"));
+        return draft
+            .reject(reply::plain(reply::code::ABORTED, "the child's outcome is being delivered to its parent"));
     }
     let run = if input.run_id.is_empty() { current } else { draft.get(&input.run_id).filter(is_awaited) };
     let outcome = match run {
@@ -66,19 +67,20 @@ pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
 }
 
 /// On the parent: handles the reply to `AwaitChild`.
-pub(crate) fn awaited(
+pub(crate) fn on_await_reply(
     draft: &mut Draft<'_>,
     run_id: &str,
     message: &AwaitChild,
-    answer: &Result<ReplyKind, Rejection>,
+    response: &Result<ReplyKind, Rejection>,
 ) {
-    let run_id = &waits_for(draft, message.initiated_event_id, &message.first_run_id).unwrap_or_else(|| run_id.into());
+    let run_id = &run_with_started_child(draft, message.initiated_event_id, &message.first_run_id)
+        .unwrap_or_else(|| run_id.into());
     let run = draft.get(run_id).filter(|run| run.is_running());
     let child = run.and_then(|run| run.children.get(&message.initiated_event_id)).cloned();
     let Some(child) = child.filter(|child| child.first_run_id == message.first_run_id) else { return };
-    let (child_run_id, end) = match answer {
+    let (child_run_id, end) = match response {
         Ok(ReplyKind::ChildOutcome(outcome)) if !outcome.next_run_id.is_empty() => {
-            return ask(draft, run_id, child, outcome.next_run_id.clone());
+            return send_await_child(draft, run_id, child, outcome.next_run_id.clone());
         }
         Ok(ReplyKind::ChildOutcome(outcome)) => {
             let end = HistoryEvent::decode(outcome.close_event.clone()).ok().and_then(|event| event.attributes);
@@ -88,14 +90,15 @@ pub(crate) fn awaited(
         Err(rejection) => (&child.run_id, failed(&rejection.message)),
     };
     let execution = WorkflowExecution { workflow_id: child.workflow_id.clone(), run_id: child_run_id.clone() };
-    let ended = Ended { child: &child, execution: &execution, started_event_id: child.started_event_id.max(0) };
-    let Some(event) = ended.event(&end) else { return };
+    let closed_child =
+        ClosedChild { child: &child, execution: &execution, started_event_id: child.started_event_id.max(0) };
+    let Some(event) = closed_child.event(&end) else { return };
     draft.begin_transition(run_id);
     draft.add(run_id, event);
     draft.schedule_workflow_task(run_id);
 }
 
-fn ask(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
+fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let target =
         EntityId { namespace_id: child.namespace_id, encoded_id: child.workflow_id, namespace: child.namespace };
@@ -108,7 +111,8 @@ fn ask(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: 
     draft.send(run_id, target, Input { kind: Some(input::Kind::AwaitChild(message)), ..Input::default() });
 }
 
-/// Where a closed run's outcome is. A reset supersedes the successor; both are newer runs, so the search ends.
+/// Locates a closed run's outcome. A reset run takes precedence over a successor. Both are newer than `run`, so the
+/// search terminates.
 fn outcome_of(run: &Run) -> ChildOutcome {
     let head = &run.head;
     match [&head.reset_run_id, &head.successor_run_id].into_iter().find(|run_id| !run_id.is_empty()) {

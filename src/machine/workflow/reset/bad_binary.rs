@@ -1,9 +1,9 @@
-//! A run on which a bad binary has worked begins anew, by itself, from where that began.
+//! Automatically resets a run to the first workflow task that a bad binary completed.
 //!
 //! # Contract
-//! Operators say which binaries of workers are bad. The next transition of an open run that has a resettable
-//! point of one sends the reset to the run's own chain, since the shell has to read histories for it. By then the
-//! run may have been followed by another, which is left alone, as is one with children.
+//! Operators mark worker binaries as bad. If an open run has a resettable reset point for such a binary, its next
+//! transition sends a reset to its own entity. The reset goes through the outbox because the histories must be read
+//! outside the state machine. It is skipped if, on arrival, the run is no longer current or has children.
 
 use bristlecone_proto::entity::{Input, Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -16,11 +16,12 @@ use crate::entity::draft::Draft;
 use crate::time::nanos;
 
 impl Draft<'_> {
+    /// Sends a reset to this entity if a bad binary has processed the run and no such reset is in flight.
     pub(crate) fn reset_from_bad_binary(&mut self, run_id: &str) {
-        // Not while there are children: the transition that ends the last of them asks again.
+        // A run with pending children is not reset. The transition that closes the last child checks again.
         if self.ctx().namespace.bad_binaries.is_empty()
             || !self.run(run_id).children.is_empty()
-            || self.is_reset_under_way(run_id)
+            || self.is_reset_in_flight(run_id)
         {
             return;
         }
@@ -39,7 +40,7 @@ impl Draft<'_> {
         self.send(run_id, itself, Input { kind: Some(Kind::Reset(reset)), ..Input::default() });
     }
 
-    fn is_reset_under_way(&self, run_id: &str) -> bool {
+    fn is_reset_in_flight(&self, run_id: &str) -> bool {
         self.entity().sends.iter().any(|(_, send)| {
             let kind = send.input.as_ref().and_then(|input| input.kind.as_ref());
             matches!(kind, Some(Kind::Reset(reset)) if reset.bad_run_id == run_id)
@@ -47,7 +48,8 @@ impl Draft<'_> {
     }
 }
 
-/// The first point of a bad binary, and why it is bad. The history behind one that has expired may be gone.
+/// Returns the first usable reset point of a bad binary, and the reason the binary was marked bad. Expired points are
+/// skipped, because their history may have been deleted.
 fn bad_point<'a>(run: &Run, ctx: &StepContext<'a>) -> Option<(ResetPointInfo, &'a str)> {
     let points = &run.head.auto_reset_points.as_ref()?.points;
     points.iter().find_map(|point| {
@@ -57,8 +59,8 @@ fn bad_point<'a>(run: &Run, ctx: &StepContext<'a>) -> Option<(ResetPointInfo, &'
     })
 }
 
-/// Whether the run is still the current one, and has no children.
-pub(super) fn is_wanted(draft: &Draft<'_>, run_id: &str) -> bool {
+/// Returns whether the run is still the current one and has no children.
+pub(super) fn is_still_needed(draft: &Draft<'_>, run_id: &str) -> bool {
     let is_current = draft.record().is_some_and(|record| record.current_run_id == run_id);
     is_current && draft.get(run_id).is_none_or(|run| run.children.is_empty())
 }

@@ -1,13 +1,13 @@
-//! What others said to the workflow after the point of a reset is said again to the new run.
+//! Reapplies external events from after the reset point to the new run.
 //!
 //! # Contract
-//! | event after the point | in the new run |
+//! | Event after the reset point | In the new run |
 //! |---|---|
-//! | signaled | the same, but for its sender, unless signals are excluded |
-//! | update admitted, accepted (with its request) | admitted, unless updates are excluded |
-//! | options updated | the same |
-//! | of a child that was initiated before the point | the same |
-//! | everything else | nothing: the workflow does it again, or nobody asked for it |
+//! | Signaled | Copied without the sending workflow, unless signals are excluded |
+//! | Update admitted, or accepted with its request | Admitted, unless updates are excluded |
+//! | Options updated | Copied |
+//! | Event of a child initiated before the reset point | Copied |
+//! | Any other event | Dropped |
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -27,14 +27,14 @@ use crate::entity::draft::Draft;
 use crate::reply;
 use crate::workflow::event;
 
-/// What is left out.
+/// The kinds of events that the request excludes from being reapplied.
 struct Excluded {
     signals: bool,
     updates: bool,
     everything: bool,
 }
 
-/// Rejects the reset if it would reapply more events than a history may hold.
+/// Adds the eligible events in `after` to the new run. Rejects the reset if they exceed the history's event limit.
 pub(super) fn reapply(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -46,13 +46,13 @@ pub(super) fn reapply(
         return Ok(());
     }
     let (mut count, limit) = (0, draft.ctx().limits.history_events_max);
-    // The runs that followed count their events anew: the children that they speak of are others.
-    let mut is_of_base = true;
+    // Event ids restart in each successor run, so its child events refer to different children.
+    let mut in_base_run = true;
     for event in after {
         let Some(attributes) = &event.attributes else { continue };
-        let again = match attributes {
+        let copy = match attributes {
             A::WorkflowExecutionStartedEventAttributes(_) => {
-                is_of_base = false;
+                in_base_run = false;
                 None
             }
             A::WorkflowExecutionSignaledEventAttributes(a) if !excluded.signals => Some(signaled(a)),
@@ -67,10 +67,10 @@ pub(super) fn reapply(
                 let is_new = a.attached_completion_callbacks.is_empty() || !known;
                 is_new.then(|| attributes.clone())
             }
-            _ if is_of_base => of_child(draft, run_id, attributes),
+            _ if in_base_run => child_event(draft, run_id, attributes),
             _ => None,
         };
-        if let Some(attributes) = again {
+        if let Some(attributes) = copy {
             count += 1;
             if count > limit {
                 let message = format!("the reset would reapply more than {limit} events, the limit of a history");
@@ -87,7 +87,7 @@ pub(super) fn reapply(
     Ok(())
 }
 
-/// Whether the request reapplies no event at all, not even those of children.
+/// Returns whether the request excludes all events, including child events.
 pub(super) fn excludes_everything(request: &ResetWorkflowExecutionRequest) -> bool {
     excluded(request).everything
 }
@@ -101,13 +101,13 @@ fn excluded(request: &ResetWorkflowExecutionRequest) -> Excluded {
     Excluded { signals, updates, everything }
 }
 
-/// The signal without a word of the workflow that sent it.
+/// Copies a signal event, omitting the workflow that sent it.
 fn signaled(a: &WorkflowExecutionSignaledEventAttributes) -> A {
     let attributes = WorkflowExecutionSignaledEventAttributes { external_workflow_execution: None, ..a.clone() };
     A::WorkflowExecutionSignaledEventAttributes(attributes)
 }
 
-/// The update as the new run has to look at it; `None` when it knows one with this id.
+/// Returns the event that admits the update to the new run, or `None` if the run already has an update with this id.
 fn admitted(
     draft: &Draft<'_>,
     run_id: &str,
@@ -124,12 +124,12 @@ fn admitted(
     Some(A::WorkflowExecutionUpdateAdmittedEventAttributes(attributes))
 }
 
-/// What became of a child that the new run has initiated too.
-fn of_child(draft: &Draft<'_>, run_id: &str, attributes: &A) -> Option<A> {
+/// Copies a child's start or close event if the child is pending in the new run.
+fn child_event(draft: &Draft<'_>, run_id: &str, attributes: &A) -> Option<A> {
     let children = &draft.run(run_id).children;
     let started = |initiated: &i64| children.get(initiated).map(|child| child.started_event_id.max(0));
-    let mut again = attributes.clone();
-    match &mut again {
+    let mut copy = attributes.clone();
+    match &mut copy {
         A::StartChildWorkflowExecutionFailedEventAttributes(a) => {
             children.get(&a.initiated_event_id)?;
         }
@@ -143,5 +143,5 @@ fn of_child(draft: &Draft<'_>, run_id: &str, attributes: &A) -> Option<A> {
         A::ChildWorkflowExecutionTerminatedEventAttributes(a) => a.started_event_id = started(&a.initiated_event_id)?,
         _ => return None,
     }
-    Some(again)
+    Some(copy)
 }

@@ -1,5 +1,4 @@
-//! What the new run had asked of other workflows by the point of a reset, and has no answer to, is asked
-//! again in its name. The answer to the start of a child that is still under way goes to the new run.
+//! Resends the child starts, signals and cancellation requests that were pending at the reset point.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -12,12 +11,14 @@ use crate::entity::ids;
 use crate::workflow::child;
 use crate::workflow::command::start_child;
 
+/// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
+/// reply is redirected to the new run.
 pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
-    let (run, under_way) = (draft.run(run_id), child::starts_of_reset_runs(draft));
-    let children = run.children.iter().filter(|(id, child)| child.started_event_id == 0 && !under_way.contains(id));
+    let (run, in_flight) = (draft.run(run_id), child::starts_of_reset_runs(draft));
+    let children = run.children.iter().filter(|(id, child)| child.started_event_id == 0 && !in_flight.contains(id));
     let externals = run.external_signals.iter().chain(run.external_cancels.iter());
-    let unanswered: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
-    for id in unanswered {
+    let pending: BTreeSet<i64> = children.map(|(id, _)| *id).chain(externals.map(|(id, _)| *id)).collect();
+    for id in pending {
         let Some(event) = draft.new_event(run_id, id).cloned() else { continue };
         let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
         match &event.attributes {
@@ -57,7 +58,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
     }
 }
 
-/// The target that an initiated event names. The event leaves the name of the run's own namespace empty.
+/// Returns the target of an initiated event. An empty namespace name means the run's own namespace.
 fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
     let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
     EntityId { namespace_id: namespace_id.into(), encoded_id: workflow_id, namespace: namespace.into() }
