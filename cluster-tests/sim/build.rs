@@ -1,4 +1,4 @@
-//! Gives the program `sim` a source of randomness that a seed can fix; see `src/seeded.c`.
+//! Links a seeded source of randomness into the `sim` binary; see `src/seeded.c`.
 
 use std::env;
 

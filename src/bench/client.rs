@@ -1,4 +1,4 @@
-//! Connections to the server's nodes, and calls that are made again until they are answered.
+//! Connections to the server's nodes, with retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,16 +13,16 @@ use tonic::{Code, Response, Status};
 
 pub type Service = WorkflowServiceClient<Channel>;
 
-/// HTTP/2 connections to each node: one alone would be a bottleneck of the generator's.
+/// HTTP/2 connections per node. With only one, the load generator would be the bottleneck.
 const CONNECTIONS: usize = 4;
-/// A server may still be starting.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
-/// How long a call is made again that is not answered.
-const CALL_TIME: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(20);
+/// Connection timeout, which allows for a server that is still starting.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a call is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 const MESSAGE_MAX: usize = 128 << 20;
 
-/// The server's nodes; clones share the connections.
+/// A pool of connections to all nodes. Clones share the pool.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -33,35 +33,35 @@ struct Inner {
     namespace: String,
     services: Vec<Service>,
     next: AtomicUsize,
-    repeated: AtomicU64,
+    retries: AtomicU64,
 }
 
 impl Client {
+    /// Creates the pool and checks that the namespace exists.
+    ///
+    /// # Errors
+    /// Fails if a target is not `HOST:PORT` or the namespace cannot be described.
     pub async fn connect(targets: &[String], namespace: &str) -> anyhow::Result<Self> {
         let mut services = Vec::new();
         for _ in 0..CONNECTIONS {
             for target in targets {
                 let endpoint = Endpoint::from_shared(format!("http://{target}"));
                 let endpoint = endpoint.with_context(|| format!("{target:?} is not HOST:PORT"))?;
-                let endpoint = endpoint.connect_timeout(CONNECT_TIME).tcp_nodelay(true);
+                let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
                 let channel = endpoint.connect_lazy();
                 services.push(Service::new(channel).max_decoding_message_size(MESSAGE_MAX));
             }
         }
-        let inner = Inner {
-            namespace: namespace.to_string(),
-            services,
-            next: AtomicUsize::new(0),
-            repeated: AtomicU64::new(0),
-        };
+        let inner =
+            Inner { namespace: namespace.to_string(), services, next: AtomicUsize::new(0), retries: AtomicU64::new(0) };
         let client = Self { inner: Arc::new(inner) };
         let request =
             DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };
-        let answered = client.call(|mut service| {
+        let described = client.call(|mut service| {
             let request = request.clone();
             async move { service.describe_namespace(request).await }
         });
-        answered.await.with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
+        described.await.with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
         Ok(client)
     }
 
@@ -69,33 +69,33 @@ impl Client {
         self.inner.namespace.clone()
     }
 
-    /// A connection; the next one each time.
+    /// Returns the next connection in round-robin order.
     pub fn service(&self) -> Service {
         let next = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let services = &self.inner.services;
-        services.get(next % services.len().max(1)).cloned().expect("one at least: connecting needs a target")
+        services.get(next % services.len().max(1)).cloned().expect("there is at least one target")
     }
 
-    /// Calls that had to be made again so far.
-    pub fn repeated(&self) -> u64 {
-        self.inner.repeated.load(Ordering::Relaxed)
+    /// Returns the number of retries so far.
+    pub fn retries(&self) -> u64 {
+        self.inner.retries.load(Ordering::Relaxed)
     }
 
-    /// Makes a call until it is answered, at other nodes from the second time on.
+    /// Makes a call, retrying transient errors on the next connection.
     ///
     /// # Errors
-    /// The server refuses it, or has not answered for a minute.
+    /// Returns the first non-retryable status, or the last status after a minute of retries.
     pub async fn call<T, F>(&self, call: impl Fn(Service) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let until = Instant::now() + CALL_TIME;
+        let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             match call(self.service()).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if is_passing(&status) && Instant::now() < until => {
-                    self.inner.repeated.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(PAUSE).await;
+                Err(status) if is_retryable(&status) && Instant::now() < until => {
+                    self.inner.retries.fetch_add(1, Ordering::Relaxed);
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(status) => return Err(status),
             }
@@ -103,8 +103,8 @@ impl Client {
     }
 }
 
-/// Whether another attempt may be answered differently.
-pub fn is_passing(status: &Status) -> bool {
+/// Returns whether a retry may succeed.
+pub fn is_retryable(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable

@@ -1,4 +1,4 @@
-//! What became of each workflow, and how long it took.
+//! Records the outcome and latencies of each workflow.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,22 +10,22 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// A run in which nothing completes for so long has lost what is missing.
-const STALL: Duration = Duration::from_secs(60);
-/// Latencies are kept in microseconds, up to an hour.
+/// If no workflow completes for this long, the remaining ones are considered lost.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Largest recordable latency: one hour, in microseconds.
 const LATENCY_MAX: u64 = 3_600_000_000;
 
-/// The workflows of a run by number.
+/// The state of a run's workflows, indexed by workflow number.
 #[derive(Debug)]
 pub struct Ledger {
-    begun: Instant,
+    started_at: Instant,
     inner: Mutex<Inner>,
     started: AtomicU64,
     completed: AtomicU64,
     called: AtomicU64,
-    /// Tasks that came although many of a higher priority waited.
+    /// Tasks that were delivered out of priority order.
     overtaken: AtomicU64,
-    /// Completions of workflows that had completed already.
+    /// Repeated completions of the same workflow.
     duplicates: AtomicU64,
     finished: Notify,
 }
@@ -33,35 +33,35 @@ pub struct Ledger {
 #[derive(Debug)]
 struct Inner {
     workflows: Vec<Workflow>,
-    /// Who waits for a workflow to complete.
+    /// Notifies the tasks that wait for a workflow to complete.
     waiting: std::collections::HashMap<u64, oneshot::Sender<()>>,
     latencies: Latencies,
-    /// Workflows by priority that no worker has had yet, while their order is looked at.
+    /// Number of undelivered workflows per priority. `None` unless the delivery order is being checked.
     waiting_by_priority: Option<BTreeMap<u64, u64>>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Workflow {
-    /// When its start was due, since the ledger began.
+    /// When the start was due, relative to the creation of the ledger.
     due: Option<Duration>,
     run_id: String,
     completed: bool,
 }
 
-/// In microseconds.
+/// Latency histograms, in microseconds.
 #[derive(Debug, Clone)]
 pub struct Latencies {
-    /// From when a start was due to its answer.
+    /// From when a start was due until its response.
     pub start: Histogram<u64>,
-    /// From the scheduling of a workflow task to its arrival at the worker.
+    /// From when a workflow task was scheduled until it reached the worker.
     pub schedule_to_start: Histogram<u64>,
-    /// From when a start was due to the answer to the workflow's completion.
+    /// From when a start was due until the workflow's completion was acknowledged.
     pub completed: Histogram<u64>,
-    /// From when a signal, an update or a page was due to its answer.
+    /// From when a signal, update or list call was due until its response.
     pub call: Histogram<u64>,
-    /// Likewise of counts.
+    /// From when a count call was due until its response.
     pub count: Histogram<u64>,
-    /// From the second in which a schedule was due to its workflow's start.
+    /// From when a schedule was due until its workflow started.
     pub due_to_start: Histogram<u64>,
 }
 
@@ -81,9 +81,9 @@ impl Default for Latencies {
 
 impl Ledger {
     pub fn new(workflows: u64) -> Self {
-        let workflows = vec![Workflow::default(); usize::try_from(workflows).expect("fits into memory")];
+        let workflows = vec![Workflow::default(); usize::try_from(workflows).expect("the count fits in usize")];
         Self {
-            begun: Instant::now(),
+            started_at: Instant::now(),
             inner: Mutex::new(Inner {
                 workflows,
                 waiting: Default::default(),
@@ -99,17 +99,18 @@ impl Ledger {
         }
     }
 
-    /// A start is due now or was due then; returns what completes with the workflow.
+    /// Records when a start is due. The returned receiver resolves when the workflow completes.
     pub fn due(&self, number: u64, due: Instant) -> oneshot::Receiver<()> {
         let (done, completed) = oneshot::channel();
         let mut inner = self.inner.lock();
         if let Some(workflow) = inner.at(number) {
-            workflow.due = Some(due.duration_since(self.begun));
+            workflow.due = Some(due.duration_since(self.started_at));
         }
         inner.waiting.insert(number, done);
         completed
     }
 
+    /// Records an acknowledged start.
     pub fn started(&self, number: u64, run_id: String, due: Instant) {
         self.started.fetch_add(1, Ordering::Relaxed);
         let mut inner = self.inner.lock();
@@ -119,19 +120,21 @@ impl Ledger {
         }
     }
 
+    /// Records a successful signal, update or list call.
     pub fn called(&self, due: Instant) {
         self.called.fetch_add(1, Ordering::Relaxed);
         self.inner.lock().latencies.call.saturating_record(micros(due.elapsed()));
     }
 
+    /// Records a successful count call.
     pub fn counted(&self, due: Instant) {
         self.called.fetch_add(1, Ordering::Relaxed);
         self.inner.lock().latencies.count.saturating_record(micros(due.elapsed()));
     }
 
-    /// A schedule's workflow has reached a worker, so long after it was due.
-    pub fn was_due(&self, number: u64, run_id: &str, start_after: Duration) {
-        let due = self.begun.elapsed().saturating_sub(start_after);
+    /// Records that a scheduled workflow reached a worker, having started `start_after` past its due time.
+    pub fn record_scheduled_start(&self, number: u64, run_id: &str, start_after: Duration) {
+        let due = self.started_at.elapsed().saturating_sub(start_after);
         let mut inner = self.inner.lock();
         inner.latencies.due_to_start.saturating_record(micros(start_after));
         if let Some(workflow) = inner.at(number) {
@@ -140,18 +143,19 @@ impl Ledger {
         }
     }
 
-    /// From now on the order is looked at in which workflows of these priorities reach a worker.
+    /// Starts checking that workflows with these priorities reach the workers in priority order.
     pub fn expect_in_order(&self, priorities: impl Iterator<Item = u64>) {
         let mut waiting = BTreeMap::new();
         priorities.for_each(|priority| *waiting.entry(priority).or_default() += 1);
         self.inner.lock().waiting_by_priority = Some(waiting);
     }
 
-    /// A workflow has reached a worker; `at_once` of them may be on their way there without any order.
-    pub fn came(&self, priority: u64, at_once: u64) {
+    /// Records that a workflow reached a worker. It is out of order if a higher priority still has more than
+    /// `concurrency` undelivered workflows, which is the most that can be in flight.
+    pub fn record_delivery(&self, priority: u64, concurrency: u64) {
         let mut inner = self.inner.lock();
         let Some(waiting) = &mut inner.waiting_by_priority else { return };
-        if waiting.range(..priority).any(|(_, left)| *left > at_once) {
+        if waiting.range(..priority).any(|(_, left)| *left > concurrency) {
             self.overtaken.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(left) = waiting.get_mut(&priority) {
@@ -159,13 +163,14 @@ impl Ledger {
         }
     }
 
+    /// Records the schedule-to-start latency of a workflow task.
     pub fn task_arrived(&self, after: Duration) {
         self.inner.lock().latencies.schedule_to_start.saturating_record(micros(after));
     }
 
-    /// The worker's completion of a workflow was accepted.
+    /// Records that the server accepted a workflow's completion.
     pub fn completed(&self, number: u64) {
-        let now = self.begun.elapsed();
+        let now = self.started_at.elapsed();
         let mut inner = self.inner.lock();
         let Some(workflow) = inner.at(number) else { return };
         if std::mem::replace(&mut workflow.completed, true) {
@@ -177,17 +182,17 @@ impl Ledger {
         let waiting = inner.waiting.remove(&number);
         let all = inner.workflows.len() as u64;
         drop(inner);
-        // Nobody waits for it when starts go at a rate.
+        // At a fixed rate, the receiver has already been dropped.
         waiting.map(|done| done.send(()));
         if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == all {
             self.finished.notify_one();
         }
     }
 
-    /// Waits until all have completed.
+    /// Waits until all workflows have completed.
     ///
     /// # Errors
-    /// Nothing has completed for a minute.
+    /// Fails if no workflow completes for a minute.
     pub async fn wait_all(&self) -> anyhow::Result<()> {
         let all = self.inner.lock().workflows.len() as u64;
         loop {
@@ -195,8 +200,8 @@ impl Ledger {
             if before == all {
                 return Ok(());
             }
-            if timeout(STALL, self.finished.notified()).await.is_err() && self.completed_count() == before {
-                bail!("{before} of {all} workflows have completed, and none in the last {} s", STALL.as_secs());
+            if timeout(STALL_TIMEOUT, self.finished.notified()).await.is_err() && self.completed_count() == before {
+                bail!("{before} of {all} workflows have completed, and none in the last {} s", STALL_TIMEOUT.as_secs());
             }
         }
     }
@@ -225,7 +230,7 @@ impl Ledger {
         self.inner.lock().latencies.clone()
     }
 
-    /// The run that a start's answer named; empty when it was not started.
+    /// Returns the workflow's run id, or an empty string if it has not started.
     pub fn run_id(&self, number: u64) -> String {
         self.inner.lock().at(number).map(|workflow| workflow.run_id.clone()).unwrap_or_default()
     }
@@ -246,7 +251,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn latencies_count_from_when_a_start_was_due_and_a_second_completion_is_a_duplicate() {
+    async fn measures_latency_from_due_time_and_counts_duplicates() {
         let ledger = Ledger::new(2);
         let due = Instant::now();
         let done = ledger.due(0, due);
@@ -266,14 +271,14 @@ mod tests {
     }
 
     #[test]
-    fn what_overtakes_many_of_a_higher_priority_is_counted() {
+    fn counts_deliveries_out_of_priority_order() {
         let ledger = Ledger::new(0);
-        ledger.came(2, 1);
+        ledger.record_delivery(2, 1);
         ledger.expect_in_order([1, 1, 1, 2, 2].into_iter());
-        ledger.came(2, 2);
+        ledger.record_delivery(2, 2);
         assert_eq!(ledger.overtaken(), 1);
-        ledger.came(1, 2);
-        ledger.came(2, 2);
-        assert_eq!(ledger.overtaken(), 1, "two may be on their way");
+        ledger.record_delivery(1, 2);
+        ledger.record_delivery(2, 2);
+        assert_eq!(ledger.overtaken(), 1, "two may be in flight");
     }
 }

@@ -1,4 +1,4 @@
-//! Starts and calls, in a closed loop or at a rate; and the check of what became of it all.
+//! Generates starts and calls, in a closed loop or at a fixed rate, and verifies the outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,12 +26,15 @@ use super::plan::{Plan, Scenario};
 use super::{schedule, search};
 
 const IDENTITY: &str = "bristlecone-bench";
-/// Workflows that are checked at once.
+/// Number of workflows verified concurrently.
 const CHECKERS: usize = 64;
-/// Starts on their way at once when they go at a rate: a server that stalls must not exhaust the generator.
-const ON_THEIR_WAY_MAX: usize = 20_000;
+/// Maximum number of calls in flight at a fixed rate, so that a stalled server cannot exhaust the generator's memory.
+const IN_FLIGHT_MAX: usize = 20_000;
 
 /// Starts all workflows of the plan.
+///
+/// # Errors
+/// Fails if a start fails permanently, or if a closed loop stalls.
 pub async fn start_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> anyhow::Result<()> {
     let waits = config.scenario.waits() && config.rate.is_none();
     let one = {
@@ -46,20 +49,20 @@ pub async fn start_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledge
                 };
                 ledger.started(number, run_id, due);
                 if waits {
-                    // The ledger notices when it takes too long.
-                    completed.await.map_err(|_| anyhow!("the ledger is gone"))?;
+                    // No timeout is needed here: `wait_all` below detects stalls.
+                    completed.await.map_err(|_| anyhow!("the ledger was dropped"))?;
                 }
                 Ok(())
             }
         }
     };
-    // The receivers of calls are not what is measured.
+    // The rate applies to the measured calls, not to starting their receivers.
     let rate = config.rate.filter(|_| config.scenario.calls().is_none());
     let concurrency = if config.scenario == Scenario::Latency { 1 } else { config.concurrency };
     let drive = drive(plan.workflows(), concurrency, rate, one);
     tokio::select! {
         driven = drive => driven,
-        // Without this a lost workflow would keep its starter waiting for ever.
+        // Without this, a lost workflow would block its starter forever.
         lost = ledger.wait_all(), if waits => match lost {
             Ok(()) => Ok(()),
             Err(error) => Err(error),
@@ -67,7 +70,10 @@ pub async fn start_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledge
     }
 }
 
-/// Makes all calls of the plan: signals, updates or queries.
+/// Makes all of the plan's signal, update or visibility calls.
+///
+/// # Errors
+/// Fails if a call fails permanently or returns a wrong result.
 pub async fn call_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> anyhow::Result<()> {
     let (client, plan, ledger) = (client.clone(), Arc::clone(plan), Arc::clone(ledger));
     let count = plan.count();
@@ -75,7 +81,7 @@ pub async fn call_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger
         let (client, plan, ledger) = (client.clone(), Arc::clone(&plan), Arc::clone(&ledger));
         async move {
             match plan.scenario {
-                // A count for every four pages.
+                // One count call for every four list calls.
                 Scenario::Search if number % 5 == 4 => {
                     search::count(&client).await?;
                     ledger.counted(due);
@@ -92,8 +98,11 @@ pub async fn call_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger
     drive(count, config.concurrency, config.rate, one).await
 }
 
-/// Makes away with the schedules of the plan.
-pub async fn forget_schedules(config: &Config, client: &Client, plan: &Arc<Plan>) -> anyhow::Result<()> {
+/// Deletes the plan's schedules.
+///
+/// # Errors
+/// Fails if a deletion fails permanently.
+pub async fn delete_schedules(config: &Config, client: &Client, plan: &Arc<Plan>) -> anyhow::Result<()> {
     let (client, plan) = (client.clone(), Arc::clone(plan));
     let count = plan.count();
     let one = move |number: u64, _: Instant| {
@@ -103,7 +112,7 @@ pub async fn forget_schedules(config: &Config, client: &Client, plan: &Arc<Plan>
     drive(count, config.concurrency, None, one).await
 }
 
-/// Runs `one` for 0..count: so many at once, or at a rate and as many at once as that takes.
+/// Calls `one` for each number in `0..count`: at `rate` per second if set, otherwise `concurrency` at a time.
 async fn drive<F>(
     count: u64,
     concurrency: usize,
@@ -131,10 +140,10 @@ where
             }
         }
         Some(rate) => {
-            let mut beats = beats(count, rate);
-            while let Some((number, due)) = beats.recv().await {
-                while running.len() >= ON_THEIR_WAY_MAX || running.try_join_next().map(flatten).transpose()?.is_some() {
-                    if running.len() >= ON_THEIR_WAY_MAX {
+            let mut ticks = ticks(count, rate);
+            while let Some((number, due)) = ticks.recv().await {
+                while running.len() >= IN_FLIGHT_MAX || running.try_join_next().map(flatten).transpose()?.is_some() {
+                    if running.len() >= IN_FLIGHT_MAX {
                         running.join_next().await.map(flatten).transpose()?;
                     }
                 }
@@ -148,23 +157,23 @@ where
     Ok(())
 }
 
-/// The numbers up to `count`, each with the time at which it is due, when that has come. From a thread: the runtime's
-/// timers are a millisecond or two late, which would be counted as the server's.
-fn beats(count: u64, per_second: f64) -> mpsc::Receiver<(u64, Instant)> {
-    let (sender, beats) = mpsc::channel(ON_THEIR_WAY_MAX);
+/// Yields each number in `0..count` with its due time, once that time arrives. This uses a thread because the runtime's
+/// timers fire a millisecond or two late, which would be counted as server latency.
+fn ticks(count: u64, per_second: f64) -> mpsc::Receiver<(u64, Instant)> {
+    let (sender, ticks) = mpsc::channel(IN_FLIGHT_MAX);
     std::thread::spawn(move || {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         (0..count).try_for_each(|number| {
-            let due = begun + Duration::from_secs_f64(number as f64 / per_second);
+            let due = started_at + Duration::from_secs_f64(number as f64 / per_second);
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             sender.blocking_send((number, due))
         })
     });
-    beats
+    ticks
 }
 
 fn flatten(ended: Result<anyhow::Result<()>, tokio::task::JoinError>) -> anyhow::Result<()> {
-    ended.context("a task of the generator failed")?
+    ended.context("a load generator task failed")?
 }
 
 async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<String> {
@@ -175,7 +184,7 @@ async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<Stri
         task_queue: Some(plan.task_queue()),
         input: Some(plan.payload.clone()),
         identity: IDENTITY.into(),
-        // The same at every attempt, so that an attempt too many starts nothing.
+        // A fixed request id makes retries idempotent.
         request_id: format!("{}-start", plan.workflow_id(number)),
         priority: priority(plan.priority(number)),
         ..StartWorkflowExecutionRequest::default()
@@ -224,7 +233,7 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
             let request = request.clone();
             async move { service.update_workflow_execution(request).await }
         });
-        // Without an outcome the server asks to be asked again.
+        // A response without an outcome means that the client should retry.
         match updated.await.with_context(|| format!("update {number}"))?.outcome {
             Some(outcome) => break outcome,
             None => continue,
@@ -232,7 +241,7 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
     };
     match outcome.value {
         Some(update::outcome::Value::Success(result)) if result == plan.payload => Ok(()),
-        other => Err(anyhow!("update {number}: not the planned result: {other:?}")),
+        other => Err(anyhow!("update {number}: unexpected result: {other:?}")),
     }
 }
 
@@ -241,19 +250,20 @@ fn priority(key: u64) -> Option<Priority> {
     (key > 0).then(|| Priority { priority_key, ..Priority::default() })
 }
 
-/// What the server says of the outcomes.
+/// The result of verifying workflow outcomes with the server.
 #[derive(Debug, Clone, Default)]
 pub struct Checked {
-    /// Workflows that were asked for.
+    /// Number of workflows checked.
     pub workflows: u64,
-    /// What is wrong with some of them; the first few in words.
+    /// Number of workflows with a wrong outcome.
     pub wrong: u64,
+    /// Descriptions of the first few wrong outcomes.
     pub examples: Vec<String>,
-    /// State transitions of one workflow, as the server counts them; 0 when it does not say.
+    /// State transitions per workflow, as reported by the server; 0 if unavailable.
     pub transitions_each: u64,
 }
 
-/// Asks the server what became of the workflows, at most `max` of them.
+/// Verifies the outcomes of all workflows, or of a random sample if there are more than `max`.
 pub async fn check(client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>, max: u64) -> Checked {
     let all = plan.workflows();
     let numbers: Vec<u64> = if all <= max {
@@ -288,7 +298,7 @@ pub async fn check(client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>, max:
     checked
 }
 
-/// Checks one workflow: the run that was started is closed with the result that was planned, or open.
+/// Checks that a run completed with the expected result or, if the scenario leaves runs open, that it exists.
 async fn outcome(client: &Client, plan: &Plan, ledger: &Ledger, number: u64) -> anyhow::Result<()> {
     let closes = !plan.scenario.leaves_open();
     let filter = if closes { HistoryEventFilterType::CloseEvent } else { HistoryEventFilterType::AllEvent };
@@ -309,12 +319,12 @@ async fn outcome(client: &Client, plan: &Plan, ledger: &Ledger, number: u64) -> 
     };
     match history.events.last().and_then(|event| event.attributes.as_ref()) {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if closes => {
-            anyhow::ensure!(completed.result.as_ref() == Some(&plan.payload), "another result than was planned");
+            anyhow::ensure!(completed.result.as_ref() == Some(&plan.payload), "unexpected result");
             Ok(())
         }
         Some(_) if !closes && !history.events.is_empty() => Ok(()),
         other => Err(anyhow!(
-            "not closed as planned: {}",
+            "unexpected last event: {}",
             other.map_or("no event".to_string(), |_| {
                 history.events.last().map(|event| event.event_type().as_str_name().to_string()).unwrap_or_default()
             })

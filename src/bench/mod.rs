@@ -1,23 +1,12 @@
-//! The load generator behind `bristlecone bench`: plain gRPC to any server of the API, with workers of its own.
+//! The load generator behind `bristlecone bench`.
 //!
-//! ```text
-//! plan.rs     the scenarios: what a workflow of each does, what its outcome has to be
-//! load.rs     starts and calls, in a closed loop or at a rate         worker.rs   the canned workers
-//! schedule.rs, search.rs   schedules and queries                      update.rs   their answers to updates
-//! ledger.rs   what became of each workflow, and how long it took      process.rs  what the server's processes used
-//! client.rs   connections and repeated calls                          report.rs   figures, for people and programs
-//! ```
+//! It uses only the generated gRPC client and includes its own workers, so it runs against any server that implements
+//! Temporal's API.
 //!
 //! # Contract
-//! Latencies at a rate count from when a start was due, not from when it was sent (no coordinated omission).
-//! Every workflow's outcome is checked: at the worker (completed once), and at the server (closed as planned). A
-//! workflow that is lost, duplicated or wrong fails the run.
-//!
-//! # Depends on
-//! The generated client of the API only: nothing of this server's inside.
-//!
-//! # Used by
-//! `cli::bench`.
+//! At a fixed rate, latency is measured from when a call was due rather than when it was sent, which avoids coordinated
+//! omission. Outcomes are verified both at the worker (completed exactly once) and at the server (closed with the
+//! expected result). A lost, duplicated or wrong workflow fails the run.
 
 mod client;
 mod ledger;
@@ -45,59 +34,61 @@ use plan::Plan;
 use process::Servers;
 use worker::Workers;
 
-/// Workflows whose outcome is asked of the server; of a longer run, a random choice.
+/// Maximum number of workflows verified with the server. Larger runs are sampled at random.
 const CHECKED_MAX: u64 = 50_000;
 
-/// What to run, and against whom.
+/// The parameters of a benchmark run.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// API addresses, `HOST:PORT`; calls and polls are spread over them.
+    /// API addresses as `HOST:PORT`. Calls and polls are spread across them.
     pub targets: Vec<String>,
+    /// The namespace to use, which must exist.
     pub namespace: String,
+    /// The workload to run.
     pub scenario: Scenario,
-    /// Workflows (signals, updates or queries where these are what is measured) of the measured part.
+    /// Number of measured workflows, or of calls in scenarios that measure calls.
     pub count: u64,
-    /// Workflows before it, not measured.
+    /// Number of unmeasured workflows to run first.
     pub warmup: u64,
-    /// In flight at once, without a rate.
+    /// Number of operations in flight. Applies if `rate` is unset.
     pub concurrency: usize,
-    /// Starts a second, however fast the server is.
+    /// Operations per second, regardless of how fast the server responds.
     pub rate: Option<f64>,
-    /// Polls for workflow tasks, and as many for activity tasks.
+    /// Number of concurrent polls for each kind of task.
     pub pollers: usize,
-    /// Whether the worker takes activities with the answer that schedules them.
+    /// Whether workers request eager activity execution.
     pub eager: bool,
-    /// Whether the worker keeps what it knows of a run between tasks.
+    /// Whether workers cache runs and use a sticky task queue.
     pub sticky: bool,
-    /// Time of a timer in the timer scenarios.
+    /// Timer duration in the scenarios that use timers.
     pub timer: Duration,
-    /// Priorities, 1 and up, that starts ask for in turn.
+    /// Number of priority levels. Starts cycle through them, beginning at 1.
     pub priorities: u64,
-    /// How long after the beginning the first schedule is due: all must have been made by then.
+    /// Delay until the first schedule is due. All schedules must be created within this time.
     pub lead: Duration,
-    /// How long after that the last one is due.
+    /// The period over which the schedules' due times are spread.
     pub within: Duration,
-    /// Bytes of input and result of workflows and activities.
+    /// Size of workflow and activity inputs and results, in bytes.
     pub payload: usize,
-    /// Processes of the server on this machine, with all their children.
+    /// Local server processes whose CPU time and memory are measured, including their descendants.
     pub server_pids: Vec<u32>,
-    /// What the server keeps on disk.
+    /// Server directories whose disk usage is measured.
     pub server_dirs: Vec<std::path::PathBuf>,
-    /// No progress bar.
+    /// Hides the progress bar.
     pub quiet: bool,
 }
 
-/// Runs a scenario.
+/// Runs a scenario and reports the measurements.
 ///
 /// # Errors
-/// No server answers, or a call failed for good; not for workflows that came out wrong, which the
-/// report counts.
+/// Fails if the configuration is invalid, a call fails permanently, or the workload stalls. Wrong workflow outcomes are
+/// counted in the report instead.
 pub async fn run(config: Config) -> anyhow::Result<Report> {
     ensure!(
         config.count > 0 && config.concurrency > 0 && config.pollers > 0 && config.priorities > 0,
-        "count, concurrency, pollers and priorities begin at 1"
+        "count, concurrency, pollers and priorities must be at least 1"
     );
-    ensure!(config.rate.is_none_or(|rate| rate > 0.0), "a rate is more than 0");
+    ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
     let config = Arc::new(config);
     let client = Client::connect(&config.targets, &config.namespace).await?;
     let servers = Servers::new(&config.server_pids, &config.server_dirs)?;
@@ -114,7 +105,7 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
     Ok(Report::new(&config, &pass.ledger, &measured, &checked))
 }
 
-/// One run of a scenario: its plan, its workers, its ledger.
+/// One execution of a scenario: either the warmup or the measured run.
 struct Pass {
     config: Arc<Config>,
     client: Client,
@@ -123,15 +114,17 @@ struct Pass {
     workers: Option<Workers>,
 }
 
-/// What the measured part took.
+/// Time and resources used by the measured phase.
 #[derive(Debug, Clone, Default)]
 pub struct Measured {
+    /// Duration of the phase.
     pub elapsed: Duration,
-    /// Of a backlog: how long its draining took.
+    /// Time taken to drain the backlog, in backlog scenarios.
     pub drained_in: Option<Duration>,
-    pub used: process::Used,
-    /// Calls that had to be made again.
-    pub repeated: u64,
+    /// Resources used by the server.
+    pub usage: process::Usage,
+    /// Number of retries.
+    pub retries: u64,
 }
 
 impl Pass {
@@ -141,61 +134,61 @@ impl Pass {
         Self { config, client, plan, ledger, workers: None }
     }
 
-    fn hire(&mut self) {
+    fn start_workers(&mut self) {
         self.workers = Some(Workers::start(&self.config, &self.client, &self.plan, &self.ledger));
     }
 
     async fn run(&mut self, servers: &Servers) -> anyhow::Result<Measured> {
         let scenario = self.config.scenario;
         if scenario.has_workers() {
-            self.hire();
+            self.start_workers();
         }
         let is_calls = scenario.calls().is_some();
         if is_calls || scenario == Scenario::Schedules {
-            // The receivers, or the schedules, are there before what is measured.
+            // Create the receivers or schedules before measuring.
             self.start_all().await?;
         }
         if scenario == Scenario::Schedules {
             let wait = self.plan.until_first_due();
-            ensure!(!wait.is_zero(), "not all schedules were made when the first was due: take a longer --lead");
+            ensure!(!wait.is_zero(), "the first schedule was due before all were created; increase --lead");
             tokio::time::sleep(wait).await;
         }
         let progress = report::progress(&self.config, &self.plan, &self.ledger);
         let before = servers.read();
-        let repeated = self.client.repeated();
-        let begun = Instant::now();
+        let retries = self.client.retries();
+        let started_at = Instant::now();
         if is_calls {
             load::call_all(&self.config, &self.client, &self.plan, &self.ledger).await?;
         } else if scenario != Scenario::Schedules {
             self.start_all().await?;
         }
-        let mut measured = Measured { elapsed: begun.elapsed(), ..Measured::default() };
+        let mut measured = Measured { elapsed: started_at.elapsed(), ..Measured::default() };
         if scenario.is_backlog() {
             let filled = Instant::now();
             if scenario == Scenario::Priorities {
                 let numbers = 0..self.plan.workflows();
                 self.ledger.expect_in_order(numbers.map(|number| self.plan.priority(number)));
             }
-            self.hire();
+            self.start_workers();
             self.ledger.wait_all().await?;
             measured.drained_in = Some(filled.elapsed());
-            measured.elapsed = begun.elapsed();
+            measured.elapsed = started_at.elapsed();
         } else if scenario.has_workers() {
             self.ledger.wait_all().await?;
-            measured.elapsed = begun.elapsed();
+            measured.elapsed = started_at.elapsed();
         }
-        measured.used = servers.read().since(&before);
-        measured.repeated = self.client.repeated() - repeated;
+        measured.usage = servers.read().since(&before);
+        measured.retries = self.client.retries() - retries;
         if let Some(progress) = progress {
             progress.abort();
         }
         if is_calls && !scenario.has_workers() && self.plan.workflows() > 0 {
-            // Now the receivers count what they got.
-            self.hire();
+            // Start workers now, so that the receivers can verify their signal counts.
+            self.start_workers();
             self.ledger.wait_all().await?;
         }
         if scenario == Scenario::Schedules {
-            load::forget_schedules(&self.config, &self.client, &self.plan).await?;
+            load::delete_schedules(&self.config, &self.client, &self.plan).await?;
         }
         Ok(measured)
     }

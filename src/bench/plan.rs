@@ -1,8 +1,8 @@
-//! The scenarios: what a workflow of each does, task by task, and what its outcome has to be.
+//! The scenarios, and the behavior of their workflows.
 //!
 //! # Contract
-//! A workflow's decisions follow from its history alone, as any workflow's have to: [`Progress`] counts
-//! what happened, [`Plan::decide`] says what comes next.
+//! As in any workflow, decisions depend only on the history. [`Progress`] summarizes the history, and [`Plan::decide`]
+//! chooses the next commands.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,67 +21,69 @@ use clap::ValueEnum;
 
 use super::Config;
 
-/// Activities, timers and children that one workflow has.
+/// Activities per workflow in the `activities` scenario.
 const SEQUENCE: u64 = 10;
+/// Activities per workflow in the `fan-out` scenario.
 const FAN_OUT: u64 = 100;
-/// Signals that one workflow takes: the API's default limit, less a few.
+/// Signals per workflow, somewhat below the API's default limit.
 const SIGNALS_MAX: u64 = 9_000;
-/// Receivers when signals go to many workflows.
+/// Number of workflows in the `signal-many` scenario.
 const RECEIVERS: u64 = 1_000;
-/// Updates that one workflow takes (the API's default limit is 2,000), and receivers at least: no more than ten may be
-/// under way at one workflow.
+/// Updates per workflow. The API's default limit is 2,000.
 const UPDATES_MAX: u64 = 1_000;
+/// Minimum number of workflows to update, because each allows only ten updates in flight.
 const UPDATED_MIN: u64 = 100;
-const ACTIVITY_TIME: Duration = Duration::from_secs(60);
+const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is measured.
+/// A benchmark workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
-    /// Starts, and no worker.
+    /// Start workflows without running a worker.
     StartOnly,
-    /// Workflows that complete with their first task.
+    /// Workflows that complete in their first task.
     Noop,
     /// One noop workflow at a time.
     Latency,
     /// Workflows with one activity.
     Activity,
-    /// Workflows with ten activities, one after the other.
+    /// Workflows with ten sequential activities.
     Activities,
-    /// Workflows with a hundred activities at once.
+    /// Workflows with 100 parallel activities.
     FanOut,
-    /// Signals to one workflow (the next one when it has had 9,000).
+    /// Signals to one workflow, moving to a new one every 9,000 signals.
     SignalOne,
-    /// Signals to a thousand workflows in turn.
+    /// Signals spread across 1,000 workflows.
     SignalMany,
     /// Workflows that sleep once.
     Timer,
     /// Workflows with a child.
     Child,
-    /// Workflows that all start before there is a worker.
+    /// Start all workflows first, then drain the backlog.
     Backlog,
-    /// Workflows of several priorities that all start before there is a worker.
+    /// Like backlog, but with several priorities.
     Priorities,
-    /// Workflows that wait for a long timer, and are left so.
+    /// Workflows that start a long timer and are left open.
     Open,
-    /// Updates to many workflows, each waited for until its result is there.
+    /// Updates to many workflows, waiting for each result.
     Update,
-    /// Pages of lists and counts by status of the workflows that are there.
+    /// List and count queries over existing workflows.
     Search,
-    /// Schedules that are due once each, spread over a minute.
+    /// Schedules that each fire once, spread over a minute by default.
     Schedules,
 }
 
 impl Scenario {
-    /// Workers run from the beginning.
+    /// Returns whether workers run from the start.
     pub fn has_workers(self) -> bool {
         !matches!(self, Self::StartOnly | Self::SignalOne | Self::SignalMany | Self::Search) && !self.is_backlog()
     }
 
+    /// Returns whether all workflows start before any worker runs.
     pub fn is_backlog(self) -> bool {
         matches!(self, Self::Backlog | Self::Priorities)
     }
 
-    /// What is measured instead of workflows.
+    /// Returns the kind of call that is measured, or `None` if workflows are measured.
     pub fn calls(self) -> Option<&'static str> {
         match self {
             Self::SignalOne | Self::SignalMany => Some("signal"),
@@ -91,35 +93,37 @@ impl Scenario {
         }
     }
 
+    /// Returns whether the workflows run activities.
     pub fn has_activities(self) -> bool {
         matches!(self, Self::Activity | Self::Activities | Self::FanOut)
     }
 
-    /// A workflow's first task is its only one.
+    /// Returns whether each workflow has only one workflow task.
     pub fn has_one_task(self) -> bool {
         matches!(self, Self::Noop | Self::Latency | Self::Schedules) || self.is_backlog()
     }
 
-    /// Each start waits for its workflow's end when the loop is closed.
+    /// Returns whether a closed loop waits for each workflow to complete before starting the next.
     pub fn waits(self) -> bool {
         self.has_workers() && self.calls().is_none() && !matches!(self, Self::Open | Self::Schedules)
     }
 
-    /// Its workflows do not close.
+    /// Returns whether the workflows stay open.
     pub fn leaves_open(self) -> bool {
         matches!(self, Self::StartOnly | Self::Open)
     }
 
+    /// Returns the scenario's name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_string()).unwrap_or_default()
     }
 }
 
-/// A scenario with its numbers.
+/// A scenario together with the parameters of one run.
 #[derive(Debug)]
 pub struct Plan {
     pub scenario: Scenario,
-    /// Makes the ids of this run its own.
+    /// A random prefix that makes this run's ids unique.
     pub run: String,
     pub queue: String,
     pub payload: Payloads,
@@ -127,13 +131,13 @@ pub struct Plan {
     timer: Duration,
     eager: bool,
     priorities: u64,
-    /// When the first schedule is due, in whole seconds since 1970.
+    /// When the first schedule is due, in Unix seconds.
     first_due: u64,
-    /// Seconds over which schedules are due.
+    /// Seconds over which the due times are spread.
     within: u64,
 }
 
-/// What a workflow has seen.
+/// Counts of the relevant events in a workflow's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
     pub activities: u64,
@@ -141,7 +145,7 @@ pub struct Progress {
     pub children: u64,
     pub signals: u64,
     pub updates: u64,
-    /// Tasks that were completed.
+    /// Completed workflow tasks.
     pub tasks: u64,
 }
 
@@ -150,8 +154,8 @@ pub struct Progress {
 pub struct Decision {
     pub commands: Vec<Command>,
     pub completes: bool,
-    /// It does nothing more, and stays open.
-    pub rests: bool,
+    /// The workflow has no further work but stays open.
+    pub stays_open: bool,
 }
 
 impl Plan {
@@ -175,7 +179,7 @@ impl Plan {
         }
     }
 
-    /// How many workflows are started from outside.
+    /// Returns the number of top-level workflows.
     pub fn workflows(&self) -> u64 {
         match self.scenario {
             Scenario::SignalOne => self.count.div_ceil(SIGNALS_MAX),
@@ -193,7 +197,7 @@ impl Plan {
     pub fn workflow_id(&self, number: u64) -> String {
         let id = format!("{}-{number}", self.run);
         match self.scenario {
-            // A schedule appends the time for which it starts a workflow.
+            // A schedule appends the due time to the workflow id.
             Scenario::Schedules => {
                 let due = SystemTime::UNIX_EPOCH + Duration::from_secs(self.due(number));
                 format!("{id}-{}", jiff::Timestamp::try_from(due).unwrap_or_default())
@@ -202,7 +206,7 @@ impl Plan {
         }
     }
 
-    /// The number in a workflow's id; `None` for a child.
+    /// Extracts the number from a workflow id. Returns `None` for a child workflow.
     pub fn number(&self, workflow_id: &str) -> Option<u64> {
         let number = workflow_id.strip_prefix(&self.run)?.strip_prefix('-')?;
         match self.scenario {
@@ -211,12 +215,12 @@ impl Plan {
         }
     }
 
-    /// A schedule's id, which is also what the ids of its workflows begin with.
+    /// Returns a schedule's id, which is also the prefix of its workflow's id.
     pub fn schedule_id(&self, number: u64) -> String {
         format!("{}-{number}", self.run)
     }
 
-    /// The second since 1970 in which a schedule is due.
+    /// Returns when a schedule is due, in Unix seconds.
     pub fn due(&self, number: u64) -> u64 {
         self.first_due + number * self.within / self.count
     }
@@ -226,7 +230,8 @@ impl Plan {
         first.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
-    /// What a workflow's start asks for, 1 (first) to 5 (last), and beyond, which counts as 5; 0 for nothing.
+    /// Returns a workflow's priority key, where 1 is the highest, or 0 for none. By default, the server treats keys
+    /// above 5 as 5.
     pub fn priority(&self, number: u64) -> u64 {
         match self.scenario {
             Scenario::Priorities => number % self.priorities + 1,
@@ -234,7 +239,7 @@ impl Plan {
         }
     }
 
-    /// The receiver of a signal or an update.
+    /// Returns the number of the workflow that receives a signal or update.
     pub fn receiver(&self, call: u64) -> u64 {
         match self.scenario {
             Scenario::SignalOne => call / SIGNALS_MAX,
@@ -242,7 +247,7 @@ impl Plan {
         }
     }
 
-    /// How many signals or updates a receiver gets.
+    /// Returns how many signals or updates a workflow receives.
     pub fn calls(&self, number: u64) -> u64 {
         match self.scenario {
             Scenario::SignalOne => SIGNALS_MAX.min(self.count - number * SIGNALS_MAX),
@@ -254,7 +259,7 @@ impl Plan {
         }
     }
 
-    /// What the workflow does, given what it has seen; a child completes at once.
+    /// Decides a workflow's next commands. A child workflow completes immediately.
     pub fn decide(&self, workflow_id: &str, progress: &Progress) -> Decision {
         let Some(number) = self.number(workflow_id) else { return self.complete() };
         match self.scenario {
@@ -265,12 +270,12 @@ impl Plan {
                 Decision { commands: self.first(progress, timer(self.timer)), ..Decision::default() }
             }
             Scenario::Open => {
-                Decision { commands: self.first(progress, timer(self.timer)), rests: true, ..Decision::default() }
+                Decision { commands: self.first(progress, timer(self.timer)), stays_open: true, ..Decision::default() }
             }
             Scenario::Child if progress.children == 0 => {
                 Decision { commands: self.first(progress, self.child(workflow_id)), ..Decision::default() }
             }
-            // Less than all of them never completes, and more is wrong too.
+            // Complete only on the exact count, so that both lost and duplicated signals are detected.
             Scenario::SignalOne | Scenario::SignalMany if progress.signals != self.calls(number) => Decision::default(),
             Scenario::Update if progress.updates != self.calls(number) => Decision::default(),
             Scenario::StartOnly
@@ -288,15 +293,15 @@ impl Plan {
         }
     }
 
-    fn activities(&self, all: u64, at_once: u64, progress: &Progress) -> Decision {
+    fn activities(&self, all: u64, concurrency: u64, progress: &Progress) -> Decision {
         if progress.activities == all {
             return self.complete();
         }
-        // A wave is scheduled when the one before is done.
-        if !progress.activities.is_multiple_of(at_once) || (progress.activities == 0 && progress.tasks > 0) {
+        // Schedule the next wave only when the previous one has finished.
+        if !progress.activities.is_multiple_of(concurrency) || (progress.activities == 0 && progress.tasks > 0) {
             return Decision::default();
         }
-        let commands = (0..at_once).map(|n| self.activity(progress.activities + n)).collect();
+        let commands = (0..concurrency).map(|n| self.activity(progress.activities + n)).collect();
         Decision { commands, ..Decision::default() }
     }
 
@@ -319,7 +324,7 @@ impl Plan {
             activity_type: Some(ActivityType { name: "echo".into() }),
             task_queue: Some(self.task_queue()),
             input: Some(self.payload.clone()),
-            start_to_close_timeout: prost_types::Duration::try_from(ACTIVITY_TIME).ok(),
+            start_to_close_timeout: prost_types::Duration::try_from(ACTIVITY_TIMEOUT).ok(),
             request_eager_execution: self.eager,
             ..ScheduleActivityTaskCommandAttributes::default()
         };
@@ -345,8 +350,8 @@ impl Plan {
 }
 
 impl Progress {
-    /// Takes in what happened.
-    pub fn see(&mut self, events: &[HistoryEvent]) {
+    /// Adds `events` to the counts.
+    pub fn apply(&mut self, events: &[HistoryEvent]) {
         for event in events {
             match &event.attributes {
                 Some(EventAttributes::ActivityTaskCompletedEventAttributes(_)) => self.activities += 1,
@@ -435,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_are_due_within_their_time() {
+    fn schedule_due_times_span_the_period() {
         let plan = plan(Scenario::Schedules, 120);
         assert_eq!(
             (plan.due(0), plan.due(1), plan.due(2), plan.due(119)),
@@ -446,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_completes_at_once_and_its_parent_afterwards() {
+    fn child_completes_before_its_parent() {
         let plan = plan(Scenario::Child, 1);
         assert!(plan.decide("r-0-child", &Progress::default()).completes);
         assert_eq!(plan.decide("r-0", &Progress::default()).commands.len(), 1);

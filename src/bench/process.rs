@@ -1,8 +1,8 @@
-//! What the server's processes used: CPU time and memory of process trees, bytes on disk.
+//! Measures the server's CPU time, memory and disk usage.
 //!
 //! # Contract
-//! Linux only (`/proc`); elsewhere naming a process is an error. CPU time is user plus system time of all
-//! threads, of the named processes and all their descendants; a child that ended counts with its parent.
+//! Process measurements need Linux's `/proc`; on other systems, passing a pid is an error. CPU time is the user and
+//! system time of the given processes and all of their descendants. A child that has exited counts towards its parent.
 
 use std::collections::HashMap;
 use std::fs;
@@ -12,35 +12,40 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-/// Processes and directories of a server on this machine.
+/// The local processes and directories to measure.
 #[derive(Debug, Clone, Default)]
 pub struct Servers {
     pids: Vec<u32>,
     dirs: Vec<PathBuf>,
 }
 
-/// What was used, in all or since an earlier reading.
+/// Resource usage, either in total or since an earlier reading.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Used {
+pub struct Usage {
     pub cpu: Duration,
-    /// Most memory that each process ever held, summed up; bytes.
+    /// Sum of each process's peak resident memory, in bytes.
     pub peak_memory: u64,
-    /// Most memory of any one tree; bytes.
+    /// The same sum for the largest single process tree, in bytes.
     pub peak_memory_of_one: u64,
-    /// Allocated blocks of the directories; bytes.
+    /// Disk space allocated to the directories, in bytes.
     pub disk: i64,
 }
 
-impl Used {
+impl Usage {
+    /// Returns the CPU time and disk space added since `before`. Peak memory is unchanged.
     pub fn since(&self, before: &Self) -> Self {
         Self { cpu: self.cpu.saturating_sub(before.cpu), disk: self.disk - before.disk, ..*self }
     }
 }
 
 impl Servers {
+    /// Checks that the processes and directories exist.
+    ///
+    /// # Errors
+    /// Fails if a process does not exist or a directory cannot be read.
     pub fn new(pids: &[u32], dirs: &[PathBuf]) -> anyhow::Result<Self> {
         for pid in pids {
-            ensure!(Path::new(&format!("/proc/{pid}/stat")).exists(), "there is no process {pid} on this machine");
+            ensure!(Path::new(&format!("/proc/{pid}/stat")).exists(), "process {pid} does not exist on this machine");
         }
         for dir in dirs {
             fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
@@ -48,26 +53,27 @@ impl Servers {
         Ok(Self { pids: pids.to_vec(), dirs: dirs.to_vec() })
     }
 
-    pub fn read(&self) -> Used {
-        let mut used = Used::default();
+    /// Reads the current usage.
+    pub fn read(&self) -> Usage {
+        let mut usage = Usage::default();
         let children = if self.pids.is_empty() { HashMap::new() } else { children() };
         for pid in &self.pids {
             let mut memory = 0;
             let mut tree = vec![*pid];
             while let Some(pid) = tree.pop() {
-                used.cpu += cpu(pid).unwrap_or_default();
+                usage.cpu += cpu(pid).unwrap_or_default();
                 memory += peak_memory(pid).unwrap_or_default();
                 tree.extend(children.get(&pid).into_iter().flatten());
             }
-            used.peak_memory += memory;
-            used.peak_memory_of_one = used.peak_memory_of_one.max(memory);
+            usage.peak_memory += memory;
+            usage.peak_memory_of_one = usage.peak_memory_of_one.max(memory);
         }
-        used.disk = self.dirs.iter().map(|dir| disk(dir)).sum();
-        used
+        usage.disk = self.dirs.iter().map(|dir| disk(dir)).sum();
+        usage
     }
 }
 
-/// Processes by parent.
+/// Returns the child pids of every process.
 fn children() -> HashMap<u32, Vec<u32>> {
     let mut children: HashMap<u32, Vec<u32>> = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -79,14 +85,14 @@ fn children() -> HashMap<u32, Vec<u32>> {
     children
 }
 
-/// The fields of `/proc/PID/stat` after the name, which may itself contain spaces: state, parent, …
+/// Returns the fields of `/proc/PID/stat` that follow the process name, which may contain spaces.
 fn stat(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = text.rsplit_once(')')?;
     Some(fields.split_whitespace().map(str::to_string).collect())
 }
 
-/// User and system time of a process and of its children that it has waited for.
+/// Returns the user and system time of a process and its reaped children.
 fn cpu(pid: u32) -> Option<Duration> {
     // Fields 14 to 17 of proc(5): utime, stime, cutime, cstime.
     let fields = stat(pid)?;
@@ -115,18 +121,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_uses_cpu_and_memory_and_a_file_takes_space() {
+    fn measures_cpu_memory_and_disk() {
         let dir = std::env::temp_dir().join(format!("bristlecone-bench-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("room");
-        let servers = Servers::new(&[std::process::id()], std::slice::from_ref(&dir)).expect("both are there");
+        fs::create_dir_all(&dir).expect("the directory is created");
+        let servers =
+            Servers::new(&[std::process::id()], std::slice::from_ref(&dir)).expect("the process and directory exist");
         let before = servers.read();
-        fs::write(dir.join("file"), vec![1; 1 << 20]).expect("room");
+        fs::write(dir.join("the file is written"), vec![1; 1 << 20]).expect("room");
         while servers.read().since(&before).cpu < Duration::from_millis(20) {
             std::hint::black_box((0..1_000_000u64).sum::<u64>());
         }
-        let used = servers.read().since(&before);
-        assert!(used.peak_memory > 1 << 20 && used.disk >= 1 << 20, "{used:?}");
-        fs::remove_dir_all(&dir).expect("it was ours");
+        let usage = servers.read().since(&before);
+        assert!(usage.peak_memory > 1 << 20 && usage.disk >= 1 << 20, "{usage:?}");
+        fs::remove_dir_all(&dir).expect("the directory is removed");
         assert!(Servers::new(&[u32::MAX], &[]).is_err());
     }
 }

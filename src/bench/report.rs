@@ -1,4 +1,4 @@
-//! Figures of a run: a table for people, JSON for programs, a progress bar meanwhile.
+//! Benchmark output: a table, a JSON report and a progress bar.
 
 use std::fmt::{self, Display};
 use std::sync::Arc;
@@ -15,54 +15,85 @@ use super::load::Checked;
 use super::plan::{Plan, Scenario};
 use super::{Config, Measured};
 
-/// What came of a run; times in milliseconds unless named otherwise.
+/// The results of a benchmark run. Times are in milliseconds unless the field name says otherwise.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
+    /// Name of the scenario.
     pub scenario: String,
+    /// The API addresses that were used.
     pub targets: Vec<String>,
+    /// Number of operations in flight, for a closed loop.
     pub concurrency: Option<usize>,
+    /// Requested operations per second, for a fixed rate.
     pub rate: Option<f64>,
-    /// Workflows; with signals and updates, their receivers.
+    /// Number of workflows started. In signal and update scenarios, these are the receivers.
     pub workflows: u64,
-    /// Signals, updates or queries.
+    /// Number of signal, update or visibility calls.
     pub calls: u64,
+    /// Duration of the measured phase.
     pub seconds: f64,
-    /// Seconds that a backlog took to drain.
+    /// Time taken to drain the backlog.
     pub drain_seconds: Option<f64>,
+    /// Workflow throughput.
     pub workflows_per_second: f64,
+    /// Call throughput, if calls were measured.
     pub calls_per_second: Option<f64>,
+    /// Workflow throughput while the backlog drained.
     pub drained_per_second: Option<f64>,
+    /// State transitions per second, estimated from the server's count for one workflow.
     pub transitions_per_second: Option<f64>,
+    /// Latency of start calls.
     pub start: Option<Percentiles>,
+    /// Latency from scheduling a workflow task to its arrival at the worker.
     pub schedule_to_start: Option<Percentiles>,
+    /// Latency from a workflow's start to its completion.
     pub start_to_completed: Option<Percentiles>,
-    /// Of signals, updates or pages.
+    /// Latency of signal, update or list calls.
     pub call: Option<Percentiles>,
+    /// Latency of count calls.
     pub count: Option<Percentiles>,
+    /// Latency from a schedule's due time to the start of its workflow.
     pub due_to_start: Option<Percentiles>,
-    /// CPU time of the server's processes per workflow (per call, when calls are measured).
+    /// Server CPU time per workflow, or per call if calls were measured.
     pub cpu_ms_each: Option<f64>,
+    /// Total server CPU time.
     pub cpu_seconds: Option<f64>,
+    /// Sum of the peak memory of all server processes.
     pub peak_memory_mib: Option<f64>,
+    /// Peak memory of the largest server process tree.
     pub peak_memory_of_one_mib: Option<f64>,
+    /// Growth in disk usage per workflow, or per call if calls were measured.
     pub disk_bytes_each: Option<f64>,
+    /// Number of retries.
     pub repeated_calls: u64,
+    /// Number of workflows whose outcome was verified with the server.
     pub verified_at_server: u64,
+    /// Number of verified workflows with a wrong outcome.
     pub wrong: u64,
+    /// Number of repeated workflow completions.
     pub duplicates: u64,
+    /// Number of workflows that started but did not complete.
     pub missing: u64,
-    /// Tasks that reached a worker although many of a higher priority waited.
+    /// Number of tasks delivered out of priority order.
     pub overtaken: u64,
+    /// Descriptions of the first few wrong outcomes.
     pub examples: Vec<String>,
 }
 
+/// A latency distribution, in milliseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Percentiles {
+    /// The median.
     pub p50: f64,
+    /// The 90th percentile.
     pub p90: f64,
+    /// The 99th percentile.
     pub p99: f64,
+    /// The 99.9th percentile.
     pub p999: f64,
+    /// The maximum.
     pub max: f64,
+    /// Number of samples.
     pub count: u64,
 }
 
@@ -116,12 +147,12 @@ impl Report {
             call: Percentiles::of(&latencies.call),
             count: Percentiles::of(&latencies.count),
             due_to_start: Percentiles::of(&latencies.due_to_start),
-            cpu_ms_each: measured.has_cpu().then(|| measured.used.cpu.as_secs_f64() * 1e3 / each),
-            cpu_seconds: measured.has_cpu().then_some(measured.used.cpu.as_secs_f64()),
-            peak_memory_mib: measured.has_cpu().then(|| mib(measured.used.peak_memory)),
-            peak_memory_of_one_mib: measured.has_cpu().then(|| mib(measured.used.peak_memory_of_one)),
-            disk_bytes_each: (!config.server_dirs.is_empty()).then(|| measured.used.disk as f64 / each),
-            repeated_calls: measured.repeated,
+            cpu_ms_each: measured.has_cpu().then(|| measured.usage.cpu.as_secs_f64() * 1e3 / each),
+            cpu_seconds: measured.has_cpu().then_some(measured.usage.cpu.as_secs_f64()),
+            peak_memory_mib: measured.has_cpu().then(|| mib(measured.usage.peak_memory)),
+            peak_memory_of_one_mib: measured.has_cpu().then(|| mib(measured.usage.peak_memory_of_one)),
+            disk_bytes_each: (!config.server_dirs.is_empty()).then(|| measured.usage.disk as f64 / each),
+            repeated_calls: measured.retries,
             verified_at_server: checked.workflows,
             wrong: checked.wrong,
             duplicates: ledger.duplicates(),
@@ -131,8 +162,8 @@ impl Report {
         }
     }
 
-    /// Every workflow came out as planned.
-    pub fn is_right(&self) -> bool {
+    /// Returns whether every workflow had the expected outcome.
+    pub fn is_correct(&self) -> bool {
         self.wrong == 0 && self.duplicates == 0 && self.missing == 0 && self.overtaken == 0
     }
 }
@@ -141,7 +172,7 @@ impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let how = match (self.rate, self.concurrency) {
             (Some(rate), _) => format!("{rate} starts/s"),
-            (None, Some(concurrency)) => format!("{concurrency} at once"),
+            (None, Some(concurrency)) => format!("{concurrency} concurrent"),
             (None, None) => String::new(),
         };
         writeln!(f, "{} on {} ({how})\n", self.scenario, self.targets.join(", "))?;
@@ -162,10 +193,10 @@ impl Display for Report {
         }
         if let (Some(each), Some(all)) = (self.cpu_ms_each, self.cpu_seconds) {
             let what = if self.calls > 0 { "call" } else { "workflow" };
-            row("server CPU", format!("{each:.3} ms a {what} ({all:.2} s)"));
+            row("server CPU", format!("{each:.3} ms per {what} ({all:.2} s)"));
         }
         if let (Some(all), Some(one)) = (self.peak_memory_mib, self.peak_memory_of_one_mib) {
-            row("server memory", format!("{all:.0} MiB at most, {one:.0} MiB in the largest"));
+            row("server memory", format!("{all:.0} MiB peak, {one:.0} MiB in the largest process tree"));
         }
         if let Some(each) = self.disk_bytes_each {
             row("server disk", format!("{each:.0} bytes each"));
@@ -197,16 +228,16 @@ impl Display for Report {
 
 impl Report {
     fn verdict(&self) -> String {
-        let mut verdict = if self.is_right() {
-            format!("all came out as planned ({} asked of the server)", self.verified_at_server)
+        let mut verdict = if self.is_correct() {
+            format!("all outcomes correct ({} checked with the server)", self.verified_at_server)
         } else {
             format!(
-                "WRONG: {} missing, {} twice, {} not as planned, {} out of order",
+                "FAILED: {} missing, {} duplicated, {} wrong, {} out of order",
                 self.missing, self.duplicates, self.wrong, self.overtaken
             )
         };
         if self.repeated_calls > 0 {
-            verdict.push_str(&format!("; {} calls were made again", self.repeated_calls));
+            verdict.push_str(&format!("; {} retries", self.repeated_calls));
         }
         for example in &self.examples {
             verdict.push_str(&format!("\n{example}"));
@@ -217,7 +248,7 @@ impl Report {
 
 impl Measured {
     fn has_cpu(&self) -> bool {
-        !self.used.cpu.is_zero()
+        !self.usage.cpu.is_zero()
     }
 }
 
@@ -225,7 +256,7 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// A progress bar on standard error; nothing when it isn't a terminal or nobody wants one.
+/// Shows a progress bar on standard error, if it is a terminal. Returns `None` in quiet mode.
 pub(super) fn progress(config: &Config, plan: &Plan, ledger: &Arc<Ledger>) -> Option<JoinHandle<()>> {
     if config.quiet {
         return None;

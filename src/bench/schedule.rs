@@ -1,4 +1,4 @@
-//! Schedules that are due once each.
+//! Creates and deletes the schedules of the `schedules` scenario. Each fires once.
 
 use std::time::Duration;
 
@@ -14,9 +14,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleReques
 use super::client::Client;
 use super::plan::Plan;
 
-/// No schedule comes round again while a run lasts.
+/// Long enough that no schedule is due twice during a run.
 const INTERVAL: Duration = Duration::from_secs(86_400);
 
+/// Creates the schedule with this number.
+///
+/// # Errors
+/// Fails if the RPC fails permanently.
 pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
     let phase = Duration::from_secs(plan.due(number) % INTERVAL.as_secs());
     let workflow = NewWorkflowExecutionInfo {
@@ -50,6 +54,10 @@ pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
     Ok(())
 }
 
+/// Deletes the schedule with this number.
+///
+/// # Errors
+/// Fails if the RPC fails permanently.
 pub async fn delete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
     let request = DeleteScheduleRequest {
         namespace: client.namespace(),

@@ -1,4 +1,4 @@
-//! Queries of the workflows that are there, whoever started them.
+//! Visibility queries over the existing workflows, including those from earlier runs.
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
@@ -11,10 +11,13 @@ use super::client::Client;
 const PAGE: i32 = 20;
 const DAY: std::time::Duration = std::time::Duration::from_secs(86_400);
 
-/// A page by three predicates, the latest start first, and what it shows checked against them.
+/// Lists one page with a three-predicate filter, newest first, and verifies the results.
+///
+/// # Errors
+/// Fails if the RPC fails permanently, or if the page is out of order or does not match the filter.
 pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
     let since = jiff::Timestamp::try_from(std::time::SystemTime::now() - DAY)?;
-    // Closed and open ones in turn.
+    // Alternate between closed and open workflows.
     let (name, status) =
         if number.is_multiple_of(2) { ("Completed", Status::Completed) } else { ("Running", Status::Running) };
     let request = ListWorkflowExecutionsRequest {
@@ -29,18 +32,21 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
         let request = request.clone();
         async move { service.list_workflow_executions(request).await }
     });
-    let listed = listed.await.context("a page")?;
+    let listed = listed.await.context("listing workflows")?;
     let starts: Vec<_> = listed.executions.iter().map(|found| found.start_time.map(|t| (t.seconds, t.nanos))).collect();
-    ensure!(starts.is_sorted_by(|one, next| one >= next), "a page is out of order");
+    ensure!(starts.is_sorted_by(|one, next| one >= next), "list results are out of order");
     let fits = listed
         .executions
         .iter()
         .all(|found| found.status() == status && found.r#type.as_ref().is_some_and(|kind| kind.name == "bench"));
-    ensure!(fits, "a page shows what was not asked for");
+    ensure!(fits, "list results do not match the query");
     Ok(())
 }
 
-/// Workflows by status.
+/// Counts workflows by status.
+///
+/// # Errors
+/// Fails if the RPC fails permanently or the groups do not add up to the total.
 pub async fn count(client: &Client) -> anyhow::Result<()> {
     let request =
         CountWorkflowExecutionsRequest { namespace: client.namespace(), query: "GROUP BY ExecutionStatus".into() };
@@ -48,8 +54,8 @@ pub async fn count(client: &Client) -> anyhow::Result<()> {
         let request = request.clone();
         async move { service.count_workflow_executions(request).await }
     });
-    let counted = counted.await.context("a count")?;
+    let counted = counted.await.context("counting workflows")?;
     let sum: i64 = counted.groups.iter().map(|group| group.count).sum();
-    ensure!(sum == counted.count, "the groups of a count are {sum} in all, not {}", counted.count);
+    ensure!(sum == counted.count, "group counts add up to {sum}, but the total is {}", counted.count);
     Ok(())
 }

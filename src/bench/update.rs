@@ -1,4 +1,4 @@
-//! A worker's answers to updates: all are accepted, and give back what they were given.
+//! The worker's update handler, which accepts every update and echoes its input.
 
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ProtocolMessageCommandAttributes};
@@ -11,21 +11,22 @@ use prost_types::Any;
 
 use super::plan::command;
 
-/// What goes with the completion of the workflow task that brought the updates.
+/// The update responses to send with a workflow task completion.
 #[derive(Debug, Default)]
-pub struct Answers {
-    /// Updates that are answered.
+pub struct UpdateResponses {
+    /// Number of updates handled.
     pub count: u64,
     pub commands: Vec<Command>,
     pub messages: Vec<Message>,
 }
 
-impl Answers {
+impl UpdateResponses {
+    /// Accepts and completes every update request in `messages`.
     pub fn new(messages: &[Message]) -> Self {
-        let mut answers = Self::default();
+        let mut responses = Self::default();
         for message in messages {
             let Some(request) = message.body.as_ref().and_then(|body| body.to_msg::<Request>().ok()) else { continue };
-            answers.count += 1;
+            responses.count += 1;
             let acceptance = Acceptance {
                 accepted_request_message_id: message.id.clone(),
                 accepted_request_sequencing_event_id: match message.sequencing_id {
@@ -39,13 +40,13 @@ impl Answers {
                 meta: request.meta,
                 outcome: Some(Outcome { value: Some(outcome::Value::Success(result)) }),
             };
-            answers.say(message, "accept", &acceptance);
-            answers.say(message, "complete", &response);
+            responses.push_message(message, "accept", &acceptance);
+            responses.push_message(message, "complete", &response);
         }
-        answers
+        responses
     }
 
-    fn say<M: Name>(&mut self, to: &Message, what: &str, body: &M) {
+    fn push_message<M: Name>(&mut self, to: &Message, what: &str, body: &M) {
         let id = format!("{}/{what}", to.protocol_instance_id);
         let attributes = ProtocolMessageCommandAttributes { message_id: id.clone() };
         let attributes = Attributes::ProtocolMessageCommandAttributes(attributes);

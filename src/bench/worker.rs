@@ -1,4 +1,4 @@
-//! The canned workers: they poll, do what the plan says, and answer, as an SDK's worker would on the wire.
+//! The built-in workers. They execute the plan using the same RPCs as an SDK worker.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use super::ledger::Ledger;
 use super::plan::{Plan, Progress, Scenario};
 use super::update;
 
-/// How long one poll waits: as SDKs have it.
-const POLL_TIME: Duration = Duration::from_secs(70);
-const STICKY_TIME: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(50);
+/// The long poll timeout that the SDKs use.
+const POLL_TIMEOUT: Duration = Duration::from_secs(70);
+const STICKY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Running workers.
+/// A handle to the running pollers.
 #[derive(Debug)]
 pub struct Workers {
     tasks: JoinSet<()>,
@@ -41,12 +41,12 @@ struct Worker {
     client: Client,
     plan: Arc<Plan>,
     ledger: Arc<Ledger>,
-    /// What is known of runs whose next tasks come to the sticky queue.
+    /// The sticky cache, by run id. `None` if sticky execution is disabled.
     cache: Option<Arc<Mutex<HashMap<String, Progress>>>>,
     sticky_queue: String,
     identity: String,
-    /// Tasks that may be on their way here at once.
-    at_once: u64,
+    /// Maximum number of tasks in flight from the server to this worker.
+    concurrency: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -57,6 +57,7 @@ enum Poll {
 }
 
 impl Workers {
+    /// Spawns the pollers that the scenario needs.
     pub fn start(config: &Config, client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> Self {
         let worker = Worker {
             client: client.clone(),
@@ -65,7 +66,7 @@ impl Workers {
             cache: config.sticky.then(Arc::default),
             sticky_queue: format!("{}-sticky", plan.queue),
             identity: format!("bristlecone-bench-{}", plan.run),
-            at_once: config.pollers as u64,
+            concurrency: config.pollers as u64,
         };
         let (stop, stopping) = watch::channel(false);
         let mut tasks = JoinSet::new();
@@ -89,6 +90,7 @@ impl Workers {
         Self { tasks, stop }
     }
 
+    /// Stops all pollers and waits for them to exit.
     pub async fn stop(mut self) {
         self.stop.send_replace(true);
         while self.tasks.join_next().await.is_some() {}
@@ -103,9 +105,9 @@ impl Worker {
                 Poll::Sticky => self.workflow_task(&self.sticky_queue, TaskQueueKind::Sticky).await,
                 Poll::Activity => self.activity_task().await,
             };
-            // A task that is late or a node that is away: as for any worker, the server gives it again.
+            // Errors need no handling: the server redelivers a task that times out.
             if worked.is_err() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -118,19 +120,19 @@ impl Worker {
             identity: self.identity.clone(),
             ..PollWorkflowTaskQueueRequest::default()
         });
-        request.set_timeout(POLL_TIME);
+        request.set_timeout(POLL_TIMEOUT);
         let mut next = Some(self.client.service().poll_workflow_task_queue(request).await?.into_inner());
         while let Some(task) = next.take() {
             if task.task_token.is_empty() {
                 return Ok(());
             }
-            next = self.carry_out(task).await?;
+            next = self.execute_task(task).await?;
         }
         Ok(())
     }
 
-    /// Decides a workflow task and answers it; returns the task that came with the answer.
-    async fn carry_out(
+    /// Executes and completes a workflow task. Returns the next task if the response includes one.
+    async fn execute_task(
         &self,
         task: PollWorkflowTaskQueueResponse,
     ) -> Result<Option<PollWorkflowTaskQueueResponse>, Status> {
@@ -139,20 +141,20 @@ impl Worker {
             self.ledger.task_arrived(since(scheduled));
         }
         let Some(progress) = self.progress(&task, &execution.run_id).await? else {
-            return self.forget(task).await.map(|()| None);
+            return self.fail_task(task).await.map(|()| None);
         };
-        self.note(&task, &execution);
-        let answers = update::Answers::new(&task.messages);
-        // What is answered now stands in the history that comes with the next task.
-        let with_answers = Progress { updates: progress.updates + answers.count, ..progress };
-        let mut decision = self.plan.decide(&execution.workflow_id, &with_answers);
-        decision.commands.splice(..0, answers.commands);
+        self.record_first_task(&task, &execution);
+        let responses = update::UpdateResponses::new(&task.messages);
+        // The updates completed here only appear in the next task's history, so count them now.
+        let with_updates = Progress { updates: progress.updates + responses.count, ..progress };
+        let mut decision = self.plan.decide(&execution.workflow_id, &with_updates);
+        decision.commands.splice(..0, responses.commands);
         let request = RespondWorkflowTaskCompletedRequest {
             namespace: self.client.namespace(),
             task_token: task.task_token,
             identity: self.identity.clone(),
             commands: decision.commands,
-            messages: answers.messages,
+            messages: responses.messages,
             return_new_workflow_task: true,
             sticky_attributes: self.cache.as_ref().filter(|_| !decision.completes).map(|_| StickyExecutionAttributes {
                 worker_task_queue: Some(TaskQueue {
@@ -160,38 +162,38 @@ impl Worker {
                     kind: TaskQueueKind::Sticky.into(),
                     normal_name: self.plan.queue.clone(),
                 }),
-                schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIME).ok(),
+                schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
             }),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
         if let Some(cache) = &self.cache {
             let mut cache = cache.lock();
-            // The completion of this task comes with the next one's events.
+            // This task's completion event arrives with the next task.
             match decision.completes {
                 true => cache.remove(&execution.run_id),
                 false => cache.insert(execution.run_id, progress),
             };
         }
-        let answer = match self.answer(request).await {
-            Ok(answer) => answer,
-            // It timed out meanwhile, or an attempt whose answer was lost has been counted by the server.
+        let response = match self.complete_task(request).await {
+            Ok(response) => response,
+            // The task timed out, or an earlier attempt succeeded but its response was lost.
             Err(status) if status.code() == Code::NotFound => return Ok(None),
             Err(status) => return Err(status),
         };
         if let Some(number) = self.plan.number(&execution.workflow_id)
-            && (decision.completes || (decision.rests && progress.tasks == 0))
+            && (decision.completes || (decision.stays_open && progress.tasks == 0))
         {
             self.ledger.completed(number);
         }
-        for activity in answer.activity_tasks {
+        for activity in response.activity_tasks {
             let worker = self.clone();
             tokio::spawn(async move { worker.do_activity(activity).await });
         }
-        Ok(answer.workflow_task)
+        Ok(response.workflow_task)
     }
 
-    /// What the ledger wants to know of a workflow's first task.
-    fn note(&self, task: &PollWorkflowTaskQueueResponse, execution: &WorkflowExecution) {
+    /// Records schedule latency or priority order, in the scenarios that measure them.
+    fn record_first_task(&self, task: &PollWorkflowTaskQueueResponse, execution: &WorkflowExecution) {
         let Some(number) = self.plan.number(&execution.workflow_id) else { return };
         let started =
             task.history.as_ref().and_then(|history| history.events.first()).and_then(|first| first.event_time);
@@ -200,14 +202,14 @@ impl Worker {
                 let due = SystemTime::UNIX_EPOCH + Duration::from_secs(self.plan.due(number));
                 let started = started.and_then(|started| SystemTime::try_from(started).ok());
                 let after = started.and_then(|started| started.duration_since(due).ok()).unwrap_or_default();
-                self.ledger.was_due(number, &execution.run_id, after);
+                self.ledger.record_scheduled_start(number, &execution.run_id, after);
             }
-            Scenario::Priorities => self.ledger.came(self.plan.priority(number), self.at_once),
+            Scenario::Priorities => self.ledger.record_delivery(self.plan.priority(number), self.concurrency),
             _ => {}
         }
     }
 
-    async fn answer(
+    async fn complete_task(
         &self,
         request: RespondWorkflowTaskCompletedRequest,
     ) -> Result<bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedResponse, Status>
@@ -220,7 +222,7 @@ impl Worker {
             .await
     }
 
-    /// What the run has seen up to this task; `None` when the cache lacks what the task builds on.
+    /// Returns the run's progress up to this task, or `None` on a sticky cache miss.
     async fn progress(&self, task: &PollWorkflowTaskQueueResponse, run_id: &str) -> Result<Option<Progress>, Status> {
         let events = task.history.as_ref().map(|history| history.events.as_slice()).unwrap_or_default();
         let whole = events.first().is_none_or(|event| event.event_id == 1);
@@ -230,11 +232,11 @@ impl Worker {
             (false, Some(known)) => known,
             (false, None) => return Ok(None),
         };
-        progress.see(events);
+        progress.apply(events);
         let mut token = task.next_page_token.clone();
         while !token.is_empty() {
             let (more, next) = self.page(task, token).await?;
-            progress.see(&more);
+            progress.apply(&more);
             token = next;
         }
         Ok(Some(progress))
@@ -259,7 +261,7 @@ impl Worker {
         Ok((page.history.unwrap_or_default().events, page.next_page_token))
     }
 
-    async fn forget(&self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
+    async fn fail_task(&self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
         let request = RespondWorkflowTaskFailedRequest {
             namespace: self.client.namespace(),
             task_token: task.task_token,
@@ -277,7 +279,7 @@ impl Worker {
             identity: self.identity.clone(),
             ..PollActivityTaskQueueRequest::default()
         });
-        request.set_timeout(POLL_TIME);
+        request.set_timeout(POLL_TIMEOUT);
         let task = self.client.service().poll_activity_task_queue(request).await?.into_inner();
         if !task.task_token.is_empty() {
             self.do_activity(task).await;
@@ -297,7 +299,7 @@ impl Worker {
             let request = request.clone();
             async move { service.respond_activity_task_completed(request).await }
         });
-        // Too late: the server gives it to somebody again.
+        // If this fails, the activity times out and the server retries it.
         drop(done.await);
     }
 }

@@ -111,5 +111,5 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Table => say(&report),
         Output::Json => say(serde_json::to_string_pretty(&report)?),
     }
-    Ok(if report.is_right() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if report.is_correct() { Outcome::Done } else { Outcome::Unhealthy })
 }

@@ -1,4 +1,4 @@
-//! Many runs, each in a process of its own, on all cores; and the table at the end.
+//! Runs many seeds in parallel, one process per seed, and summarizes the results.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -11,47 +11,57 @@ use anyhow::Context;
 use bristlecone_storage::planted::Bug;
 use parking_lot::Mutex;
 
-use super::fitting;
+use super::detection;
 use super::run::Outcome;
-use super::world::DIED;
+use super::world::CRASH_COUNTER_PREFIX;
 
-/// What to run.
+/// The parameters of a campaign.
 #[derive(Debug, Clone)]
 pub struct Campaign {
-    /// The program `sim`.
+    /// Path of the `sim` binary.
     pub program: PathBuf,
+    /// The first seed.
     pub first: u64,
+    /// Number of consecutive seeds to run.
     pub seeds: u64,
+    /// Number of runs in parallel.
     pub jobs: u64,
-    /// Every so many seeds one runs twice and must come out the same.
+    /// Runs every n-th seed twice and compares the traces, to check determinism. 0 disables the check.
     pub twice_every: u64,
-    /// A bug that is to be found, and then the campaign ends at the first failure.
+    /// Name of a bug to plant. The campaign stops as soon as a run detects it.
     pub plant: Option<String>,
+    /// Suppresses progress output.
     pub quiet: bool,
 }
 
-/// What came of it.
+/// The results of a campaign.
 #[derive(Debug, Default)]
 pub struct Summary {
+    /// Number of seeds that were run.
     pub runs: u64,
-    pub void: Vec<(u64, String)>,
+    /// Seeds whose runs were inconclusive, each with the reason.
+    pub inconclusive: Vec<(u64, String)>,
+    /// Runs that violated an invariant.
     pub failed: Vec<Outcome>,
-    /// Of a planted bug: the violation that shows it, and the seed.
+    /// The seed that detected the planted bug, and the violation.
     pub found: Option<(u64, String)>,
-    /// Seeds whose two runs differed.
-    pub unequal: Vec<u64>,
+    /// Seeds that produced different traces in two runs.
+    pub nondeterministic: Vec<u64>,
+    /// Number of seeds that were run twice.
     pub twice: u64,
+    /// Total simulated time, in milliseconds.
     pub virtual_ms: u64,
+    /// Event counters, summed over all conclusive runs.
     pub counts: BTreeMap<String, u64>,
-    /// In how many runs each thing was done at all.
+    /// For each counter, the number of conclusive runs that reported it.
     pub in_runs: BTreeMap<String, u64>,
 }
 
-/// Runs one seed in a process of its own.
+/// Runs one seed in a child process.
 ///
 /// # Errors
-/// The program cannot be started, or says nothing that makes sense.
-pub fn one(campaign: &Campaign, seed: u64) -> anyhow::Result<Outcome> {
+/// Fails if the process cannot be started or does not print a valid outcome.
+pub fn run_seed(campaign: &Campaign, seed: u64) -> anyhow::Result<Outcome> {
     let mut command = Command::new(&campaign.program);
     command.arg("run").arg("--seed").arg(seed.to_string()).arg("--json");
     if let Some(bug) = &campaign.plant {
@@ -63,7 +73,7 @@ pub fn one(campaign: &Campaign, seed: u64) -> anyhow::Result<Outcome> {
     let last = text.lines().last().unwrap_or_default();
     serde_json::from_str(last).with_context(|| {
         let why = String::from_utf8_lossy(&output.stderr);
-        format!("seed {seed}: {} and no outcome: {}", output.status, why.lines().last().unwrap_or_default())
+        format!("seed {seed}: no outcome ({}): {}", output.status, why.lines().last().unwrap_or_default())
     })
 }
 
@@ -71,15 +81,18 @@ impl Campaign {
     /// Runs all seeds.
     ///
     /// # Errors
-    /// A process of a run came to nothing.
+    /// Fails if a run cannot be started or produces no outcome.
     pub fn run(&self) -> anyhow::Result<Summary> {
         let next = AtomicU64::new(0);
         let summary = Mutex::new(Summary::default());
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let results: Vec<anyhow::Result<()>> = std::thread::scope(|scope| {
             let workers: Vec<_> =
-                (0..self.jobs.max(1)).map(|_| scope.spawn(|| self.work(&next, &summary, begun))).collect();
-            workers.into_iter().map(|worker| worker.join().unwrap_or_else(|_| anyhow::bail!("a thread died"))).collect()
+                (0..self.jobs.max(1)).map(|_| scope.spawn(|| self.work(&next, &summary, started_at))).collect();
+            workers
+                .into_iter()
+                .map(|worker| worker.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
+                .collect()
         });
         if !self.quiet && std::io::stderr().is_terminal() {
             eprintln!();
@@ -88,7 +101,7 @@ impl Campaign {
         Ok(summary.into_inner())
     }
 
-    fn work(&self, next: &AtomicU64, summary: &Mutex<Summary>, begun: Instant) -> anyhow::Result<()> {
+    fn work(&self, next: &AtomicU64, summary: &Mutex<Summary>, started_at: Instant) -> anyhow::Result<()> {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
             let found = summary.lock().found.is_some();
@@ -96,9 +109,9 @@ impl Campaign {
                 return Ok(());
             }
             let seed = self.first + number;
-            let outcome = one(self, seed)?;
+            let outcome = run_seed(self, seed)?;
             let again = self.twice_every > 0 && number.is_multiple_of(self.twice_every);
-            let second = if again { Some(one(self, seed)?) } else { None };
+            let second = if again { Some(run_seed(self, seed)?) } else { None };
             if !self.quiet && !outcome.violations.is_empty() {
                 eprintln!("seed {seed} FAILED: {}", outcome.violations.join("; "));
             }
@@ -106,25 +119,25 @@ impl Campaign {
             if let Some(second) = second {
                 summary.twice += 1;
                 if second.hash != outcome.hash {
-                    summary.unequal.push(seed);
+                    summary.nondeterministic.push(seed);
                 }
             }
             let bug = self.plant.as_deref().and_then(Bug::named);
-            if let Some(what) = bug.and_then(|bug| fitting::found(bug, &outcome)) {
+            if let Some(what) = bug.and_then(|bug| detection::detecting_violation(bug, &outcome)) {
                 summary.found.get_or_insert_with(|| (seed, what.clone()));
             }
             summary.add(outcome);
-            self.progress(&summary, begun);
+            self.progress(&summary, started_at);
         }
     }
 
-    fn progress(&self, summary: &Summary, begun: Instant) {
+    fn progress(&self, summary: &Summary, started_at: Instant) {
         if self.quiet {
             return;
         }
         let share = summary.runs as f64 / self.seeds.max(1) as f64;
         let bar: String = (0..30).map(|at| if f64::from(at) < share * 30.0 { '#' } else { '.' }).collect();
-        let left = Duration::from_secs_f64(begun.elapsed().as_secs_f64() * (1.0 / share.max(0.001) - 1.0));
+        let left = Duration::from_secs_f64(started_at.elapsed().as_secs_f64() * (1.0 / share.max(0.001) - 1.0));
         let line = format!(
             "[{bar}] {}/{} seeds, {} failed, {:.1} virtual hours, {} s left",
             summary.runs,
@@ -135,7 +148,7 @@ impl Campaign {
         );
         if std::io::stderr().is_terminal() {
             eprint!("\r{line}   ");
-            // A progress line that cannot be shown is no reason to stop.
+            // Progress output is best effort.
             drop(std::io::stderr().flush());
         } else if summary.runs.is_multiple_of(25) {
             eprintln!("{line}");
@@ -147,8 +160,8 @@ impl Summary {
     fn add(&mut self, outcome: Outcome) {
         self.runs += 1;
         self.virtual_ms += outcome.virtual_ms;
-        if let Some(why) = &outcome.void {
-            self.void.push((outcome.seed, why.clone()));
+        if let Some(why) = &outcome.inconclusive {
+            self.inconclusive.push((outcome.seed, why.clone()));
         } else {
             for (name, times) in &outcome.counts {
                 *self.counts.entry(name.clone()).or_default() += times;
@@ -160,40 +173,40 @@ impl Summary {
         }
     }
 
-    /// Whether every run kept every promise, and every repeated one was the same.
-    pub fn is_good(&self) -> bool {
-        self.failed.is_empty() && self.unequal.is_empty() && self.void.len() as u64 * 10 <= self.runs
+    /// Returns whether no run failed, all repeated runs were identical, and at most 10% of the runs were inconclusive.
+    pub fn passed(&self) -> bool {
+        self.failed.is_empty() && self.nondeterministic.is_empty() && self.inconclusive.len() as u64 * 10 <= self.runs
     }
 
-    /// The table for people.
+    /// Formats the summary as a human-readable table.
     pub fn table(&self) -> String {
         let mut text = String::new();
         for (name, times) in &self.counts {
             let runs = self.in_runs.get(name).copied().unwrap_or(0);
             text.push_str(&format!("  {name:<44} {times:>7}   in {runs} runs\n"));
         }
-        let points = self.counts.keys().filter(|name| name.starts_with(DIED)).count();
-        text.push_str(&format!("  nodes died at {points} different points\n"));
-        for (seed, why) in &self.void {
-            text.push_str(&format!("  seed {seed} does not count: {why}\n"));
+        let points = self.counts.keys().filter(|name| name.starts_with(CRASH_COUNTER_PREFIX)).count();
+        text.push_str(&format!("  nodes crashed at {points} distinct points\n"));
+        for (seed, why) in &self.inconclusive {
+            text.push_str(&format!("  seed {seed} is inconclusive: {why}\n"));
         }
         for outcome in &self.failed {
             text.push_str(&format!("  seed {} FAILED: {}\n", outcome.seed, outcome.violations.join("; ")));
         }
         if let Some((seed, what)) = &self.found {
-            text.push_str(&format!("  the planted bug is found by seed {seed}: {what}\n"));
+            text.push_str(&format!("  seed {seed} detected the planted bug: {what}\n"));
         }
-        for seed in &self.unequal {
-            text.push_str(&format!("  seed {seed} FAILED: two runs, two traces\n"));
+        for seed in &self.nondeterministic {
+            text.push_str(&format!("  seed {seed} FAILED: two runs produced different traces\n"));
         }
         text.push_str(&format!(
-            "{} runs, {:.2} virtual hours, {} failed, {} did not count; {} ran twice, {} came out different\n",
+            "{} runs, {:.2} virtual hours, {} failed, {} inconclusive; {} ran twice, {} nondeterministic\n",
             self.runs,
             self.virtual_ms as f64 / 3_600_000.0,
             self.failed.len(),
-            self.void.len(),
+            self.inconclusive.len(),
             self.twice,
-            self.unequal.len()
+            self.nondeterministic.len()
         ));
         text
     }

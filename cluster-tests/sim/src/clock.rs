@@ -1,33 +1,34 @@
-//! The wall clock of a simulated node: virtual time, with an offset and a drift of its own.
+//! The wall clock of a simulated node: virtual time plus a per-node offset and drift.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bristlecone_storage::runtime::Clock;
 use tokio::time::Instant;
 
-/// When every simulation begins: 2027-01-01, in Unix nanoseconds, and in seconds.
-const BEGIN: i64 = BEGIN_S * 1_000_000_000;
-pub const BEGIN_S: i64 = 1_798_761_600;
+/// The start time of every simulation, 2027-01-01, in Unix nanoseconds.
+const START_NANOS: i64 = START_SECONDS * 1_000_000_000;
+/// The same start time in Unix seconds.
+pub const START_SECONDS: i64 = 1_798_761_600;
 
 #[derive(Debug)]
 pub struct SimClock {
-    begun: Instant,
+    started_at: Instant,
     offset: AtomicI64,
     /// Nanoseconds gained per second.
     drift: AtomicI64,
 }
 
 impl SimClock {
-    pub fn new(begun: Instant) -> Self {
-        Self { begun, offset: AtomicI64::new(0), drift: AtomicI64::new(0) }
+    pub fn new(started_at: Instant) -> Self {
+        Self { started_at, offset: AtomicI64::new(0), drift: AtomicI64::new(0) }
     }
 
     pub fn set_offset_ms(&self, offset_ms: i64) {
         self.offset.store(offset_ms * 1_000_000, Ordering::Relaxed);
     }
 
-    /// Whether it was set to something else than the time.
-    pub fn is_off(&self) -> bool {
+    /// Returns whether the clock has a non-zero offset.
+    pub fn is_skewed(&self) -> bool {
         self.offset.load(Ordering::Relaxed) != 0
     }
 
@@ -38,8 +39,8 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn wall(&self) -> i64 {
-        let elapsed = i64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(i64::MAX / 2);
+        let elapsed = i64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(i64::MAX / 2);
         let gained = elapsed / 1_000_000_000 * self.drift.load(Ordering::Relaxed);
-        BEGIN + elapsed + gained + self.offset.load(Ordering::Relaxed)
+        START_NANOS + elapsed + gained + self.offset.load(Ordering::Relaxed)
     }
 }

@@ -1,8 +1,9 @@
-//! Copied disks: copies of one, some or all machines are started beside the originals while other faults go on.
+//! The copied-disk fault: starts clones of some or all machines next to the originals, while other faults continue.
 //!
 //! # Contract
-//! Copies start only once every original has heard from every other after the copy was taken. Before that a copy cannot
-//! be told from a node that has moved. Clients never talk to a copy. `invariants/b11_copies.rs` has what must hold.
+//! Copies start only after all originals have been in contact since the disks were copied. Until then, a copy is
+//! indistinguishable from a node that changed its address. Clients never connect to a copy. The checks are in
+//! `invariants/b11_copies.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,57 +15,63 @@ use tokio::time::{Instant, sleep};
 
 use super::invariants::b11_copies::{self, Wiretap};
 use super::nemesis::restart_later;
-use super::node::{Happening, SimNode};
+use super::node::{NodeEvent, SimNode};
 use super::rng::Rng;
 use super::world::World;
 
-/// Added to the number of a machine to give that of its copy.
+/// Added to a machine's number to get the number of its copy.
 pub const COPY_OFFSET: u64 = 100;
-/// Long enough for every node to count a tick, report it, and have it stored by the others, also with slow disks.
-const TICKS: Duration = Duration::from_secs(4);
-/// How long a copy may take to end in a healed network.
-const END_WITHIN: Duration = Duration::from_secs(12);
+/// Long enough for every node to advance its tick counter and for its peers to persist it, even with slow disks.
+const TICK_WAIT: Duration = Duration::from_secs(4);
+/// How long a copy may take to exit once the network is healed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A machine with a copy of another's disk.
+/// A machine that runs on a copy of another machine's disk.
 #[derive(Debug)]
 pub struct DiskCopy {
     pub machine: Arc<SimNode>,
     pub original: Arc<SimNode>,
-    tell: mpsc::UnboundedSender<Happening>,
-    happened: Mutex<mpsc::UnboundedReceiver<Happening>>,
+    events: mpsc::UnboundedSender<NodeEvent>,
+    node_events: Mutex<mpsc::UnboundedReceiver<NodeEvent>>,
 }
 
 impl DiskCopy {
     fn of(world: &Arc<World>, original: &Arc<SimNode>) -> Self {
-        let machine = original.copy(original.number + COPY_OFFSET, world.begun, Wiretap::new(world));
-        let (tell, happened) = mpsc::unbounded_channel();
-        Self { machine: Arc::new(machine), original: Arc::clone(original), tell, happened: Mutex::new(happened) }
+        let machine = original.copy(original.number + COPY_OFFSET, world.started_at, Wiretap::new(world));
+        let (events, node_events) = mpsc::unbounded_channel();
+        Self {
+            machine: Arc::new(machine),
+            original: Arc::clone(original),
+            events,
+            node_events: Mutex::new(node_events),
+        }
     }
 
     fn start(&self, world: &World, seeds: &[String]) {
         self.ended(world);
-        if !self.machine.runs() {
+        if !self.machine.has_process() {
             world.trace.line(&format!("the copy of node {} starts", self.original.number));
-            world.tally.count("copy started");
-            self.machine.start(&world.options, seeds.to_vec(), &world.network, self.tell.clone());
+            world.counters.count("copy started");
+            self.machine.start(&world.options, seeds.to_vec(), &world.network, self.events.clone());
         }
     }
 
-    /// Whether the process has ended as a copy since the last call.
+    /// Returns whether, since the last call, the process has exited because it detected that it is a copy.
     fn ended(&self, world: &World) -> bool {
         let mut as_copy = false;
-        while let Ok(happening) = self.happened.lock().try_recv() {
-            let Happening::Ended(_, why) = happening else { continue };
-            world.trace.line(&format!("the copy of node {} ended: {why}", self.original.number));
+        while let Ok(event) = self.node_events.lock().try_recv() {
+            let NodeEvent::Ended(_, why) = event else { continue };
+            world.trace.line(&format!("the copy of node {} exited: {why}", self.original.number));
             self.machine.crash(false);
-            as_copy |= b11_copies::check_ending(world, self, &why);
+            as_copy |= b11_copies::check_exit(world, self, &why);
         }
         as_copy
     }
 }
 
-/// Copies disks and keeps starting the copies until the faults end; false when the cluster was not steady enough.
-pub async fn inflict(world: &Arc<World>, rng: &mut Rng) -> bool {
+/// Copies disks and spawns a task that keeps starting the copies until the fault phase ends. Returns `false` if the
+/// cluster did not stay fully connected for long enough.
+pub async fn inject(world: &Arc<World>, rng: &mut Rng) -> bool {
     if !is_connected(world) {
         return false;
     }
@@ -84,7 +91,7 @@ pub async fn inflict(world: &Arc<World>, rng: &mut Rng) -> bool {
         sleep(Duration::from_secs(2)).await;
     }
     let since = Instant::now();
-    while since.elapsed() < TICKS {
+    while since.elapsed() < TICK_WAIT {
         if !is_connected(world) {
             return false;
         }
@@ -95,7 +102,7 @@ pub async fn inflict(world: &Arc<World>, rng: &mut Rng) -> bool {
     true
 }
 
-/// Whether every node runs and hears every other.
+/// Returns whether every node is up and has had recent contact with every other node.
 fn is_connected(world: &World) -> bool {
     let nodes = world.nodes();
     nodes.iter().all(|node| {
@@ -111,13 +118,13 @@ async fn run(world: Arc<World>, mut rng: Rng) {
     let each_other: Vec<String> = copies.iter().map(|copy| address(&copy.machine)).collect();
     let originals: Vec<String> = world.nodes().iter().map(|node| address(node)).collect();
     let seeds = [Vec::new(), each_other.clone(), originals];
-    while !world.weather.is_calm() {
+    while !world.call_faults.is_healed() {
         let (Some(copy), Some(seeds)) = (rng.pick(copies), rng.pick(&seeds)) else { return };
         let (original, length) = (&copy.original, rng.millis(500..=4_000));
-        let is_sound = original.up().is_some() && !original.damaged.load(Ordering::Relaxed);
+        let is_healthy = original.up().is_some() && !original.corrupted.load(Ordering::Relaxed);
         match rng.below(6) {
             0 => {
-                // Apart from the originals, the copies find each other and may form a majority.
+                // Partitioned from the originals, the copies find each other and may form a quorum.
                 set_cut(&world, copies, true);
                 for copy in copies {
                     copy.start(&world, &each_other);
@@ -125,15 +132,15 @@ async fn run(world: Arc<World>, mut rng: Rng) {
                 sleep(2 * length).await;
                 let has_quorum =
                     |copy: &DiskCopy| copy.machine.up().is_some_and(|up| up.internals.health.is_caught_up());
-                world.tally.add("copies formed a cluster", u64::from(copies.iter().any(has_quorum)));
+                world.counters.add("copies formed a cluster", u64::from(copies.iter().any(has_quorum)));
                 set_cut(&world, copies, false);
             }
-            1 | 2 if is_sound => {
+            1 | 2 if is_healthy => {
                 world.crash(original, rng.per_mille(500));
                 restart_later(&world, Arc::clone(original), rng.millis(0..=3_000));
                 copy.start(&world, seeds);
             }
-            3 if is_sound && original.pause() => {
+            3 if is_healthy && original.pause() => {
                 copy.start(&world, seeds);
                 sleep(length).await;
                 original.resume();
@@ -141,7 +148,7 @@ async fn run(world: Arc<World>, mut rng: Rng) {
             4 => {
                 copy.machine.crash(true);
                 sleep(Duration::from_millis(10)).await;
-                if !world.weather.is_calm() {
+                if !world.call_faults.is_healed() {
                     copy.start(&world, seeds);
                 }
             }
@@ -164,17 +171,17 @@ fn set_cut(world: &World, copies: &[DiskCopy], is_cut: bool) {
     }
 }
 
-/// In the healed cluster, every copy of a node that still exists must end.
+/// Checks that, in the healed cluster, every copy of a node that still exists exits.
 pub async fn finish(world: &World) {
     let Some(copies) = world.copies.get() else { return };
     set_cut(world, copies, false);
     for copy in copies.iter().filter(|copy| world.node(copy.original.number).is_some()) {
-        // A copy in a cluster of copies gives way only to an older process, so it may take a restart.
+        // A copy in a cluster of copies yields only to an older process, so it may need a restart.
         let mut has_ended = false;
         for _ in 0..3 {
             let since = Instant::now();
             copy.start(world, &[]);
-            while !has_ended && copy.machine.runs() && since.elapsed() < END_WITHIN {
+            while !has_ended && copy.machine.has_process() && since.elapsed() < EXIT_TIMEOUT {
                 sleep(Duration::from_millis(100)).await;
                 has_ended = copy.ended(world);
             }
@@ -185,7 +192,7 @@ pub async fn finish(world: &World) {
             }
         }
         if !has_ended {
-            world.violated(format!("B-11: the copy of node {} does not end", copy.original.number));
+            world.report_violation(format!("B-11: the copy of node {} did not exit", copy.original.number));
         }
     }
     for copy in copies {

@@ -1,8 +1,8 @@
-//! What clients and workers were told: the oracle's memory.
+//! The test oracle's record of the responses that clients and workers received.
 //!
 //! # Contract
-//! Everything here was seen from outside, in answers of the API. The files of `invariants` compare it with later
-//! answers, and with what is there at the end. What does not fit is a violation, which ends the run.
+//! The ledger holds only what was observed from outside the server. The invariants compare it with later responses and
+//! with the final state. Any mismatch is a violation, which ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,71 +13,76 @@ use prost::Message;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::schedules::Asked;
+use super::schedules::ScheduleRequests;
 
+/// The observations and violations of one run.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    pub known: Mutex<Known>,
+    pub known: Mutex<Observed>,
     violations: Mutex<Vec<String>>,
 }
 
+/// Everything that clients and workers have sent and observed.
 #[derive(Debug, Default)]
-pub struct Known {
-    /// By workflow id and request id: the run that an acknowledged start was given.
+pub struct Observed {
+    /// The run id of each acknowledged start, by workflow id and request id.
     pub starts: BTreeMap<(String, String), String>,
     /// Workflow ids of acknowledged starts.
     pub workflows: BTreeSet<String>,
-    /// Workflow ids that have one run for certain.
-    pub single: BTreeSet<String>,
+    /// Workflow ids that are guaranteed to have only one run.
+    pub single_run: BTreeSet<String>,
+    /// Observed runs, by run id.
     pub runs: BTreeMap<String, Run>,
-    /// The run of which events were shown last: workflow id and run id.
+    /// Workflow id and run id of the most recently observed history.
     pub latest: Option<(String, String)>,
     /// Signals sent, by workflow id and name, and whether they were acknowledged.
     pub signals: BTreeMap<(String, String), bool>,
-    /// Updates whose outcomes were told, by workflow id and update id.
+    /// Update outcomes, by workflow id and update id.
     pub updates: BTreeMap<(String, String), String>,
-    /// Workflow ids of which a reset was asked, and the runs that resets began, by request id.
+    /// Workflow ids for which a reset was requested.
     pub reset: BTreeSet<String>,
+    /// The run id of each acknowledged reset, by workflow id and request id.
     pub reset_runs: BTreeMap<(String, String), String>,
-    /// By schedule id.
-    pub schedules: BTreeMap<String, Asked>,
-    /// Completions of activities that were accepted, by run and activity id: their attempts.
+    /// The requests made to each schedule, by schedule id.
+    pub schedules: BTreeMap<String, ScheduleRequests>,
+    /// The attempts whose completions were accepted, by run id and activity id.
     pub activities: BTreeMap<(String, String), Vec<i32>>,
-    /// Completions of workflow tasks that were accepted, by run and Started event.
+    /// Accepted workflow task completions, by run id and started event id.
     pub tasks: BTreeMap<(String, i64), Accepted>,
-    /// When a completion of a workflow task left the worker for the first time.
+    /// When each workflow task completion was first sent, by run id and started event id.
     pub sent: BTreeMap<(String, i64), Instant>,
-    /// Once all is healed: when a node was last seen not to serve.
-    pub calm_since: Option<Instant>,
+    /// When the cluster was healed or, if later, when a node was last seen not ready.
+    pub healed_since: Option<Instant>,
 }
 
-/// What was seen of a run.
+/// The observations of one workflow run.
 #[derive(Debug, Default)]
 pub struct Run {
     pub workflow_id: String,
-    /// Hashes of the events that were shown.
+    /// Hashes of the observed events, by event id.
     pub events: BTreeMap<i64, u64>,
-    /// When an event was first shown.
-    pub shown: BTreeMap<i64, Instant>,
+    /// When each event was first observed.
+    pub observed: BTreeMap<i64, Instant>,
     pub closed: bool,
 }
 
+/// The accepted completions of one workflow task.
 #[derive(Debug, Default)]
 pub struct Accepted {
     pub times: u64,
-    /// Hash of the Started event that the worker had seen.
+    /// Hash of the started event that the worker saw.
     pub started: u64,
 }
 
 impl Run {
-    /// The last event that was shown.
+    /// Returns the highest observed event id, or 0.
     pub fn last(&self) -> i64 {
         self.events.last_key_value().map_or(0, |(id, _)| *id)
     }
 }
 
 impl Ledger {
-    pub fn violated(&self, what: String) {
+    pub fn report_violation(&self, what: String) {
         let mut violations = self.violations.lock();
         if violations.len() < 20 {
             violations.push(what);
@@ -97,7 +102,7 @@ pub fn hash(event: &HistoryEvent) -> u64 {
     xxh3_64(&event.encode_to_vec())
 }
 
-/// The part of a history that cannot change any more: a workflow task that waits at its end may still be taken back.
+/// Returns the immutable prefix of a history. A pending workflow task at the end may still be discarded.
 pub fn settled(events: &[HistoryEvent]) -> &[HistoryEvent] {
     let open = |event: &&HistoryEvent| {
         matches!(event.event_type(), EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted)

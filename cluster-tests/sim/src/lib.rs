@@ -1,39 +1,28 @@
-//! The cluster simulation: whole nodes in one process, on one thread, under one seed.
+//! Deterministic cluster simulation: complete nodes run in one process, on one thread, driven by one seed.
 //!
-//! ```text
-//! options.rs  what a seed draws          run.rs      the phases of a run        world.rs   machines, network, memory
-//! node.rs     a machine and its node     wire.rs     clients' calls             clock.rs   wall clocks that are wrong
-//! script.rs   deterministic workflows    worker.rs   workers that misbehave     clients.rs starts, signals, reads
-//! nemesis.rs  faults                     ledger.rs   what was told to whom      trace.rs   what happened, hashed
-//! invariants  the promises               campaign.rs many seeds on all cores    rng.rs, tally.rs
-//! linear.rs   calls and answers of each workflow id, in time
-//! updates.rs  updates and resets         fitting.rs  which promise finds which planted bug
-//! schedules.rs  schedules, and what was asked of them
-//! tenants.rs  other namespaces: foreign run ids, inputs at the size limits
-//! damage.rs   files that are damaged at rest
-//! copies.rs   copies of disks that are started beside the originals
-//! scenarios   scripted runs without random faults
-//! ```
+//! Start reading at [`run`], which defines the phases of a run. [`options`] derives the cluster and workload from the
+//! seed, the `nemesis` module injects faults, and [`invariants`] checks the results. The `sim` binary (see
+//! `scripts/sim`) is the entry point.
 //!
 //! # Contract
-//! Nodes are the real ones: openraft, the log, shards, brokers, deadlines, outbox, handlers. Simulated are time
-//! (tokio's paused clock), wall clocks, network, disks, rows (a model that is held to RocksDB by one suite of tests),
-//! clients and workers. A process carries out one run; with its randomness seeded (`seeded.c`) the trace of a seed is
-//! the same, byte for byte, in every process of the same build.
+//! The nodes run production code: openraft, the log, shards, brokers, deadlines, the outbox and the handlers. Time
+//! (tokio's paused clock), wall clocks, the network, disks, clients and workers are simulated. The state store is a
+//! model that passes the same test suite as RocksDB.
 //!
-//! # Used by
-//! The program `sim` (`scripts/sim`), and the tests that run it.
+//! Each process performs one run. Its randomness is seeded (`seeded.c`), so a given seed and build always produce the
+//! same trace, byte for byte.
 
 // `cargo test --lib` ignores `test = false`.
 #![cfg(not(test))]
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "an out-of-bounds index just fails the test")]
 
 pub mod campaign;
 mod clients;
 mod clock;
 mod copies;
-mod damage;
-pub mod fitting;
+mod corruption;
+mod counters;
+pub mod detection;
 pub mod invariants;
 mod ledger;
 pub mod linear;
@@ -45,7 +34,6 @@ pub mod run;
 pub mod scenarios;
 mod schedules;
 mod script;
-mod tally;
 mod tenants;
 mod trace;
 mod updates;
@@ -55,10 +43,10 @@ mod world;
 
 use parking_lot::Mutex;
 
-/// Panics of any task since the process began.
+/// The panics of all tasks since the process started.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Takes down every panic from now on: a task of a node that panics would end silently.
+/// Installs a hook that records every panic, so that a panic in a node's task cannot go unnoticed.
 pub fn notice_panics() {
     std::panic::set_hook(Box::new(|panic| {
         PANICS.lock().push(panic.to_string().replace('\n', " "));

@@ -1,56 +1,70 @@
-//! What was asked of each workflow id when, and what was answered: the material of `invariants/b5_linear.rs`.
+//! Records the calls and responses of each workflow id, as input for the linearizability checker.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// A call: when it was sent, when its answer came, in steps of one count.
+/// One call. Times are values of a logical clock shared by all calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
+    /// When the call was sent.
     pub called: u64,
-    /// With what came of it; `None` while that is unknown, perhaps for ever.
-    pub returned: Option<(u64, Answer)>,
-    pub ask: Ask,
+    /// When the response arrived, and its value. `None` if the outcome is unknown.
+    pub returned: Option<(u64, CallResult)>,
+    /// The request.
+    pub call: Call,
 }
 
+/// A request on a workflow id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ask {
+pub enum Call {
+    /// Starts a run.
     Start,
-    /// By its request id: a repetition is answered as the first was, even after the run has closed.
+    /// Signals the current run. A retry gets the original response, even after the run has closed.
     Signal {
+        /// The request id.
         request: String,
     },
-    /// A worker's completion that ends the run, or continues it as new.
+    /// A workflow task completion that closes the run or continues it as new.
     Close {
+        /// The run id.
         run: String,
     },
-    /// A description or a whole history: of a run, or (with none) of the current one.
+    /// Describes a run or reads its full history.
     Describe {
+        /// The run id, or `None` for the current run.
         run: Option<String>,
     },
 }
 
+/// The response to an [`Call`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallResult {
+    /// The call succeeded.
     Done,
+    /// The start succeeded, with this run id.
     Started(String),
-    /// A run is open.
+    /// The start was rejected because a run is open.
     Exists,
     /// No run is open.
     NotFound,
+    /// The result of a read.
     Described {
+        /// The run id.
         run: String,
+        /// Whether the run was open.
         running: bool,
     },
 }
 
-/// A call under way.
+/// A handle to a call in flight.
 #[derive(Debug)]
-pub struct Under {
+pub struct CallHandle {
     workflow_id: String,
     index: usize,
 }
 
+/// The recorded calls of all workflow ids.
 #[derive(Debug, Default)]
 pub struct Calls {
     inner: Mutex<Inner>,
@@ -63,23 +77,25 @@ struct Inner {
 }
 
 impl Calls {
-    pub fn call(&self, workflow_id: &str, ask: Ask) -> Under {
+    /// Records that a call is being sent.
+    pub fn call(&self, workflow_id: &str, call: Call) -> CallHandle {
         let inner = &mut *self.inner.lock();
         inner.count += 1;
         let ops = inner.ops.entry(workflow_id.to_string()).or_default();
-        ops.push(Op { called: inner.count, returned: None, ask });
-        Under { workflow_id: workflow_id.to_string(), index: ops.len() - 1 }
+        ops.push(Op { called: inner.count, returned: None, call });
+        CallHandle { workflow_id: workflow_id.to_string(), index: ops.len() - 1 }
     }
 
-    /// What came of a call; one whose outcome is unknown is never told.
-    pub fn returned(&self, call: &Under, answer: Answer) {
+    /// Records the response to a call. Must not be called if the outcome is unknown.
+    pub fn returned(&self, handle: &CallHandle, result: CallResult) {
         let inner = &mut *self.inner.lock();
         inner.count += 1;
-        if let Some(op) = inner.ops.get_mut(&call.workflow_id).and_then(|ops| ops.get_mut(call.index)) {
-            op.returned = Some((inner.count, answer));
+        if let Some(op) = inner.ops.get_mut(&handle.workflow_id).and_then(|ops| ops.get_mut(handle.index)) {
+            op.returned = Some((inner.count, result));
         }
     }
 
+    /// Returns all calls, by workflow id.
     pub fn all(&self) -> BTreeMap<String, Vec<Op>> {
         self.inner.lock().ops.clone()
     }

@@ -1,4 +1,4 @@
-//! `sim`: runs of the cluster simulation. See `scripts/sim`.
+//! The `sim` binary, which runs the cluster simulation. See `scripts/sim`.
 
 // Has no unit tests.
 #![cfg(not(test))]
@@ -16,7 +16,7 @@ const USAGE: &str = "usage: sim run --seed S [--trace FILE] [--plant BUG] [--log
        sim campaign --seeds N [--from S] [--jobs J] [--plant BUG] [--twice-every K]
        sim scenario --name NAME [--seed S] [--plant BUG] [--log FILTER]
        sim bugs";
-/// Where `seeded.c` finds its seed.
+/// The environment variable from which `seeded.c` reads the seed.
 const SEED: &str = "BRISTLECONE_SIM_SEED";
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -38,13 +38,13 @@ fn main() -> anyhow::Result<ExitCode> {
             "--plant" => flags.plant = Some(value),
             "--name" => flags.name = value,
             "--log" => flags.log = Some(value),
-            _ => bail!("{flag} is unknown\n{USAGE}"),
+            _ => bail!("unknown flag {flag}\n{USAGE}"),
         }
     }
     match command.as_str() {
-        "run" => one(&flags),
+        "run" => run_seed(&flags),
         "scenario" => scenario(flags),
-        "campaign" => many(flags),
+        "campaign" => run_campaign(flags),
         "bugs" => {
             for bug in bristlecone_storage::planted::Bug::ALL {
                 println!("{}", bug.name());
@@ -87,21 +87,21 @@ impl Default for Flags {
 /// Seeds the process, and sets up logging and the planted bug.
 fn prepare(flags: &Flags) -> anyhow::Result<()> {
     if std::env::var_os(SEED).is_none() {
-        // Again, with all randomness of the process from the seed.
+        // Re-execute with the variable set, so that all randomness in the process derives from the seed.
         let failed = Command::new(std::env::current_exe()?)
             .args(std::env::args_os().skip(1))
             .env(SEED, flags.seed.to_string())
             .exec();
         return Err(failed.into());
     }
-    // The first random numbers of the process are drawn here, whether anything needs them or not.
+    // Always make the first draw here, so that optional setup such as logging does not shift later draws.
     drop(std::hash::RandomState::new());
     if let Some(filter) = &flags.log {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
     }
     if let Some(name) = &flags.plant {
         let bug = bristlecone_storage::planted::Bug::named(name);
-        bristlecone_storage::planted::plant(bug.with_context(|| format!("there is no bug {name}"))?);
+        bristlecone_storage::planted::plant(bug.with_context(|| format!("unknown bug {name}"))?);
     }
     Ok(())
 }
@@ -113,14 +113,14 @@ fn scenario(flags: Flags) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
+fn run_seed(flags: &Flags) -> anyhow::Result<ExitCode> {
     prepare(flags)?;
     notice_panics();
     let options = Options::draw(flags.seed);
     if !flags.json {
         println!("{options}");
     }
-    // In a thread of its own: what was done before, to show logs for instance, changes nothing of the run.
+    // Use a new thread, so that earlier setup such as logging cannot affect the run.
     let trace = flags.trace.clone();
     let running = std::thread::spawn(move || run::run(options, trace.as_deref()));
     let outcome = running.join().map_err(|_| anyhow::anyhow!("the run panicked"))??;
@@ -133,8 +133,8 @@ fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
         for violation in &outcome.violations {
             println!("VIOLATED {violation}");
         }
-        if let Some(why) = &outcome.void {
-            println!("does not count: {why}");
+        if let Some(why) = &outcome.inconclusive {
+            println!("inconclusive: {why}");
         }
         let seconds = outcome.virtual_ms as f64 / 1000.0;
         println!(
@@ -145,7 +145,7 @@ fn one(flags: &Flags) -> anyhow::Result<ExitCode> {
     Ok(if outcome.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn many(flags: Flags) -> anyhow::Result<ExitCode> {
+fn run_campaign(flags: Flags) -> anyhow::Result<ExitCode> {
     let campaign = Campaign {
         program: std::env::current_exe()?,
         first: flags.seed,
@@ -157,6 +157,6 @@ fn many(flags: Flags) -> anyhow::Result<ExitCode> {
     };
     let summary = campaign.run()?;
     print!("{}", summary.table());
-    let good = if campaign.plant.is_some() { summary.found.is_some() } else { summary.is_good() };
+    let good = if campaign.plant.is_some() { summary.found.is_some() } else { summary.passed() };
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,8 +1,8 @@
-//! What goes wrong: one fault after another, of the kinds that the seed drew, each for a while.
+//! Fault injection: applies a random sequence of the fault kinds that the seed enabled.
 //!
 //! # Contract
-//! Faults take nothing that a majority was promised to keep: power cuts lose what was not synced, and a machine is
-//! wiped only when the others hold everything. Every fault that was done is counted; what could not be done is not.
+//! Faults never destroy data that a quorum has persisted. A power cut loses only unsynced writes, and a machine is
+//! wiped only when all replicas are caught up. Only faults that took effect are counted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,62 +16,63 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::NAMESPACE;
-use super::node::{CAPACITY, Happening, SimNode};
+use super::node::{CAPACITY, NodeEvent, SimNode};
 use super::options::Fault;
 use super::rng::Rng;
 use super::script;
 use super::wire::Wire;
 use super::world::World;
 
-/// Machines that a run may use, those that left among them.
+/// Maximum number of machines in a run, including those that were removed.
 pub const MACHINES_MAX: u64 = 8;
-/// Where the power goes in some runs, and within how many changes of the disk: when a process begins, when the log gets
-/// or loses a file, when a snapshot is cut, when one arrives.
-const RARE: [(&str, u64); 4] = [("", 40), ("/log/", 8), ("/snapshots/cut", 8), ("/snapshots/in", 12)];
+/// Targets for rare power cuts, as a path fragment and the number of disk changes within which the cut happens. They
+/// cover process startup, changes to log files, snapshot creation and snapshot receipt.
+const POWER_CUT_TARGETS: [(&str, u64); 4] = [("", 40), ("/log/", 8), ("/snapshots/cut", 8), ("/snapshots/in", 12)];
 
-/// How long a fault waits for a workflow that signals another.
-const RING: Duration = Duration::from_millis(1_500);
-/// For about so long its eight signals are on their way, one after the other.
-const RING_MS: u64 = 50;
+/// How long a fault waits for a workflow to signal another workflow.
+const SIGNAL_WAIT: Duration = Duration::from_millis(1_500);
+/// Approximate time to deliver that workflow's eight signals in sequence, in milliseconds.
+const SIGNAL_BURST_MS: u64 = 50;
 
-/// Faults, until it is dropped.
+/// Injects faults until cancelled.
 pub async fn run(world: Arc<World>) {
     let mut rng = Rng::of(world.options.seed, "nemesis");
-    if world.options.rare_cuts {
+    if world.options.targeted_power_cuts {
         for node in world.nodes() {
-            lie_in_wait(&world, &node);
+            arm_power_cut(&world, &node);
         }
-        tokio::spawn(bury(Arc::clone(&world)));
+        tokio::spawn(reap_powerless_nodes(Arc::clone(&world)));
     }
     let mut copies_at = world.options.copies_after.map(|after| Instant::now() + after);
     loop {
-        if copies_at.is_some_and(|at| at <= Instant::now()) && super::copies::inflict(&world, &mut rng).await {
-            world.tally.count("fault Copies");
+        if copies_at.is_some_and(|at| at <= Instant::now()) && super::copies::inject(&world, &mut rng).await {
+            world.counters.count("fault Copies");
             copies_at = None;
         }
         let pause = rng.millis(200..=world.options.fault_pause_ms);
         sleep(pause).await;
-        // By chance a fault would hardly ever come between the effect of a message and its answer.
-        let rings = world.options.ringing && timeout(RING, world.rings.notified()).await.is_ok();
-        if rings {
-            let moment = rng.millis(0..=RING_MS + world.options.call_ms_max);
+        // A randomly timed fault would rarely land between a message's effect and its acknowledgement, so aim for that.
+        let is_signalling =
+            world.options.external_signals && timeout(SIGNAL_WAIT, world.external_signal.notified()).await.is_ok();
+        if is_signalling {
+            let moment = rng.millis(0..=SIGNAL_BURST_MS + world.options.call_ms_max);
             sleep(moment).await;
         }
         let Some(fault) = rng.pick(&world.options.faults).copied() else { return };
         let Some(mut node) = rng.pick(&world.nodes()).cloned() else { return };
-        if rings
+        if is_signalling
             && rng.per_mille(500)
-            && let Some(sender) = leader_of(&world, script::RINGER.0)
+            && let Some(sender) = leader_of(&world, script::SIGNAL_SENDER.0)
         {
             node = sender;
         }
-        if inflict(&world, &mut rng, fault, &node).await {
-            world.tally.count(&format!("fault {fault:?}"));
+        if inject(&world, &mut rng, fault, &node).await {
+            world.counters.count(&format!("fault {fault:?}"));
         }
     }
 }
 
-/// The machine from which a workflow's shard is led, if there is one.
+/// Returns the machine that leads a workflow's shard, if any.
 fn leader_of(world: &World, workflow_id: &str) -> Option<Arc<SimNode>> {
     let leads = |node: &SimNode| {
         let up = node.up()?;
@@ -84,59 +85,59 @@ fn leader_of(world: &World, workflow_id: &str) -> Option<Arc<SimNode>> {
     world.nodes().into_iter().find(|node| leads(node) == Some(true))
 }
 
-/// Has the power of a machine go at a rare moment, whenever that comes.
-fn lie_in_wait(world: &World, node: &SimNode) {
-    if world.options.rare_cuts && !world.weather.is_calm() {
-        let life = format!("node {} from {:?} on", node.number, world.begun.elapsed());
+/// Arms a power cut at one of the rarely hit points, if the seed enables them.
+fn arm_power_cut(world: &World, node: &SimNode) {
+    if world.options.targeted_power_cuts && !world.call_faults.is_healed() {
+        let life = format!("node {} from {:?} on", node.number, world.started_at.elapsed());
         let mut rng = Rng::of(world.options.seed, &life);
-        let moment = rng.pick(&RARE).map(|(place, changes)| (*place, rng.below(*changes)));
+        let moment = rng.pick(&POWER_CUT_TARGETS).map(|(place, changes)| (*place, rng.below(*changes)));
         node.disk.cut_power_at(moment);
     }
 }
 
-/// A process whose machine has no power is gone; one that has nothing to write would not notice.
-async fn bury(world: Arc<World>) {
+/// Crashes and restarts processes whose machine has lost power. An idle process would not notice by itself.
+async fn reap_powerless_nodes(world: Arc<World>) {
     let mut rng = Rng::of(world.options.seed, "burials");
     loop {
         sleep(Duration::from_millis(100)).await;
-        for node in world.nodes().into_iter().filter(|node| node.runs() && !node.has_power()) {
+        for node in world.nodes().into_iter().filter(|node| node.has_process() && !node.has_power()) {
             world.crash(&node, true);
             restart_later(&world, node, rng.millis(300..=3_000));
         }
     }
 }
 
-/// Restarts whatever ended by itself or by a fault, after a while; to run as long as the world does.
-pub async fn revive(world: Arc<World>, mut happened: mpsc::UnboundedReceiver<Happening>) {
+/// Supervises the nodes for the whole run: restarts those that exit, and reports unexpected exits as violations.
+pub async fn supervise(world: Arc<World>, mut node_events: mpsc::UnboundedReceiver<NodeEvent>) {
     let mut rng = Rng::of(world.options.seed, "revival");
-    while let Some(happening) = happened.recv().await {
-        match happening {
-            Happening::Up(node) => world.trace.line(&format!("node {node} is up")),
-            Happening::Retired(number) => {
+    while let Some(event) = node_events.recv().await {
+        match event {
+            NodeEvent::Up(node) => world.trace.line(&format!("node {node} is up")),
+            NodeEvent::Retired(number) => {
                 world.trace.line(&format!("node {number} has stopped for its removal"));
-                // As a supervisor would. It ends again if the removal took place.
+                // Restart it, as a supervisor would. It exits again if the removal has completed.
                 let Some(node) = world.node(number) else { continue };
                 world.crash(&node, false);
                 restart_later(&world, node, Duration::from_secs(1));
             }
-            Happening::Ended(number, why) => {
-                world.trace.line(&format!("node {number} ended: {why}"));
+            NodeEvent::Ended(number, why) => {
+                world.trace.line(&format!("node {number} exited: {why}"));
                 let Some(node) = world.node(number) else { continue };
                 let removed = why.contains("removed from the cluster");
                 if removed {
                     world.drop_node(number);
                     continue;
                 }
-                if node.damaged.load(Ordering::Relaxed) {
+                if node.corrupted.load(Ordering::Relaxed) {
                     world.crash(&node, false);
                     continue;
                 }
-                if node.has_power() && !is_of_disk(&world, &why) && !is_passing(&why) {
+                if node.has_power() && !is_injected_disk_error(&world, &why) && !is_transient_startup_error(&why) {
                     let log = ["log is corrupt", "is an older copy", "its log begins after"]
                         .iter()
                         .any(|word| why.contains(word));
                     let log = if log { "the log: " } else { "" };
-                    world.violated(format!("node: {log}node {number} ended: {why}"));
+                    world.report_violation(format!("node: {log}node {number} exited: {why}"));
                 }
                 world.crash(&node, rng.per_mille(500));
                 restart_later(&world, node, rng.millis(300..=3_000));
@@ -145,20 +146,20 @@ pub async fn revive(world: Arc<World>, mut happened: mpsc::UnboundedReceiver<Hap
     }
 }
 
-/// The disk did what the nemesis had it do; a node that ends then is right.
-fn is_of_disk(world: &World, why: &str) -> bool {
+/// Returns whether an injected disk fault explains the exit message `why`.
+fn is_injected_disk_error(world: &World, why: &str) -> bool {
     let reasons = [
         (Fault::SyncFails, "the sync failed"),
         (Fault::WriteFails, "the write failed"),
         (Fault::DiskFull, "disk is full"),
         (Fault::CrashInWrite, "the power is off"),
     ];
-    let cut = world.options.rare_cuts && why.contains("the power is off");
+    let cut = world.options.targeted_power_cuts && why.contains("the power is off");
     cut || reasons.iter().any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
 }
 
-/// A start that came to nothing because nobody answered.
-fn is_passing(why: &str) -> bool {
+/// Returns whether startup failed only because peers were unreachable.
+fn is_transient_startup_error(why: &str) -> bool {
     why.contains("could not be joined") || why.contains("cannot bootstrap the cluster")
 }
 
@@ -166,15 +167,15 @@ pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
     let world = Arc::clone(world);
     tokio::spawn(async move {
         sleep(after).await;
-        if !node.runs() && world.node(node.number).is_some() {
+        if !node.has_process() && world.node(node.number).is_some() {
             world.start(&node);
-            lie_in_wait(&world, &node);
+            arm_power_cut(&world, &node);
         }
     });
 }
 
-/// Begins those machines anew whose power has gone. A process ends over it only when it writes to its log, and one that
-/// waits for snapshots of all its groups never does.
+/// Reboots the machines that have lost power. A process only notices the loss when it writes to its log, which never
+/// happens while all of its groups are waiting for snapshots.
 pub fn restore_power(world: &Arc<World>) {
     for node in world.nodes().iter().filter(|node| node.up().is_some() && !node.disk.has_power()) {
         world.crash(node, true);
@@ -182,10 +183,10 @@ pub fn restore_power(world: &Arc<World>) {
     }
 }
 
-/// Ends all that a fault may have left: every machine runs, hears all others, and has room and the right time.
+/// Clears all faults: resumes and restarts nodes, heals the network, and restores disks and clocks.
 pub fn heal(world: &Arc<World>) {
-    world.trace.line("all is healed");
-    world.weather.calm();
+    world.trace.line("all faults are healed");
+    world.call_faults.heal();
     for node in world.nodes() {
         node.resume();
         node.disk.set_capacity(CAPACITY);
@@ -199,20 +200,20 @@ pub fn heal(world: &Arc<World>) {
             let usual = Duration::from_micros(100)..=Duration::from_micros(300);
             world.network.set_latency(&node.host, &other.host, usual);
         }
-        if !node.runs() && !node.damaged.load(Ordering::Relaxed) {
+        if !node.has_process() && !node.corrupted.load(Ordering::Relaxed) {
             world.start(&node);
         }
     }
 }
 
-async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) -> bool {
+async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) -> bool {
     let others: Vec<_> = world.nodes().into_iter().filter(|other| other.number != node.number).collect();
     let Some(other) = rng.pick(&others).cloned() else { return false };
     world.trace.line(&format!("fault {fault:?} at {}", node.number));
     match fault {
         Fault::PowerCut | Fault::Kill => {
             let power = fault == Fault::PowerCut;
-            if !node.runs() {
+            if !node.has_process() {
                 return false;
             }
             node.disk.set_sync_delay(Duration::ZERO);
@@ -226,7 +227,7 @@ async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<Sim
             let (world, node, length) = (Arc::clone(world), Arc::clone(node), rng.millis(200..=9_000));
             tokio::spawn(async move {
                 sleep(length).await;
-                world.trace.line(&format!("node {} goes on", node.number));
+                world.trace.line(&format!("node {} resumes", node.number));
                 node.resume();
             });
         }
@@ -240,17 +241,17 @@ async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<Sim
             node.disk.cut_power_after(rng.below(60));
         }
         Fault::Restart => {
-            if !node.ask_to_stop() {
+            if !node.request_shutdown() {
                 return false;
             }
             let (world, node) = (Arc::clone(world), Arc::clone(node));
             tokio::spawn(async move {
-                // As long as a stop may take.
+                // Allow time for a graceful shutdown.
                 sleep(Duration::from_secs(5)).await;
                 if node.is_stopping() && world.node(node.number).is_some() {
                     world.crash(&node, false);
                     world.start(&node);
-                    lie_in_wait(&world, &node);
+                    arm_power_cut(&world, &node);
                 }
             });
         }
@@ -298,8 +299,8 @@ async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<Sim
             });
         }
         Fault::ClockStep => {
-            // A minority may be wrong: with most clocks wrong nobody can tell the time.
-            if world.nodes().iter().any(|node| node.clock.is_off()) {
+            // Skew only one clock at a time. If most clocks are wrong, the cluster cannot tell which are right.
+            if world.nodes().iter().any(|node| node.clock.is_skewed()) {
                 return false;
             }
             let far = if rng.per_mille(300) { 3_600_000 } else { 2_000 };
@@ -322,10 +323,10 @@ async fn inflict(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<Sim
             if world.machines() >= MACHINES_MAX || others.len() >= 5 {
                 return false;
             }
-            lie_in_wait(world, &world.add_node());
+            arm_power_cut(world, &world.add_node());
         }
-        Fault::BitFlip => return flip(world, rng, node, &other).await,
-        Fault::DamageAtRest => return super::damage::inflict(world, rng, node, &other).await,
+        Fault::BitFlip => return flip_bit(world, rng, node, &other).await,
+        Fault::CorruptionAtRest => return super::corruption::inject(world, rng, node, &other).await,
         Fault::Leave | Fault::Replace => return replace(world, fault, node, &other).await,
     }
     true
@@ -340,7 +341,7 @@ fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Durati
 }
 
 fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
-    AdminServiceClient::new(Wire { node: Arc::clone(node), weather: Arc::clone(&world.weather) })
+    AdminServiceClient::new(Wire { node: Arc::clone(node), call_faults: Arc::clone(&world.call_faults) })
 }
 
 async fn transfer(world: &World, rng: &mut Rng, node: &Arc<SimNode>, other: &SimNode) -> bool {
@@ -352,18 +353,18 @@ async fn transfer(world: &World, rng: &mut Rng, node: &Arc<SimNode>, other: &Sim
     matches!(timeout(Duration::from_secs(3), client.transfer_leader(request)).await, Ok(Ok(_)))
 }
 
-/// A bit of a machine's rows or of its log changes while it is off. Whether the node notices when it starts, or its
-/// leader does, or nobody (the bit meant nothing): nothing wrong may be served until the machine is replaced.
-async fn flip(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
+/// Flips a bit in a stopped machine's state store or log, restarts it, and later replaces it. The node or its leader
+/// may detect the corruption, or the bit may be unused. In every case, no wrong data may be served.
+async fn flip_bit(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let up = world.nodes().iter().all(|node| node.up().is_some());
-    if !up || world.machines() >= MACHINES_MAX || !whole(world) {
+    if !up || world.machines() >= MACHINES_MAX || !is_fully_replicated(world) {
         return false;
     }
-    node.damaged.store(true, Ordering::Relaxed);
+    node.corrupted.store(true, Ordering::Relaxed);
     world.crash(node, false);
     let done = if rng.per_mille(500) { node.flip_row(rng) } else { node.flip_log(rng) };
     let Some(what) = done else {
-        node.damaged.store(false, Ordering::Relaxed);
+        node.corrupted.store(false, Ordering::Relaxed);
         world.start(node);
         return false;
     };
@@ -371,45 +372,45 @@ async fn flip(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other: &Ar
     world.start(node);
     let pause = rng.millis(2_000..=8_000);
     let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
-    // To its end, even when the faults end before.
+    // Spawned so that it completes even if the fault phase ends first.
     let replaced = tokio::spawn(async move {
         sleep(pause).await;
         let noticed = if node.up().is_none() { "noticed" } else { "not noticed" };
-        world.tally.count(&format!("flipped bit {noticed} at the start"));
-        gone(&world, &node, &other).await
+        world.counters.count(&format!("flipped bit {noticed} at startup"));
+        destroy_and_replace(&world, &node, &other).await
     });
     replaced.await.unwrap_or(false)
 }
 
-/// A member goes, in order or because its machine is gone for good; another machine comes in its place.
+/// Replaces a member with a new machine, after either a graceful leave or the permanent loss of its machine.
 async fn replace(world: &Arc<World>, fault: Fault, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let all = world.nodes();
-    let everybody_up = all.iter().all(|node| node.up().is_some());
+    let all_up = all.iter().all(|node| node.up().is_some());
     let (Some(up), Some(_)) = (node.up(), other.up()) else { return false };
     let spare = world.machines() < MACHINES_MAX;
-    if !everybody_up || !spare || !whole(world) {
+    if !all_up || !spare || !is_fully_replicated(world) {
         return false;
     }
     let node_id = up.internals.control.node().node_id;
     drop(up);
     let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
-    // To its end, even when the faults end before.
+    // Spawned so that it completes even if the fault phase ends first.
     let replaced = match fault {
         Fault::Leave => tokio::spawn(async move { leave(&world, &node, &other, node_id).await }),
-        _ => tokio::spawn(async move { gone(&world, &node, &other).await }),
+        _ => tokio::spawn(async move { destroy_and_replace(&world, &node, &other).await }),
     };
     replaced.await.unwrap_or(false)
 }
 
-/// A member leaves, and another machine comes. Whoever wants it to leave asks again until it has.
+/// Adds a machine and asks a member to leave, retrying until it has left.
 async fn leave(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>, node_id: u64) -> bool {
-    lie_in_wait(world, &world.add_node());
+    arm_power_cut(world, &world.add_node());
     let mut client = admin(world, other);
     let mut left = false;
     for _ in 0..20 {
-        let asked = timeout(Duration::from_secs(20), client.leave_node(LeaveNodeRequest { node_id })).await;
-        left |= matches!(&asked, Ok(Ok(_)));
-        let has_left = matches!(asked, Ok(Ok(answer)) if answer.get_ref().replicas_left == 0);
+        let result = timeout(Duration::from_secs(20), client.leave_node(LeaveNodeRequest { node_id })).await;
+        left |= matches!(&result, Ok(Ok(_)));
+        let has_left = matches!(result, Ok(Ok(response)) if response.get_ref().replicas_left == 0);
         if has_left || world.node(node.number).is_none() {
             return true;
         }
@@ -420,15 +421,15 @@ async fn leave(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>, no
     left
 }
 
-/// A machine is gone for good: its member is removed, and another machine comes.
-pub async fn gone(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
+/// Destroys a machine, adds a new one, and forcibly removes the old member.
+pub async fn destroy_and_replace(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let Some(node_id) = node.id() else { return false };
     let mut client = admin(world, other);
     world.drop_node(node.number);
-    world.trace.line(&format!("node {} is gone for good", node.number));
-    lie_in_wait(world, &world.add_node());
+    world.trace.line(&format!("node {} is permanently lost", node.number));
+    arm_power_cut(world, &world.add_node());
     let request = RemoveNodeRequest { node_id, force: true, accept_data_loss: false };
-    // Refused for as long as another fault keeps a second voter away.
+    // The removal is rejected while another fault keeps a second voter unavailable.
     for _ in 0..120 {
         if matches!(timeout(Duration::from_secs(5), client.remove_node(request)).await, Ok(Ok(_))) {
             return true;
@@ -440,23 +441,24 @@ pub async fn gone(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>)
     true
 }
 
-/// Whether every group has three voters that hold everything: only then may a machine be lost for good.
-pub fn whole(world: &World) -> bool {
-    lacking(world).is_none()
+/// Returns whether every group has at least three voters and all replicas are caught up. Only then is it safe to
+/// destroy a machine.
+pub fn is_fully_replicated(world: &World) -> bool {
+    replication_gap(world).is_none()
 }
 
-/// What some group lacks, if one does: its leader, voters, or entries at one of them.
-pub fn lacking(world: &World) -> Option<String> {
+/// Describes why the cluster is not fully replicated, or returns `None` if it is.
+pub fn replication_gap(world: &World) -> Option<String> {
     let mut led = std::collections::BTreeMap::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { return Some(format!("node {} is not up", node.number)) };
         for group in up.internals.groups.list() {
             let status = group.status();
             let GroupStatus { group_id, voters, learners, matched, last_index, .. } = &status;
-            // Of the metadata every member has a replica; only five of them vote.
+            // Every member has a replica of the meta group, but only five are voters.
             let members = (learners.is_empty() || voters.len() >= 5) && voters.len() >= 3;
             let mut replicas = voters.iter().chain(learners);
-            // Half-way between two sets of voters a majority of each is needed.
+            // A joint configuration needs a quorum of both voter sets.
             let members = members && group.unfinished_voters().is_none();
             let good = members && replicas.all(|node| matched.get(node).is_some_and(|at| at == last_index));
             if status.role.eq_ignore_ascii_case("leader") {
@@ -468,7 +470,7 @@ pub fn lacking(world: &World) -> Option<String> {
         }
     }
     if led.is_empty() {
-        return Some("no group at all".to_string());
+        return Some("no groups".to_string());
     }
     led.into_iter().find_map(|(group, what)| what.map(|what| format!("group {group}: {what}")))
 }

@@ -1,8 +1,8 @@
-//! A simulated machine: its disk, its clock, and the node that runs on it for a while.
+//! A simulated machine: its disk, its clock, and the node process that runs on it.
 //!
 //! # Contract
-//! Everything that the node spawns belongs to its `Tasks`, so a crash is: stop them, then roll the disk back. A
-//! node that gives up by itself says why; only faults of its disk, and its removal, are good reasons.
+//! Everything that a node spawns belongs to its `Tasks`, so a crash stops those tasks and then rolls back the disk. A
+//! node that exits by itself reports the reason, and the nemesis decides whether that reason is legitimate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,28 +28,29 @@ use super::invariants::b11_copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
 
-/// Room on a machine: little, so that crashes and full disks are cheap to simulate.
+/// Disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
 pub const CAPACITY: u64 = 64 << 20;
 pub const DATA: &str = "/data";
 
-/// What happens to a node that nobody outside of it decided.
+/// A lifecycle event that a node reports, with its machine number.
 #[derive(Debug)]
-pub enum Happening {
+pub enum NodeEvent {
     Up(u64),
-    /// The node could not be started, or could not go on.
+    /// The node failed to start, or exited with an error.
     Ended(u64, String),
-    /// The node stopped in order because it is being removed.
+    /// The node shut down gracefully because it is being removed.
     Retired(u64),
 }
 
+/// A simulated machine, which outlives the processes that run on it.
 #[derive(Debug)]
 pub struct SimNode {
     pub number: u64,
     pub host: String,
     pub disk: ModelVfs,
     pub clock: Arc<SimClock>,
-    /// A bit of its disk was flipped: it may end for that, and is to be replaced.
-    pub damaged: AtomicBool,
+    /// The disk was deliberately corrupted, so the node is allowed to exit and may be replaced.
+    pub corrupted: AtomicBool,
     /// Present on a machine whose disk is a copy.
     wiretap: Option<Wiretap>,
     store: Mutex<Arc<ModelStore>>,
@@ -59,20 +60,20 @@ pub struct SimNode {
 #[derive(Debug, Default)]
 struct State {
     starts: u64,
-    /// The node's id, once it was up.
+    /// The node id, known once the node has been up.
     id: Option<u64>,
     tasks: Option<Tasks>,
-    up: Option<Up>,
-    /// A node that is stopping in order, and whether it has closed its API.
-    draining: Option<(Up, watch::Receiver<bool>)>,
+    up: Option<Running>,
+    /// A node that is shutting down gracefully, and whether it has closed its API.
+    draining: Option<(Running, watch::Receiver<bool>)>,
     stopping: Option<tokio::sync::oneshot::Sender<()>>,
-    /// The process ended as it was asked to.
+    /// The process has completed a graceful shutdown.
     ended: bool,
 }
 
-/// The parts of a running node that others use.
+/// Handles to a running node.
 #[derive(Debug, Clone)]
-pub struct Up {
+pub struct Running {
     pub service: ApiService,
     pub internals: Internals,
     pub tasks: Tasks,
@@ -89,18 +90,18 @@ impl Entropy for Seeded {
 }
 
 impl SimNode {
-    /// A machine with an empty disk.
+    /// Creates a machine with an empty disk.
     pub fn new(number: u64, seed: u64, clock: SimClock) -> Self {
         let disk = ModelVfs::new(Rng::of(seed, &format!("disk {number}")).next());
         disk.set_capacity(CAPACITY);
         let store = Mutex::new(Arc::new(Self::fresh_store(&disk)));
         let host = host(number);
-        let (damaged, state) = (AtomicBool::new(false), Mutex::default());
-        Self { number, host, disk, clock: Arc::new(clock), damaged, wiretap: None, store, state }
+        let (corrupted, state) = (AtomicBool::new(false), Mutex::default());
+        Self { number, host, disk, clock: Arc::new(clock), corrupted, wiretap: None, store, state }
     }
 
-    /// Another machine, with a snapshot of this one's disk and none of its faults.
-    pub fn copy(&self, number: u64, begun: tokio::time::Instant, wiretap: Wiretap) -> Self {
+    /// Creates a machine with a snapshot of this one's disk and none of its faults.
+    pub fn copy(&self, number: u64, started_at: tokio::time::Instant, wiretap: Wiretap) -> Self {
         let disk = self.disk.fork(number);
         disk.crash();
         disk.cut_power_at(None);
@@ -108,40 +109,40 @@ impl SimNode {
         let store = self.store().durable_copy_on(Arc::new(disk.clone()));
         store.set_full(false);
         let store = Mutex::new(Arc::new(store));
-        Self { disk, store, wiretap: Some(wiretap), ..Self::new(number, 0, SimClock::new(begun)) }
+        Self { disk, store, wiretap: Some(wiretap), ..Self::new(number, 0, SimClock::new(started_at)) }
     }
 
     pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
         ModelStore::new(Arc::new(disk.clone()), ModelOptions::default())
     }
 
-    pub fn up(&self) -> Option<Up> {
+    pub fn up(&self) -> Option<Running> {
         self.state.lock().up.clone()
     }
 
-    /// The node as clients reach it, which includes the first part of an orderly stop.
-    pub fn listening(&self) -> Option<Up> {
+    /// Returns the node if it accepts client calls, which it still does early in a graceful shutdown.
+    pub fn listening(&self) -> Option<Running> {
         let state = self.state.lock();
         let draining = state.draining.as_ref().filter(|(_, closed)| !*closed.borrow());
         state.up.clone().or_else(|| draining.map(|(up, _)| up.clone()))
     }
 
-    /// Whether the process has completed an orderly stop.
+    /// Returns whether the process has completed a graceful shutdown.
     pub fn has_stopped(&self) -> bool {
         self.state.lock().ended
     }
 
-    /// Whether a process runs here, be it still starting.
-    pub fn runs(&self) -> bool {
+    /// Returns whether a process exists, even if it is still starting.
+    pub fn has_process(&self) -> bool {
         self.state.lock().tasks.is_some()
     }
 
-    /// The id of the node that was up here last.
+    /// Returns the id of the node that was last up on this machine.
     pub fn id(&self) -> Option<u64> {
         self.state.lock().id
     }
 
-    /// Flips a bit of a row; says of which.
+    /// Flips a bit in a random row, and returns a description of the row.
     pub fn flip_row(&self, rng: &mut Rng) -> Option<String> {
         let store = self.store();
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(&[0xff; 32]));
@@ -152,14 +153,14 @@ impl SimNode {
         store.flip_bit(key, bit).then(|| format!("row {key:02x?}"))
     }
 
-    /// Flips a bit of what the log's files hold; says where.
+    /// Flips a bit in a random log file, and returns a description of the position.
     pub fn flip_log(&self, rng: &mut Rng) -> Option<String> {
         let directory = Path::new(DATA).join("log");
         let names = self.disk.list(&directory).ok()?;
         let name = rng.pick(&names)?;
         let path = directory.join(name);
         let len = self.disk.open(&path, Open::Existing).ok()?.len().ok()?;
-        // Most of a file is written late, or never.
+        // Prefer the start of the file, because the rest is often unwritten.
         let end = if rng.per_mille(800) { len.min(64 << 10) } else { len };
         let offset = rng.below(end);
         let bit = u8::try_from(rng.below(8)).unwrap_or(0);
@@ -170,7 +171,7 @@ impl SimNode {
         Arc::clone(&self.store.lock())
     }
 
-    /// Replaces the rows of a machine that is off.
+    /// Replaces the state store of a stopped machine.
     pub fn set_store(&self, store: ModelStore) {
         *self.store.lock() = Arc::new(store);
     }
@@ -181,7 +182,7 @@ impl SimNode {
         options: &Options,
         seeds: Vec<String>,
         network: &Model,
-        tell: mpsc::UnboundedSender<Happening>,
+        events: mpsc::UnboundedSender<NodeEvent>,
     ) {
         let tasks = Tasks::single_threaded();
         let (stop, stopped) = tokio::sync::oneshot::channel();
@@ -193,7 +194,7 @@ impl SimNode {
             state.ended = false;
             state.starts
         };
-        // A disk without power does not say.
+        // The check fails if the disk has no power. Keep the store in that case.
         if matches!(self.disk.exists(&Path::new(DATA).join("identity")), Ok(false)) {
             *self.store.lock() = Arc::new(Self::fresh_store(&self.disk));
         }
@@ -224,21 +225,21 @@ impl SimNode {
                 Ok(node) => node,
                 Err(error) => {
                     // The receiver lives as long as the simulation.
-                    drop(tell.send(Happening::Ended(this.number, format!("{error:#}"))));
+                    drop(events.send(NodeEvent::Ended(this.number, format!("{error:#}"))));
                     return;
                 }
             };
-            let up = Up { service: node.service(), internals: node.internals(), tasks };
+            let up = Running { service: node.service(), internals: node.internals(), tasks };
             {
                 let mut state = this.state.lock();
                 state.id = Some(up.internals.control.node().node_id);
                 state.up = Some(up);
             }
-            drop(tell.send(Happening::Up(this.number)));
+            drop(events.send(NodeEvent::Up(this.number)));
             let is_retired = tokio::select! {
                 biased;
                 ending = node.ending() => match ending {
-                    Ending::Failed(why) => return drop(tell.send(Happening::Ended(this.number, why))),
+                    Ending::Failed(why) => return drop(events.send(NodeEvent::Ended(this.number, why))),
                     Ending::Retired => true,
                 },
                 _ = stopped => false,
@@ -249,28 +250,28 @@ impl SimNode {
             }
             let delay = node.shutdown_delay();
             if let Err(why) = node.stop(delay).await {
-                return drop(tell.send(Happening::Ended(this.number, why)));
+                return drop(events.send(NodeEvent::Ended(this.number, why)));
             }
             this.state.lock().ended = true;
             if is_retired {
-                drop(tell.send(Happening::Retired(this.number)));
+                drop(events.send(NodeEvent::Retired(this.number)));
             }
         });
     }
 
-    /// Asks the process to stop in order; false when it is not that far.
-    pub fn ask_to_stop(&self) -> bool {
+    /// Requests a graceful shutdown. Returns `false` if the node is not up or is already stopping.
+    pub fn request_shutdown(&self) -> bool {
         let mut state = self.state.lock();
         state.up.is_some() && state.stopping.take().is_some_and(|stop| stop.send(()).is_ok())
     }
 
-    /// Whether a process that was asked to stop is still there, be it held up or about to end.
+    /// Returns whether a process that was asked to stop still exists.
     pub fn is_stopping(&self) -> bool {
         let state = self.state.lock();
         state.tasks.is_some() && state.stopping.is_none()
     }
 
-    /// Holds the process up, as SIGSTOP does; false when none runs.
+    /// Suspends the process, like SIGSTOP. Returns `false` if there is no process.
     pub fn pause(&self) -> bool {
         let state = self.state.lock();
         if let Some(tasks) = &state.tasks {
@@ -285,19 +286,20 @@ impl SimNode {
         }
     }
 
-    /// False when the power was cut in the midst of something, and nobody has buried the process yet.
+    /// Returns `false` between a power cut and the simulated crash that follows it.
     pub fn has_power(&self) -> bool {
         self.disk.exists(Path::new(DATA)).is_ok()
     }
 
-    /// What the process is at: its part in the cluster, and the last change of its disk; `None` when there is none.
-    pub fn stands_at(&self) -> Option<String> {
+    /// Describes the process's role and its last disk change, for crash coverage. Returns `None` if no process is
+    /// running.
+    pub fn crash_point(&self) -> Option<String> {
         let state = self.state.lock();
         state.tasks.as_ref()?;
         if state.ended && self.has_power() {
             return None;
         }
-        let leads = |up: &Up| up.internals.groups.list().iter().any(|group| group.leadership().borrow().is_local);
+        let leads = |up: &Running| up.internals.groups.list().iter().any(|group| group.leadership().borrow().is_local);
         let part = match &state.up {
             _ if state.stopping.is_none() => "stopping",
             None => "starting",
@@ -310,7 +312,7 @@ impl SimNode {
         Some(format!("{part}, after {what} {path}"))
     }
 
-    /// The process dies. With `power` the machine does too, and loses what was not synced.
+    /// Kills the process. If `power` is set, the machine also loses power, and with it all unsynced writes.
     pub fn crash(&self, power: bool) {
         let tasks = {
             let mut state = self.state.lock();
@@ -327,7 +329,7 @@ impl SimNode {
         } else {
             self.disk.kill();
         }
-        // Rows have no log of their own: without a flush they are lost with the process.
+        // The state store has no write-ahead log, so unflushed rows are lost with the process.
         let crashed = self.store.lock().crash();
         *self.store.lock() = Arc::new(crashed);
     }

@@ -1,42 +1,67 @@
-//! What a seed draws before a run begins: the size of the cluster, the mix of faults, the load.
+//! The parameters that a seed determines before a run: cluster size, fault mix and workload.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::rng::Rng;
 
-/// A kind of fault; see `nemesis.rs` for what each does.
+/// A kind of fault that the nemesis can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
+    /// One machine loses power.
     PowerCut,
+    /// All machines lose power.
     PowerCutAll,
+    /// A machine loses power during one of its next disk operations.
     CrashInWrite,
+    /// A process is killed, but its machine keeps running.
     Kill,
+    /// A node shuts down gracefully and restarts.
     Restart,
+    /// A node is partitioned from all others.
     CutOff,
+    /// Traffic between two nodes is blocked in one direction.
     OneWayCut,
+    /// Traffic between two nodes is blocked in both directions.
     PairCut,
+    /// Traffic from one node to another is held back for a while.
     Clog,
+    /// The connections between two nodes are reset.
     Reset,
+    /// The latency from one node to another increases.
     Latency,
+    /// Disk syncs become slow.
     SlowDisk,
+    /// The next disk sync fails.
     SyncFails,
+    /// The next disk write fails.
     WriteFails,
+    /// A disk is temporarily full.
     DiskFull,
+    /// A wall clock temporarily jumps by up to an hour.
     ClockStep,
+    /// A wall clock drifts by up to 0.5%.
     ClockDrift,
+    /// The state store flushes some of its pending writes.
     FlushSome,
+    /// The leadership of a group is transferred.
     Transfer,
+    /// A new node joins.
     Join,
+    /// A node leaves gracefully, and a new one joins.
     Leave,
+    /// A machine is permanently lost, and a new one joins.
     Replace,
+    /// A process is suspended for a while.
     Pause,
+    /// A bit flips on a stopped machine's disk.
     BitFlip,
-    DamageAtRest,
+    /// A stopped machine's files are corrupted while another replica lags.
+    CorruptionAtRest,
 }
 
 impl Fault {
-    /// Drawn from a stream of their own.
+    /// Selected with a separate random stream, so that they do not shift the other draws.
     const MORE: [Self; 2] = [Self::Pause, Self::BitFlip];
 
     const MOST: [Self; 22] = [
@@ -65,50 +90,67 @@ impl Fault {
     ];
 }
 
-/// Everything that is drawn before a run.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Options {
+    /// The seed that determines all other parameters.
     pub seed: u64,
+    /// Initial number of nodes.
     pub nodes: u64,
+    /// Number of shards.
     pub shards: u32,
-    /// How long faults last.
-    pub safety: Duration,
+    /// Duration of the fault phase.
+    pub fault_phase: Duration,
+    /// The enabled fault kinds.
     pub faults: Vec<Fault>,
-    /// Pause between two faults, at most.
+    /// Maximum pause between two faults.
     pub fault_pause_ms: u64,
+    /// Number of workers.
     pub workers: u64,
+    /// Number of workflows that clients start.
     pub workflows: u64,
+    /// Whether workers use sticky task queues.
     pub sticky: bool,
-    /// Of a thousand calls of clients, how many are lost, or their answers, or come twice, or are given up midway.
+    /// Client requests that are lost, per mille.
     pub lost: u64,
-    pub answers_lost: u64,
-    pub doubled: u64,
-    pub given_up: u64,
-    /// Longest way of a client's call, one way.
+    /// Responses that are lost, per mille.
+    pub responses_lost: u64,
+    /// Client requests that are delivered twice, per mille.
+    pub duplicated: u64,
+    /// Client calls that are cancelled midway, per mille.
+    pub cancelled: u64,
+    /// Maximum one-way latency of a client call.
     pub call_ms_max: u64,
-    /// Of a thousand workflows, how many are updated; of a thousand runs, in how many workflows are reset.
+    /// Workflows that receive updates, per mille.
     pub updated: u64,
+    /// Probability that the run resets workflows, per mille.
     pub reset: u64,
+    /// Number of schedules.
     pub schedules: u64,
-    /// Further namespaces; see `tenants.rs`.
+    /// Number of additional namespaces; see `tenants.rs`.
     pub tenants: u64,
-    /// One workflow signals another all the while.
-    pub ringing: bool,
-    /// The power also goes where it hardly ever would by chance; see `nemesis.rs`.
-    pub rare_cuts: bool,
-    /// How long after the first fault disks are copied, if they are; see `copies.rs`.
+    /// Whether one workflow continually signals another.
+    pub external_signals: bool,
+    /// Whether power cuts also target points that random timing rarely hits; see `nemesis.rs`.
+    pub targeted_power_cuts: bool,
+    /// Delay from the start of the fault phase until disks are copied, if at all; see `copies.rs`.
     pub copies_after: Option<Duration>,
-    /// Nodes differ in what they are told to limit, as versions do.
+    /// Whether nodes have different limits, as in a mixed-version cluster.
     pub mixed: bool,
-    /// Nodes have memory for a task queue or two and for a few deadlines: most are evicted and read again.
+    /// Whether caches fit only a few task queues and deadlines, which forces eviction and reloading.
     pub small_caches: bool,
+    /// Size of a log segment, in KiB.
     pub segment_kib: u64,
+    /// Interval between flushes of the state store.
     pub flush_interval: Duration,
+    /// Log growth that triggers a flush, in KiB.
     pub flush_log_kib: u64,
+    /// Log retained after a flush, in KiB.
     pub keep_log_kib: u64,
 }
 
 impl Options {
+    /// Derives the options from a seed. Changing a stream name or the order of draws changes what existing seeds do.
     pub fn draw(seed: u64) -> Self {
         let mut rng = Rng::of(seed, "options");
         let nodes = if rng.per_mille(700) { 3 } else { rng.between(4..=5) };
@@ -119,32 +161,33 @@ impl Options {
             faults.push(Fault::PowerCut);
         }
         faults.extend(Fault::MORE.into_iter().filter(|_| more.per_mille(400)));
-        faults.extend(Rng::of(seed, "damage at rest").per_mille(300).then_some(Fault::DamageAtRest));
+        faults.extend(Rng::of(seed, "damage at rest").per_mille(300).then_some(Fault::CorruptionAtRest));
         let rough = rng.per_mille(600);
         let mut share = |most: u64| if rough { rng.below(most) } else { 0 };
-        let (lost, answers_lost, doubled, given_up) = (share(40), share(40), share(60), share(40));
+        let (lost, responses_lost, duplicated, cancelled) = (share(40), share(40), share(60), share(40));
         Self {
             seed,
             nodes,
             shards: u32::try_from(rng.between(1..=3)).unwrap_or(1),
-            safety: Duration::from_secs(rng.between(25..=45)),
+            fault_phase: Duration::from_secs(rng.between(25..=45)),
             faults,
             fault_pause_ms: rng.between(800..=6_000),
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },
             sticky: rng.per_mille(500),
             lost,
-            answers_lost,
-            doubled,
-            given_up,
+            responses_lost,
+            duplicated,
+            cancelled,
             call_ms_max: if rng.per_mille(300) { rng.between(10..=60) } else { 3 },
             updated: if more.per_mille(500) { more.between(200..=1_000) } else { 0 },
             reset: 400,
             schedules: if scheduled.per_mille(350) { scheduled.between(1..=2) } else { 0 },
             tenants: if Rng::of(seed, "tenants").per_mille(400) { 6 } else { 0 },
-            // In these words no seed draws it that is known for what it finds without it.
-            ringing: Rng::of(seed, "a ringer sounds").per_mille(400),
-            rare_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
+            // This stream name was chosen so that the option stays off for the seeds known to detect planted bugs
+            // without it.
+            external_signals: Rng::of(seed, "a ringer sounds").per_mille(400),
+            targeted_power_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
             copies_after: (seed % 8 == 3).then(|| Rng::of(seed, "copies").millis(0..=8_000)),
             mixed: more.per_mille(300),
             small_caches: seed % 4 == 3,

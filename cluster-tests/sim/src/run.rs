@@ -1,4 +1,5 @@
-//! One run: a cluster forms, serves under faults, is healed, finishes its work, and is read once more after a power cut.
+//! The phases of one run: form a cluster, serve under faults, heal, finish the workload, and verify the data after a
+//! full power cut.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +13,7 @@ use tonic::Status;
 
 use super::invariants::b2_replicas::{self, Replicas};
 use super::invariants::{
-    b1_durable, b2_listings, b3_rows, b3_wakes, b4_once, b4_schedules, b5_linear, b6_timers, b12_stops,
+    b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
 };
 use super::ledger;
 use super::options::Options;
@@ -21,62 +22,69 @@ use super::worker::{Kind, Poller};
 use super::world::World;
 use super::{clients, copies, nemesis, schedules, tenants, updates};
 
-/// How long a healthy cluster may take to form, to agree, to come back.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a healthy cluster may take to form, converge or recover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Outcome {
+    /// The seed of the run.
     pub seed: u64,
-    /// Of the trace: the same for every run of the seed.
+    /// Hash of the trace. Every run of a seed must produce the same hash.
     pub hash: String,
+    /// Number of lines in the trace.
     pub trace_lines: u64,
+    /// Simulated time, in milliseconds.
     pub virtual_ms: u64,
+    /// Invariant violations, each prefixed with its simulated time.
     pub violations: Vec<String>,
-    /// Why the run does not count, if it does not.
-    pub void: Option<String>,
+    /// Why the run is inconclusive, if it is.
+    #[serde(rename = "void")]
+    pub inconclusive: Option<String>,
+    /// Event counters, by name.
     pub counts: BTreeMap<String, u64>,
+    /// The run's options, formatted for display.
     pub options: String,
 }
 
-/// Carries a run out. The process does nothing else meanwhile.
+/// Performs one run. Nothing else may run in the process at the same time.
 ///
 /// # Errors
-/// The trace cannot be written, or there is no runtime.
+/// Fails if the trace file or the runtime cannot be created.
 pub fn run(options: Options, trace: Option<&Path>) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     runtime.block_on(async move {
-        let (world, happened) = World::new(options, trace)?;
-        let reviver = tokio::spawn(nemesis::revive(Arc::clone(&world), happened));
-        let void = phases(&world).await;
-        reviver.abort();
+        let (world, node_events) = World::new(options, trace)?;
+        let supervisor = tokio::spawn(nemesis::supervise(Arc::clone(&world), node_events));
+        let inconclusive = phases(&world).await;
+        supervisor.abort();
         let panics = super::panics();
         for panic in panics {
-            world.violated(format!("panic: {panic}"));
+            world.report_violation(format!("panic: {panic}"));
         }
-        let void = void.or_else(|| void_reason(&world)).filter(|_| !world.ledger.has_failed());
+        let inconclusive = inconclusive.or_else(|| inconclusive_reason(&world)).filter(|_| !world.ledger.has_failed());
         Ok(Outcome {
             seed: world.options.seed,
             hash: format!("{:016x}", world.trace.hash()),
             trace_lines: world.trace.lines(),
-            virtual_ms: u64::try_from(world.begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+            virtual_ms: u64::try_from(world.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             violations: world.ledger.violations(),
-            void,
-            counts: world.tally.all(),
+            inconclusive,
+            counts: world.counters.all(),
             options: world.options.to_string(),
         })
     })
 }
 
-/// All phases; why the run does not count, if that shows on the way.
+/// Runs all phases. Returns a reason if a phase finds the run inconclusive.
 async fn phases(world: &Arc<World>) -> Option<String> {
     for _ in 0..world.options.nodes {
         world.add_node();
     }
     if !until(world, || is_formed(world)).await {
-        // A replica that lacks rows may be why.
+        // Check whether a replica with missing rows is the cause.
         b2_replicas::rows(world);
-        lacking(world, "the cluster does not form");
+        report_timeout(world, "the cluster did not form");
         return None;
     }
     world.trace.line("the cluster has formed");
@@ -87,27 +95,27 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             let mut every = interval(Duration::from_millis(100));
             for tick in 0_u64.. {
                 every.tick().await;
-                replicas.look(&world);
-                b6_timers::look(&world);
+                replicas.sample(&world);
+                b6_timers::track_readiness(&world);
                 if tick % 50 == 0 {
                     b3_rows::check(&world);
                 }
             }
         }
     });
-    let crowd = crowd(world);
+    let workload = workload(world);
     let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
-    safety(world).await;
+    fault_phase(world).await;
     if !world.ledger.has_failed() {
         nemesis::heal(world);
-        world.ledger.known.lock().calm_since = Some(Instant::now());
-        b3_wakes::wait(world).await;
+        world.ledger.known.lock().healed_since = Some(Instant::now());
+        b3_liveness::wait(world).await;
     }
     while !tenants.is_finished() && !world.ledger.has_failed() {
         sleep(Duration::from_millis(250)).await;
     }
     tenants.abort();
-    for task in crowd {
+    for task in workload {
         task.abort();
     }
     if !world.ledger.has_failed() {
@@ -117,31 +125,31 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         copies::finish(world).await;
     }
     if !world.ledger.has_failed() {
-        endure(world).await;
+        check_power_cut_durability(world).await;
     }
     watch.abort();
     if !world.ledger.has_failed() {
-        b12_stops::run(world).await;
+        b12_shutdown::run(world).await;
     }
     None
 }
 
-/// Faults and work for a while; ends early when something was violated.
-async fn safety(world: &Arc<World>) {
-    // A moment without faults: work flows before the first.
+/// Runs the workload under faults. Ends early on a violation.
+async fn fault_phase(world: &Arc<World>) {
+    // Let the workload make progress before the first fault.
     sleep(Duration::from_secs(2)).await;
-    world.tally.add("work before faults", world.tally.get("workflow task done"));
+    world.counters.add("work before faults", world.counters.get("workflow task done"));
     let nemesis = tokio::spawn(nemesis::run(Arc::clone(world)));
-    let until = Instant::now() + world.options.safety;
+    let until = Instant::now() + world.options.fault_phase;
     while Instant::now() < until && !world.ledger.has_failed() {
         sleep(Duration::from_millis(250)).await;
     }
     nemesis.abort();
-    world.tally.add("work under faults", world.tally.get("workflow task done"));
+    world.counters.add("work under faults", world.counters.get("workflow task done"));
 }
 
-/// Clients and workers.
-fn crowd(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
+/// Spawns the clients and workers.
+fn workload(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     let seed = world.options.seed;
     let mut tasks = Vec::new();
     for plan in clients::plans(world) {
@@ -154,7 +162,7 @@ fn crowd(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     tasks.push(tokio::spawn(updates::reset(Arc::clone(world), Rng::of(seed, "resets"))));
     for number in 0..world.options.schedules {
         let rng = Rng::of(seed, &format!("schedule {number}"));
-        tasks.push(tokio::spawn(schedules::keep(Arc::clone(world), number, rng)));
+        tasks.push(tokio::spawn(schedules::run(Arc::clone(world), number, rng)));
     }
     for reader in 0..2 {
         tasks.push(tokio::spawn(clients::compare(Arc::clone(world), Rng::of(seed, &format!("comparer {reader}")))));
@@ -174,88 +182,90 @@ fn crowd(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     tasks
 }
 
-/// All replicas come to the same index, with the same rows.
+/// Waits for all replicas to reach the same index, then compares their rows.
 async fn settle(world: &Arc<World>) {
     let is_settled = || {
         nemesis::restore_power(world);
-        nemesis::whole(world) && is_level(world)
+        nemesis::is_fully_replicated(world) && replicas_converged(world)
     };
     if !until(world, is_settled).await {
-        lacking(world, "B-2: the replicas do not come to one state");
+        report_timeout(world, "B-2: the replicas did not converge");
         return;
     }
     b2_replicas::rows(world);
-    b2_listings::check(world);
+    b2_visibility::check(world);
 }
 
-/// Everything loses its power; what was acknowledged is still there.
-async fn endure(world: &Arc<World>) {
+/// Cuts the power to all machines, and checks that everything acknowledged survives.
+async fn check_power_cut_durability(world: &Arc<World>) {
     let before = histories(world).await;
     for node in world.nodes() {
         world.crash(&node, true);
     }
-    // The tasks of the dead end.
+    // Let the tasks of the crashed nodes finish.
     sleep(Duration::from_millis(10)).await;
     for node in world.nodes() {
         world.start(&node);
     }
-    if !until(world, || world.nodes().iter().all(|node| node.up().is_some()) && nemesis::whole(world)).await {
-        lacking(world, "B-1: the cluster does not come back after a power cut");
+    if !until(world, || world.nodes().iter().all(|node| node.up().is_some()) && nemesis::is_fully_replicated(world))
+        .await
+    {
+        report_timeout(world, "B-1: the cluster did not recover from a power cut");
         return;
     }
     let after = histories(world).await;
     for (run_id, events) in &before {
         let kept = after.get(run_id).is_some_and(|now| now.starts_with(events));
         if !kept {
-            world.violated(format!("B-1: the history of {run_id} is not what it was before the power cut"));
+            world.report_violation(format!("B-1: the history of {run_id} changed across the power cut"));
         }
     }
     b1_durable::check(world, &after);
     b4_once::one_open_run(world, &after);
     b4_schedules::check(world, &after);
     b5_linear::check(world, &after);
-    world.tally.add("run checked at the end", after.len() as u64);
+    world.counters.add("run checked at the end", after.len() as u64);
 }
 
-/// Something did not come about in time; unless something else went wrong, which ends the waiting.
-fn lacking(world: &World, what: &str) {
+/// Reports a timeout as a violation, unless an earlier violation cut the wait short.
+fn report_timeout(world: &World, what: &str) {
     if !world.ledger.has_failed() {
-        let why = nemesis::lacking(world).unwrap_or_else(|| "some are behind".to_string());
-        world.violated(format!("{what}: {why}"));
+        let why = nemesis::replication_gap(world).unwrap_or_else(|| "some replicas are behind".to_string());
+        world.report_violation(format!("{what}: {why}"));
     }
 }
 
-/// The final history of every run that anybody was told of, and of every run that is listed: one that a reset ended
-/// before its first workflow task was shown to nobody, yet it may have taken signals.
+/// Reads the final history of every observed or listed run. Listing is needed because a run that a reset ended before
+/// its first workflow task was never observed, but may have accepted signals.
 async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
     let rng = &mut Rng::of(world.options.seed, "final reads");
     let mut runs: BTreeMap<String, String> = {
         let known = world.ledger.known.lock();
         known.runs.iter().map(|(run, of)| (run.clone(), of.workflow_id.clone())).collect()
     };
-    match in_the_end(async || clients::list(world, rng).await).await {
+    match retry_until_ok(async || clients::list(world, rng).await).await {
         Ok(listed) => runs.extend(listed),
-        Err(status) => world.violated(format!("B-1: the runs cannot be listed: {status}")),
+        Err(status) => world.report_violation(format!("B-1: the runs cannot be listed: {status}")),
     }
     let mut histories = BTreeMap::new();
     for (run_id, workflow_id) in runs {
-        match in_the_end(async || clients::history(world, rng, &workflow_id, &run_id).await).await {
+        match retry_until_ok(async || clients::history(world, rng, &workflow_id, &run_id).await).await {
             Ok(events) => {
                 histories.insert(run_id, ledger::settled(&events).to_vec());
             }
-            Err(status) => world.violated(format!("B-1: the history of {run_id} cannot be read: {status}")),
+            Err(status) => world.report_violation(format!("B-1: the history of {run_id} cannot be read: {status}")),
         }
     }
     histories
 }
 
-/// What is answered, once it is.
-async fn in_the_end<T>(mut ask: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+/// Retries a call until it succeeds or the timeout expires.
+async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let since = Instant::now();
     loop {
-        match ask().await {
-            Err(_) if since.elapsed() <= PATIENCE => sleep(Duration::from_millis(200)).await,
-            answer => return answer,
+        match call().await {
+            Err(_) if since.elapsed() <= RECOVERY_TIMEOUT => sleep(Duration::from_millis(200)).await,
+            response => return response,
         }
     }
 }
@@ -266,10 +276,10 @@ pub(crate) fn is_formed(world: &World) -> bool {
         .nodes()
         .iter()
         .all(|node| node.up().is_some_and(|up| up.internals.meta.view().namespace("default").is_some()));
-    world.nodes().iter().all(ready) && named && nemesis::whole(world)
+    world.nodes().iter().all(ready) && named && nemesis::is_fully_replicated(world)
 }
 
-fn is_level(world: &World) -> bool {
+fn replicas_converged(world: &World) -> bool {
     let mut applied: BTreeMap<u64, u64> = BTreeMap::new();
     world.nodes().iter().filter_map(|node| node.up()).all(|up| {
         up.internals.groups.list().iter().all(|group| {
@@ -279,11 +289,11 @@ fn is_level(world: &World) -> bool {
     })
 }
 
-/// Waits for a condition, as long as a healthy cluster may take; false when it does not come.
+/// Waits for a condition. Returns `false` on timeout or after a violation.
 pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
     let since = Instant::now();
     while !holds() {
-        if since.elapsed() > PATIENCE || world.ledger.has_failed() {
+        if since.elapsed() > RECOVERY_TIMEOUT || world.ledger.has_failed() {
             return false;
         }
         sleep(Duration::from_millis(50)).await;
@@ -291,18 +301,20 @@ pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
     true
 }
 
-/// A run without load, or without the faults that were planned, shows nothing.
-fn void_reason(world: &World) -> Option<String> {
-    let tally = &world.tally;
+/// Returns why the run is inconclusive, if it injected no faults or made no progress.
+fn inconclusive_reason(world: &World) -> Option<String> {
+    let counters = &world.counters;
     let faults =
-        tally.all().iter().filter(|(name, _)| name.starts_with("fault ")).map(|(_, times)| *times).sum::<u64>();
+        counters.all().iter().filter(|(name, _)| name.starts_with("fault ")).map(|(_, times)| *times).sum::<u64>();
     if faults == 0 {
-        return Some("no fault was done".to_string());
+        return Some("no fault was injected".to_string());
     }
-    if tally.get("work under faults") <= tally.get("work before faults") {
+    if counters.get("work under faults") <= counters.get("work before faults") {
         return Some("no work was done under faults".to_string());
     }
-    if tally.get("workflow task done") <= tally.get("work under faults") && tally.get("run checked at the end") == 0 {
+    if counters.get("workflow task done") <= counters.get("work under faults")
+        && counters.get("run checked at the end") == 0
+    {
         return Some("no work was done after the faults".to_string());
     }
     None

@@ -1,10 +1,9 @@
-//! Schedules: a client creates one, triggers it, pauses it, has it make up for the past, says again what it is, and
-//! deletes it.
+//! The schedule workload: a client creates a schedule, then triggers, pauses, backfills, updates and deletes it.
 //!
 //! # Contract
-//! The times of a schedule are the multiples of its interval, and a workflow that it starts is named after the time.
-//! So what it may have done, and what it must have, follows from when each call was sent and when it was answered;
-//! `invariants/b4_schedules.rs` compares.
+//! A schedule is due at multiples of its interval, and each workflow id contains the due time. The send and response
+//! times of the calls therefore determine which actions are allowed and which are required. The checks are in
+//! `invariants/b4_schedules.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,44 +28,46 @@ use super::clock;
 use super::rng::Rng;
 use super::script;
 use super::wire::Service;
-use super::worker::is_passing;
+use super::worker::is_retryable;
 use super::world::World;
 
-const CALL_TIME: Duration = Duration::from_secs(5);
-/// Of the ids of the workflows that schedules start.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Prefix of the ids of scheduled workflows.
 pub const PREFIX: &str = "sch-";
-/// How long before the beginning of the world the past lies that is made up for, in seconds, and how many times.
-const PAST_S: i64 = 3_600;
-const PAST_TIMES: i64 = 3;
+/// How many seconds before the start of the simulation a backfill begins.
+const BACKFILL_AGE_SECONDS: i64 = 3_600;
+/// Number of due times that a backfill covers.
+const BACKFILL_TIMES: i64 = 3;
 
-/// From when a call was sent to when it was answered, in milliseconds of the wall clock.
+/// A time interval in Unix milliseconds, usually from a request to its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub from: i64,
-    /// For ever, while there is no answer.
+    /// `i64::MAX` until the response arrives.
     pub to: i64,
 }
 
-/// What was asked of a schedule.
+/// The requests made to one schedule.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct ScheduleRequests {
     pub every_s: i64,
     pub policy: Policy,
     pub created: Span,
     pub deleted: Option<Span>,
     pub triggers: Vec<Span>,
-    /// Times in the past that it was to make up for, and whether that was acknowledged.
-    pub past: Option<(Vec<i64>, bool)>,
-    /// Pauses: from the call that paused to the answer of the one that ended it; and between, when it surely was paused.
-    pub perhaps_paused: Vec<Span>,
+    /// The backfilled times, and whether the backfill was acknowledged.
+    pub backfill: Option<(Vec<i64>, bool)>,
+    /// When the schedule may have been paused: from the pause request to the unpause response.
+    pub possibly_paused: Vec<Span>,
+    /// When the schedule was certainly paused: from the pause response to the unpause request.
     pub paused: Vec<Span>,
-    /// Every time before was decided on, and nothing waits.
+    /// All due times before this Unix second have been processed, and no action is buffered.
     pub decided: Option<i64>,
 }
 
-/// The life of one schedule.
-pub async fn keep(world: Arc<World>, number: u64, mut rng: Rng) {
-    let begin = u64::try_from(world.options.safety.as_millis() / 3).unwrap_or(0);
+/// Creates a schedule, applies random operations to it, and deletes it.
+pub async fn run(world: Arc<World>, number: u64, mut rng: Rng) {
+    let begin = u64::try_from(world.options.fault_phase.as_millis() / 3).unwrap_or(0);
     let pause = rng.millis(0..=begin);
     sleep(pause).await;
     let policies = [Policy::AllowAll, Policy::AllowAll, Policy::BufferAll, Policy::BufferOne, Policy::Skip];
@@ -77,23 +78,33 @@ pub async fn keep(world: Arc<World>, number: u64, mut rng: Rng) {
     let schedule = schedule(&client.id, every_s, policy, &script);
     let from = client.now();
     let created = Span { from, to: i64::MAX };
-    client.note(|all, id| {
-        let (deleted, past, decided) = (None, None, None);
-        let (triggers, perhaps_paused, paused) = (Vec::new(), Vec::new(), Vec::new());
-        let asked = Asked { every_s, policy, created, deleted, triggers, past, perhaps_paused, paused, decided };
-        all.insert(id.to_string(), asked);
+    client.with_ledger(|all, id| {
+        let (deleted, backfill, decided) = (None, None, None);
+        let (triggers, possibly_paused, paused) = (Vec::new(), Vec::new(), Vec::new());
+        let requests = ScheduleRequests {
+            every_s,
+            policy,
+            created,
+            deleted,
+            triggers,
+            backfill,
+            possibly_paused,
+            paused,
+            decided,
+        };
+        all.insert(id.to_string(), requests);
     });
     if client.create(&mut rng, &schedule).await.is_err() {
         return;
     }
     let to = client.now();
-    client.change(|asked| asked.created.to = to);
+    client.change(|requests| requests.created.to = to);
     for _ in 0..rng.between(2..=5) {
         let pause = rng.millis(1_500..=7_000);
         sleep(pause).await;
         let done = match rng.below(4) {
             0 => client.trigger(&mut rng).await,
-            1 => client.past(&mut rng, every_s).await,
+            1 => client.backfill(&mut rng, every_s).await,
             2 => client.update(&mut rng, &schedule).await,
             _ => client.pause(&mut rng).await,
         };
@@ -112,19 +123,19 @@ struct Client {
 }
 
 impl Client {
-    /// The right time, in milliseconds.
+    /// Returns the true simulated time in Unix milliseconds.
     fn now(&self) -> i64 {
-        clock::BEGIN_S * 1_000 + i64::try_from(self.world.begun.elapsed().as_millis()).unwrap_or(0)
+        clock::START_SECONDS * 1_000 + i64::try_from(self.world.started_at.elapsed().as_millis()).unwrap_or(0)
     }
 
-    fn note(&self, change: impl FnOnce(&mut std::collections::BTreeMap<String, Asked>, &str)) {
+    fn with_ledger(&self, change: impl FnOnce(&mut std::collections::BTreeMap<String, ScheduleRequests>, &str)) {
         change(&mut self.world.ledger.known.lock().schedules, &self.id);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Asked)) {
-        self.note(|all, id| {
-            if let Some(asked) = all.get_mut(id) {
-                change(asked);
+    fn change(&self, change: impl FnOnce(&mut ScheduleRequests)) {
+        self.with_ledger(|all, id| {
+            if let Some(requests) = all.get_mut(id) {
+                change(requests);
             }
         });
     }
@@ -137,14 +148,14 @@ impl Client {
             request_id: format!("{}-create", self.id),
             ..CreateScheduleRequest::default()
         };
-        let ask = |mut service: Service| {
+        let call = |mut service: Service| {
             let request = timed(request.clone());
             async move { service.create_schedule(request).await }
         };
-        self.insist(rng, "create", ask).await.map(|_| ())
+        self.retry(rng, "create", call).await.map(|_| ())
     }
 
-    /// The schedule stays what it is: no time may be lost or taken twice.
+    /// Updates the schedule without changing it, which must not skip or repeat any action.
     async fn update(&mut self, rng: &mut Rng, schedule: &Schedule) -> Result<(), Status> {
         self.requests += 1;
         let request = UpdateScheduleRequest {
@@ -154,11 +165,11 @@ impl Client {
             request_id: format!("{}-{}", self.id, self.requests),
             ..UpdateScheduleRequest::default()
         };
-        let ask = |mut service: Service| {
+        let call = |mut service: Service| {
             let request = timed(request.clone());
             async move { service.update_schedule(request).await }
         };
-        self.insist(rng, "update", ask).await.map(|_| ())
+        self.retry(rng, "update", call).await.map(|_| ())
     }
 
     async fn patch(&mut self, rng: &mut Rng, what: &str, patch: SchedulePatch) -> Result<(), Status> {
@@ -170,35 +181,35 @@ impl Client {
             request_id: format!("{}-{}", self.id, self.requests),
             ..PatchScheduleRequest::default()
         };
-        let ask = |mut service: Service| {
+        let call = |mut service: Service| {
             let request = timed(request.clone());
             async move { service.patch_schedule(request).await }
         };
-        self.insist(rng, what, ask).await.map(|_| ())
+        self.retry(rng, what, call).await.map(|_| ())
     }
 
     async fn trigger(&mut self, rng: &mut Rng) -> Result<(), Status> {
         let from = self.now();
-        self.change(|asked| asked.triggers.push(Span { from, to: i64::MAX }));
+        self.change(|requests| requests.triggers.push(Span { from, to: i64::MAX }));
         let now = TriggerImmediatelyRequest { overlap_policy: Policy::AllowAll.into(), scheduled_time: None };
         let patch = SchedulePatch { trigger_immediately: Some(now), ..SchedulePatch::default() };
         self.patch(rng, "trigger", patch).await?;
         let to = self.now();
-        self.change(|asked| {
-            if let Some(last) = asked.triggers.last_mut() {
+        self.change(|requests| {
+            if let Some(last) = requests.triggers.last_mut() {
                 last.to = to;
             }
         });
         Ok(())
     }
 
-    async fn past(&mut self, rng: &mut Rng, every_s: i64) -> Result<(), Status> {
-        let first = (clock::BEGIN_S - PAST_S).div_euclid(every_s) * every_s;
-        let times: Vec<i64> = (0..PAST_TIMES).map(|number| first + number * every_s).collect();
+    async fn backfill(&mut self, rng: &mut Rng, every_s: i64) -> Result<(), Status> {
+        let first = (clock::START_SECONDS - BACKFILL_AGE_SECONDS).div_euclid(every_s) * every_s;
+        let times: Vec<i64> = (0..BACKFILL_TIMES).map(|number| first + number * every_s).collect();
         let mut is_first = true;
-        self.change(|asked| {
-            is_first = asked.past.is_none();
-            asked.past.get_or_insert((times.clone(), false));
+        self.change(|requests| {
+            is_first = requests.backfill.is_none();
+            requests.backfill.get_or_insert((times.clone(), false));
         });
         if !is_first {
             return Ok(());
@@ -211,87 +222,87 @@ impl Client {
         };
         let patch = SchedulePatch { backfill_request: vec![backfill], ..SchedulePatch::default() };
         self.patch(rng, "backfill", patch).await?;
-        self.change(|asked| asked.past = Some((times, true)));
+        self.change(|requests| requests.backfill = Some((times, true)));
         Ok(())
     }
 
     async fn pause(&mut self, rng: &mut Rng) -> Result<(), Status> {
         let sent = self.now();
-        self.change(|asked| asked.perhaps_paused.push(Span { from: sent, to: i64::MAX }));
+        self.change(|requests| requests.possibly_paused.push(Span { from: sent, to: i64::MAX }));
         self.patch(rng, "pause", SchedulePatch { pause: "a while".into(), ..SchedulePatch::default() }).await?;
         let from = self.now();
         let length = rng.millis(1_000..=9_000);
         sleep(length).await;
         let to = self.now();
-        self.change(|asked| asked.paused.push(Span { from, to }));
+        self.change(|requests| requests.paused.push(Span { from, to }));
         self.patch(rng, "unpause", SchedulePatch { unpause: "enough".into(), ..SchedulePatch::default() }).await?;
         let answered = self.now();
-        self.change(|asked| {
-            if let Some(last) = asked.perhaps_paused.last_mut() {
+        self.change(|requests| {
+            if let Some(last) = requests.possibly_paused.last_mut() {
                 last.to = answered;
             }
         });
         Ok(())
     }
 
-    /// Sees how far the schedule is, and deletes it.
+    /// Records the schedule's progress and deletes it.
     async fn end(&mut self, rng: &mut Rng) {
         let Ok(description) = self.describe(rng).await else { return };
         let info = description.info.unwrap_or_default();
         let decided = info.future_action_times.first().map(|time| time.seconds).filter(|_| info.buffer_size == 0);
         let from = self.now();
-        self.change(|asked| {
-            asked.decided = decided;
-            asked.deleted = Some(Span { from, to: i64::MAX });
+        self.change(|requests| {
+            requests.decided = decided;
+            requests.deleted = Some(Span { from, to: i64::MAX });
         });
         let request = DeleteScheduleRequest {
             namespace: NAMESPACE.to_string(),
             schedule_id: self.id.clone(),
             ..Default::default()
         };
-        let ask = |mut service: Service| {
+        let call = |mut service: Service| {
             let request = timed(request.clone());
             async move {
                 match service.delete_schedule(request).await {
-                    // An earlier call did it, whose answer was lost.
+                    // An earlier attempt succeeded, but its response was lost.
                     Err(status) if status.code() == Code::NotFound => Ok(Response::new(Default::default())),
-                    answer => answer,
+                    response => response,
                 }
             }
         };
-        if self.insist(rng, "delete", ask).await.is_ok() {
+        if self.retry(rng, "delete", call).await.is_ok() {
             let to = self.now();
-            self.change(|asked| asked.deleted = Some(Span { from, to }));
-            self.world.tally.count("schedule deleted");
+            self.change(|requests| requests.deleted = Some(Span { from, to }));
+            self.world.counters.count("schedule deleted");
         }
     }
 
     async fn describe(&mut self, rng: &mut Rng) -> Result<DescribeScheduleResponse, Status> {
         let request = DescribeScheduleRequest { namespace: NAMESPACE.to_string(), schedule_id: self.id.clone() };
-        let ask = |mut service: Service| {
+        let call = |mut service: Service| {
             let request = timed(request.clone());
             async move { service.describe_schedule(request).await }
         };
-        self.insist(rng, "describe", ask).await
+        self.retry(rng, "describe", call).await
     }
 
-    /// Asks until there is an answer; one that no repetition changes is a violation.
-    async fn insist<T, F>(&mut self, rng: &mut Rng, what: &str, ask: impl Fn(Service) -> F) -> Result<T, Status>
+    /// Retries a call until it succeeds. A non-retryable error is a violation.
+    async fn retry<T, F>(&mut self, rng: &mut Rng, what: &str, call: impl Fn(Service) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         loop {
-            let answer = ask(self.world.service(rng)).await;
-            let code = answer.as_ref().map_or_else(Status::code, |_| Code::Ok);
+            let response = call(self.world.service(rng)).await;
+            let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
             self.world.trace.line(&format!("schedule {}: {what}: {code:?}", self.id));
-            match answer {
-                Ok(answer) => {
-                    self.world.tally.count(&format!("schedule: {what}"));
-                    return Ok(answer.into_inner());
+            match response {
+                Ok(response) => {
+                    self.world.counters.count(&format!("schedule: {what}"));
+                    return Ok(response.into_inner());
                 }
-                Err(status) if is_passing(&status) => {}
+                Err(status) if is_retryable(&status) => {}
                 Err(status) => {
-                    self.world.violated(format!("B-5: {what} of the schedule {}: {status}", self.id));
+                    self.world.report_violation(format!("B-5: {what} of the schedule {}: {status}", self.id));
                     return Err(status);
                 }
             }
@@ -321,6 +332,6 @@ fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule {
 
 fn timed<T>(request: T) -> Request<T> {
     let mut request = Request::new(request);
-    request.set_timeout(CALL_TIME);
+    request.set_timeout(CALL_TIMEOUT);
     request
 }

@@ -1,11 +1,16 @@
-//! Workflows of the simulation: a script in the input, decided by a pure function of the history.
+//! Simulated workflows. The input is a script, and the commands are a pure function of the history.
 //!
 //! # Contract
-//! A script is words: `A` an activity, `F` three at once, `T` and milliseconds a timer, `S` one more signal, `C` a
-//! child (that ends, in whatever way), `X` and a number so many signals to the workflow [`BELL`], whether it takes them
-//! or not; a last word `R` and a number continues as new so many times. [`decide`] looks at the events up to a
-//! WorkflowTaskStarted and at nothing else; every activity's input carries a hash of that event, as real workflows carry
-//! its time in what they do. So a history whose Started event was rewritten no longer fits its commands.
+//! A script is a sequence of words:
+//! - `A` runs an activity, and `F` runs three in parallel.
+//! - `T<ms>` waits for a timer.
+//! - `S` waits for one more signal.
+//! - `C` starts a child and waits for it to close, with any result.
+//! - `X<n>` sends `n` signals to the [`SIGNAL_RECEIVER`] workflow, ignoring failures.
+//! - `R<n>`, as the last word, continues as new `n` times.
+//!
+//! [`decide`] depends only on the events up to a `WorkflowTaskStarted`. Each activity's input includes a hash of that
+//! event, much as real workflows depend on its timestamp. Rewriting the event therefore makes replay fail.
 
 use std::collections::BTreeSet;
 
@@ -28,14 +33,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::rng::Rng;
 
 pub const QUEUE: &str = "sim";
-/// A workflow that is always about to continue as new, and the one that signals it now and then for as long as faults
-/// last: each signal comes once, whichever run takes it.
-pub const BELL: (&str, &str) = ("bell", "T300 R60");
-pub const RINGER: (&str, &str) = ("ringer", "T500 X8 R24");
-/// Of the names of signals between workflows.
-pub const RING: &str = "ring/";
+/// Id and script of a workflow that continues as new very often. Each signal must reach exactly one of its runs.
+pub const SIGNAL_RECEIVER: (&str, &str) = ("bell", "T300 R60");
+/// Id and script of the workflow that signals [`SIGNAL_RECEIVER`] throughout the fault phase.
+pub const SIGNAL_SENDER: (&str, &str) = ("ringer", "T500 X8 R24");
+/// Prefix of the names of signals sent between workflows.
+pub const EXTERNAL_SIGNAL_PREFIX: &str = "ring/";
 
-/// A script of a few steps.
+/// Generates a short random script.
 pub fn draw(rng: &mut Rng) -> String {
     let mut words = Vec::new();
     for _ in 0..rng.between(1..=5) {
@@ -71,7 +76,7 @@ pub fn millis(ms: u64) -> Option<prost_types::Duration> {
     prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok()
 }
 
-/// The commands that the workflow answers to a history that ends with a WorkflowTaskStarted.
+/// Returns the workflow's commands for a history that ends with `WorkflowTaskStarted`.
 pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
     let Some(Attributes::WorkflowExecutionStartedEventAttributes(start)) =
         events.first().and_then(|event| event.attributes.as_ref())
@@ -112,7 +117,8 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
                 }
             }
             "X" => {
-                let names = (0..number).map(|n| format!("{RING}{}/{step}-{n}", start.original_execution_run_id));
+                let names = (0..number)
+                    .map(|n| format!("{EXTERNAL_SIGNAL_PREFIX}{}/{step}-{n}", start.original_execution_run_id));
                 let names: Vec<String> = names.collect();
                 if names.iter().all(|name| seen.done.contains(name)) {
                     continue;
@@ -132,8 +138,8 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
     vec![complete(&format!("{} signals", seen.signals))]
 }
 
-/// What a command looks like in the history, in a word; and the same of an event.
-pub fn command_word(command: &Command) -> String {
+/// Summarizes a command, for comparison with [`event_summary`].
+pub fn command_summary(command: &Command) -> String {
     match &command.attributes {
         Some(CommandAttributes::ScheduleActivityTaskCommandAttributes(a)) => {
             format!("activity {} {}", a.activity_id, text(a.input.as_ref()))
@@ -149,8 +155,8 @@ pub fn command_word(command: &Command) -> String {
     }
 }
 
-/// The WorkflowTaskCompleted event that an event's command came with, and the command's word.
-pub fn event_word(event: &HistoryEvent) -> Option<(i64, String)> {
+/// Returns the id of the `WorkflowTaskCompleted` event that produced this event, and a summary of the command.
+pub fn event_summary(event: &HistoryEvent) -> Option<(i64, String)> {
     match event.attributes.as_ref()? {
         Attributes::ActivityTaskScheduledEventAttributes(a) => {
             let word = format!("activity {} {}", a.activity_id, text(a.input.as_ref()));
@@ -175,18 +181,18 @@ pub fn event_word(event: &HistoryEvent) -> Option<(i64, String)> {
     }
 }
 
-/// Whether commands end the run, or continue it as new.
+/// Returns whether the commands close the run or continue it as new.
 pub fn closes(commands: &[Command]) -> bool {
     let ends = [CommandType::CompleteWorkflowExecution, CommandType::ContinueAsNewWorkflowExecution];
     commands.last().is_some_and(|last| ends.contains(&last.command_type()))
 }
 
-/// Whether commands signal another workflow.
-pub fn rings(commands: &[Command]) -> bool {
+/// Returns whether the commands signal another workflow.
+pub fn signals_external(commands: &[Command]) -> bool {
     commands.iter().any(|command| command.command_type() == CommandType::SignalExternalWorkflowExecution)
 }
 
-/// How many signals a history holds.
+/// Counts the signals in a history.
 pub fn signals(events: &[HistoryEvent]) -> u64 {
     Seen::of(events).signals
 }
@@ -224,7 +230,7 @@ impl Seen {
                 Some(Attributes::ExternalWorkflowExecutionSignaledEventAttributes(a)) => {
                     seen.done.extend(scheduled.get(&a.initiated_event_id).cloned());
                 }
-                // Nobody is there: it has ended, or was not started yet.
+                // The target has closed or has not started yet.
                 Some(Attributes::SignalExternalWorkflowExecutionFailedEventAttributes(a)) => {
                     seen.done.extend(scheduled.get(&a.initiated_event_id).cloned());
                 }
@@ -283,7 +289,7 @@ fn timer(id: &str, ms: u64) -> Command {
 
 fn signal(name: &str) -> Command {
     let attributes = SignalExternalWorkflowExecutionCommandAttributes {
-        execution: Some(WorkflowExecution { workflow_id: BELL.0.to_string(), run_id: String::new() }),
+        execution: Some(WorkflowExecution { workflow_id: SIGNAL_RECEIVER.0.to_string(), run_id: String::new() }),
         signal_name: name.to_string(),
         ..SignalExternalWorkflowExecutionCommandAttributes::default()
     };

@@ -1,7 +1,7 @@
 /*
- * getrandom(2) from a seed. The order of hash maps, the runtime's choices among ready branches and every other
- * random number of a process come from this one call: with BRISTLECONE_SIM_SEED set, a process has one future.
- * Without it, the system's own.
+ * A seeded replacement for getrandom(2). Hash map order, the runtime's choice among ready branches and all other
+ * randomness in the process come from this call, so setting BRISTLECONE_SIM_SEED makes the process deterministic.
+ * If the variable is unset, the call is forwarded to the kernel.
  */
 #define _GNU_SOURCE
 #include <stdint.h>

@@ -1,5 +1,5 @@
-//! Other tenants beside the main workload: they register namespaces, use each other's run ids, and send inputs at the
-//! store's size limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
+//! A secondary workload that registers namespaces, uses run ids across them, and sends inputs near the store's size
+//! limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use super::invariants::{b9_isolation, b10_limits};
 use super::rng::Rng;
 use super::script;
 use super::wire::Service;
-use super::worker::is_passing;
+use super::worker::is_retryable;
 use super::world::World;
 
 /// The limit on ids in these runs: high enough for an id to exceed the store's limit on keys.
 pub const ID_BYTES_MAX: usize = 20_000;
-const CALL_TIME: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long a healed cluster may take to give a definite response.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]
 pub struct Tenant {
@@ -40,19 +40,19 @@ pub struct Client {
 
 /// Calls an RPC through a [`Client`] until the response is definite; see [`Client::call`].
 macro_rules! call {
-    ($client:expr, $promise:expr, $rpc:ident, $request:expr) => {{
+    ($client:expr, $invariant:expr, $rpc:ident, $request:expr) => {{
         let request = $request;
-        $client.call($promise, request, |mut service, request| async move { service.$rpc(request).await }).await
+        $client.call($invariant, request, |mut service, request| async move { service.$rpc(request).await }).await
     }};
 }
 pub(crate) use call;
 
 impl Client {
-    /// Retries until the response is a success or a final error. `None`: the healed cluster gave neither, which
-    /// violates `promise`.
+    /// Retries until the call succeeds or fails with a non-retryable error. If the healed cluster does neither in time,
+    /// reports a violation of `invariant` and returns `None`.
     pub async fn call<Q: Clone, A, W>(
         &mut self,
-        promise: &str,
+        invariant: &str,
         request: Q,
         rpc: impl Fn(Service, Request<Q>) -> W,
     ) -> Option<Result<A, Status>>
@@ -62,20 +62,23 @@ impl Client {
         let mut healed = None;
         loop {
             let status = match rpc(self.world.service(&mut self.rng), timed(request.clone())).await {
-                Err(status) if is_passing(&status) => status,
+                Err(status) if is_retryable(&status) => status,
                 definite => return Some(definite.map(Response::into_inner)),
             };
-            if self.world.weather.is_calm() && healed.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
-                self.world.violated(format!("{promise}: a tenant's call never gets a definite response: {status}"));
+            if self.world.call_faults.is_healed()
+                && healed.get_or_insert_with(Instant::now).elapsed() > RESPONSE_TIMEOUT
+            {
+                self.world
+                    .report_violation(format!("{invariant}: a tenant's call never gets a definite response: {status}"));
                 return None;
             }
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// The value of a call that must succeed.
-    pub fn succeeded<A>(&self, promise: &str, what: &str, outcome: Option<Result<A, Status>>) -> Option<A> {
-        outcome?.map_err(|status| self.world.violated(format!("{promise}: {what} failed: {status}"))).ok()
+    /// Returns the response of a call that must succeed, or reports a violation.
+    pub fn succeeded<A>(&self, invariant: &str, what: &str, outcome: Option<Result<A, Status>>) -> Option<A> {
+        outcome?.map_err(|status| self.world.report_violation(format!("{invariant}: {what} failed: {status}"))).ok()
     }
 }
 
@@ -87,9 +90,9 @@ pub async fn run(world: Arc<World>) -> Option<()> {
         sleep(client.rng.millis(0..=6_000)).await;
         let tenant = register(&mut client, format!("tenant-{number}")).await?;
         if let Some(owner) = &previous {
-            b9_isolation::foreign_run(&mut client, owner, &tenant).await?;
+            b9_isolation::check_foreign_run_id(&mut client, owner, &tenant).await?;
         }
-        b10_limits::at_the_limit(&mut client, &tenant).await?;
+        b10_limits::send_boundary_input(&mut client, &tenant).await?;
         previous = Some(tenant);
     }
     Some(())
@@ -102,11 +105,11 @@ async fn register(client: &mut Client, name: String) -> Option<Tenant> {
         ..RegisterNamespaceRequest::default()
     };
     match call!(client, "B-3", register_namespace, request) {
-        // An earlier attempt got through.
+        // An earlier attempt succeeded.
         Some(Err(status)) if status.code() == Code::AlreadyExists => {}
         outcome => drop(client.succeeded("B-9", "registering a namespace", outcome)?),
     }
-    b9_isolation::known_everywhere(&client.world, &name).await;
+    b9_isolation::check_namespace_on_all_nodes(&client.world, &name).await;
     let request = DescribeNamespaceRequest { namespace: name.clone(), ..DescribeNamespaceRequest::default() };
     let described = call!(client, "B-3", describe_namespace, request);
     let id = client.succeeded("B-9", "describing a registered namespace", described)?.namespace_info?.id;
@@ -114,7 +117,7 @@ async fn register(client: &mut Client, name: String) -> Option<Tenant> {
 }
 
 impl Tenant {
-    /// A request to start a workflow that no worker picks up.
+    /// Builds a request to start a workflow that no worker picks up.
     pub fn start(&self, workflow_id: &str) -> StartWorkflowExecutionRequest {
         StartWorkflowExecutionRequest {
             namespace: self.name.clone(),
@@ -133,6 +136,6 @@ pub fn execution(workflow_id: &str, run_id: &str) -> Option<WorkflowExecution> {
 
 pub fn timed<Q>(message: Q) -> Request<Q> {
     let mut request = Request::new(message);
-    request.set_timeout(CALL_TIME);
+    request.set_timeout(CALL_TIMEOUT);
     request
 }

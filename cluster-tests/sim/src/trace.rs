@@ -1,4 +1,4 @@
-//! What happened, line by line: hashed always, kept or printed when asked for.
+//! The trace of a run. It is always hashed, and optionally written to a file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Lines that a failure is reported with.
+/// Number of recent lines kept in memory.
 const TAIL: usize = 40;
 
 #[derive(Debug)]
 pub struct Trace {
-    begun: Instant,
+    started_at: Instant,
     inner: Mutex<Inner>,
 }
 
@@ -32,14 +32,14 @@ impl std::fmt::Debug for Inner {
 }
 
 impl Trace {
-    pub fn new(begun: Instant, file: Option<&Path>) -> std::io::Result<Self> {
+    pub fn new(started_at: Instant, file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?;
         let inner = Inner { hash: Xxh3::new(), lines: 0, tail: VecDeque::new(), file };
-        Ok(Self { begun, inner: Mutex::new(inner) })
+        Ok(Self { started_at, inner: Mutex::new(inner) })
     }
 
     pub fn line(&self, text: &str) {
-        let line = format!("{:>10.3} {text}", self.begun.elapsed().as_secs_f64());
+        let line = format!("{:>10.3} {text}", self.started_at.elapsed().as_secs_f64());
         let mut inner = self.inner.lock();
         inner.hash.update(line.as_bytes());
         inner.lines += 1;

@@ -1,9 +1,9 @@
-//! Updates and resets: clients that ask for them, and what a worker answers to an update.
+//! The update and reset workloads, and the worker's handling of updates.
 //!
 //! # Contract
-//! An update's outcome names its id and a number that the worker draws, so that one which is carried out twice shows.
-//! It is repeated under its id until its outcome is known. Resets are asked of workflow ids that nobody counts the
-//! runs of.
+//! An update's outcome contains its id and a random number from the worker, so a duplicate execution is detectable. An
+//! update is retried with the same id until its outcome is known. Resets only target workflow ids for which no
+//! invariant relies on the number of runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,14 +29,14 @@ use super::invariants::b4_schedules::is_scheduled;
 use super::invariants::{b4_once, b5_reads};
 use super::rng::Rng;
 use super::script;
-use super::worker::is_passing;
+use super::worker::is_retryable;
 use super::world::World;
 
-const CALL_TIME: Duration = Duration::from_secs(5);
-/// Resets of one run of the simulation: each begins a workflow anew, and all have to end.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of resets per simulation run. Each one restarts a workflow that must then finish.
 const RESETS_MAX: u64 = 4;
 
-/// Updates a workflow until it takes no more.
+/// Sends updates to a workflow until it closes.
 pub async fn update(world: Arc<World>, plan: Plan, mut rng: Rng) {
     if !rng.per_mille(world.options.updated) {
         return;
@@ -51,7 +51,7 @@ pub async fn update(world: Arc<World>, plan: Plan, mut rng: Rng) {
     }
 }
 
-/// One update, until its outcome is known; false when the workflow takes none.
+/// Retries one update until its outcome is known. Returns `false` if no further updates should be sent.
 async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &str) -> bool {
     let meta = Meta { update_id: id.to_string(), identity: "client".into() };
     let input = update::Input { name: "note".into(), args: Some(script::payload(id)), ..update::Input::default() };
@@ -64,27 +64,27 @@ async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &
     };
     loop {
         let mut call = Request::new(request.clone());
-        call.set_timeout(CALL_TIME);
-        let answer = world.service(rng).update_workflow_execution(call).await;
-        let code = answer.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        call.set_timeout(CALL_TIMEOUT);
+        let response = world.service(rng).update_workflow_execution(call).await;
+        let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         world.trace.line(&format!("update {workflow_id} {id}: {code:?}"));
-        match answer.map(|answer| answer.into_inner().outcome) {
+        match response.map(|response| response.into_inner().outcome) {
             Ok(Some(outcome @ Outcome { value: Some(outcome::Value::Success(_)) })) => {
-                world.tally.count("update done");
+                world.counters.count("update done");
                 b4_once::updated(world, workflow_id, id, &outcome_text(Some(&outcome)));
                 return true;
             }
             Ok(Some(_)) => {
-                world.tally.count("update refused");
+                world.counters.count("update rejected");
                 return true;
             }
-            // Not that far yet.
+            // The update has not completed yet.
             Ok(None) => {}
             Err(status) if status.code() == Code::NotFound => return false,
-            // Its worker failed at it; a later task may do better.
-            Err(status) if is_passing(&status) || is_not_ready(&status) => {}
+            // If the workflow task failed, a later one may succeed.
+            Err(status) if is_retryable(&status) || is_not_ready(&status) => {}
             Err(status) => {
-                world.violated(format!("update of {workflow_id}: {status}"));
+                world.report_violation(format!("update of {workflow_id}: {status}"));
                 return false;
             }
         }
@@ -93,13 +93,13 @@ async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &
     }
 }
 
-/// The workflow's task fails again and again, or failed with the update in it.
+/// Returns whether the update failed because of a failed or repeatedly failing workflow task.
 fn is_not_ready(status: &Status) -> bool {
     let begins = "Unable to perform workflow execution update due to";
     status.code() == Code::FailedPrecondition && status.message().starts_with(begins)
 }
 
-/// What came of an update that did not fail.
+/// Returns the result of a successful update, or an empty string.
 pub fn outcome_text(outcome: Option<&Outcome>) -> String {
     match outcome.and_then(|outcome| outcome.value.as_ref()) {
         Some(outcome::Value::Success(result)) => script::text(Some(result)),
@@ -107,17 +107,17 @@ pub fn outcome_text(outcome: Option<&Outcome>) -> String {
     }
 }
 
-/// What a worker says of the updates that came with a task.
+/// A worker's responses to the updates in a workflow task.
 #[derive(Debug, Default)]
-pub struct Answers {
+pub struct UpdateResponses {
     pub messages: Vec<ProtocolMessage>,
-    /// To come before the commands of the workflow.
+    /// These must precede the workflow's own commands.
     pub commands: Vec<Command>,
 }
 
-/// Accepts and completes most updates, rejects some.
-pub fn answer(messages: &[ProtocolMessage], rng: &mut Rng) -> Answers {
-    let mut answers = Answers::default();
+/// Accepts and completes most updates, and rejects the rest.
+pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
+    let mut responses = UpdateResponses::default();
     for message in messages {
         let Some(request) = message.body.as_ref().and_then(|body| update::Request::decode(&body.value[..]).ok()) else {
             continue;
@@ -134,7 +134,7 @@ pub fn answer(messages: &[ProtocolMessage], rng: &mut Rng) -> Answers {
                 rejected_request: Some(request),
                 failure: Some(Failure { message: "as the seed has it".into(), ..Failure::default() }),
             };
-            answers.messages.push(says(&id, "reject", &rejection));
+            responses.messages.push(protocol_message(&id, "reject", &rejection));
             continue;
         }
         let meta = request.meta.clone();
@@ -145,15 +145,18 @@ pub fn answer(messages: &[ProtocolMessage], rng: &mut Rng) -> Answers {
         };
         let result = script::payload(&format!("{id} {:x}", rng.next()));
         let outcome = Some(Outcome { value: Some(outcome::Value::Success(result)) });
-        for said in [says(&id, "accept", &acceptance), says(&id, "complete", &Response { meta, outcome })] {
-            answers.commands.push(names(&said.id));
-            answers.messages.push(said);
+        for reply in [
+            protocol_message(&id, "accept", &acceptance),
+            protocol_message(&id, "complete", &Response { meta, outcome }),
+        ] {
+            responses.commands.push(message_command(&reply.id));
+            responses.messages.push(reply);
         }
     }
-    answers
+    responses
 }
 
-fn says<M: Message + Name>(update: &str, what: &str, body: &M) -> ProtocolMessage {
+fn protocol_message<M: Message + Name>(update: &str, what: &str, body: &M) -> ProtocolMessage {
     let body =
         prost_types::Any { type_url: format!("type.googleapis.com/{}", M::full_name()), value: body.encode_to_vec() };
     ProtocolMessage {
@@ -164,7 +167,7 @@ fn says<M: Message + Name>(update: &str, what: &str, body: &M) -> ProtocolMessag
     }
 }
 
-fn names(message: &str) -> Command {
+fn message_command(message: &str) -> Command {
     let attributes = ProtocolMessageCommandAttributes { message_id: message.to_string() };
     Command {
         command_type: CommandType::ProtocolMessage.into(),
@@ -173,7 +176,7 @@ fn names(message: &str) -> Command {
     }
 }
 
-/// Resets workflows that several clients want, now and then.
+/// Occasionally resets a workflow whose id can have several runs.
 pub async fn reset(world: Arc<World>, mut rng: Rng) {
     if !rng.per_mille(world.options.reset) {
         return;
@@ -184,8 +187,12 @@ pub async fn reset(world: Arc<World>, mut rng: Rng) {
         let runs: Vec<(String, String)> = {
             let known = world.ledger.known.lock();
             let counted = |workflow_id: &str| {
-                let rings = [script::BELL, script::RINGER].iter().any(|(id, _)| *id == workflow_id);
-                known.single.contains(workflow_id) || workflow_id.contains('/') || is_scheduled(workflow_id) || rings
+                let is_signal_pair =
+                    [script::SIGNAL_RECEIVER, script::SIGNAL_SENDER].iter().any(|(id, _)| *id == workflow_id);
+                known.single_run.contains(workflow_id)
+                    || workflow_id.contains('/')
+                    || is_scheduled(workflow_id)
+                    || is_signal_pair
             };
             let runs = known.runs.iter().filter(|(_, run)| !counted(&run.workflow_id));
             runs.map(|(run_id, run)| (run.workflow_id.clone(), run_id.clone())).collect()
@@ -200,7 +207,7 @@ pub async fn reset(world: Arc<World>, mut rng: Rng) {
 }
 
 async fn reset_once(world: &Arc<World>, rng: &mut Rng, (workflow_id, run_id): (&str, &str), end: i64, request: &str) {
-    // From now on its events are there twice.
+    // From now on, this workflow's events may appear in more than one run.
     world.ledger.known.lock().reset.insert(workflow_id.to_string());
     for _ in 0..6 {
         let mut call = Request::new(ResetWorkflowExecutionRequest {
@@ -211,18 +218,18 @@ async fn reset_once(world: &Arc<World>, rng: &mut Rng, (workflow_id, run_id): (&
             request_id: request.to_string(),
             ..ResetWorkflowExecutionRequest::default()
         });
-        call.set_timeout(CALL_TIME);
-        let answer = world.service(rng).reset_workflow_execution(call).await;
-        let code = answer.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        call.set_timeout(CALL_TIMEOUT);
+        let response = world.service(rng).reset_workflow_execution(call).await;
+        let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         world.trace.line(&format!("{request} of {workflow_id} {run_id} to {end}: {code:?}"));
-        match answer {
-            Ok(answer) => {
-                world.tally.count("workflow reset");
-                return b4_once::reset(world, workflow_id, request, &answer.into_inner().run_id);
+        match response {
+            Ok(response) => {
+                world.counters.count("workflow reset");
+                return b4_once::reset(world, workflow_id, request, &response.into_inner().run_id);
             }
-            Err(status) if is_passing(&status) => {}
+            Err(status) if is_retryable(&status) => {}
             Err(status) => {
-                world.tally.count("reset refused");
+                world.counters.count("reset rejected");
                 return b5_reads::failed(world, run_id, &status);
             }
         }

@@ -1,8 +1,9 @@
-//! The way from a client to a node's API: calls arrive late, not at all, or twice, and so do answers.
+//! The simulated network between clients and nodes. It delays, drops and duplicates requests, and delays and drops
+//! responses.
 //!
 //! # Contract
-//! A handler runs among the node's tasks, so it dies with the node; then, and whenever the wire loses something,
-//! the caller hears UNAVAILABLE and cannot know what was done.
+//! A handler runs as one of the node's tasks, so it dies with the node. In that case, and whenever a message is lost,
+//! the caller gets `UNAVAILABLE` and cannot know whether the call took effect.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,81 +19,81 @@ use tokio::time::{self, sleep};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::node::{SimNode, Up};
+use super::counters::Counters;
+use super::node::{Running, SimNode};
 use super::options::Options;
 use super::rng::Rng;
-use super::tally::Tally;
 
-/// How long callers wait that said nothing.
-const PATIENCE: time::Duration = time::Duration::from_secs(30);
+/// Timeout for calls that do not set one.
+const DEFAULT_TIMEOUT: time::Duration = time::Duration::from_secs(30);
 
 pub type Service = WorkflowServiceClient<Wire>;
 
-/// A connection of a client to one node.
+/// A client's connection to one node.
 #[derive(Debug, Clone)]
 pub struct Wire {
     pub node: Arc<SimNode>,
-    pub weather: Arc<Weather>,
+    pub call_faults: Arc<CallFaults>,
 }
 
-/// What happens to calls on their way.
+/// Decides which faults affect each client call.
 #[derive(Debug)]
-pub struct Weather {
+pub struct CallFaults {
     rng: Mutex<Rng>,
     options: Options,
-    calm: std::sync::atomic::AtomicBool,
-    tally: Arc<Tally>,
+    healed: std::sync::atomic::AtomicBool,
+    counters: Arc<Counters>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Fate {
-    there: time::Duration,
-    back: time::Duration,
-    again_after: time::Duration,
+struct Delivery {
+    request_delay: time::Duration,
+    response_delay: time::Duration,
+    duplicate_after: time::Duration,
     lost: bool,
-    answer_lost: bool,
-    doubled: bool,
-    given_up_after: Option<time::Duration>,
+    response_lost: bool,
+    duplicated: bool,
+    cancel_after: Option<time::Duration>,
 }
 
-impl Weather {
-    pub fn new(options: &Options, tally: Arc<Tally>) -> Self {
+impl CallFaults {
+    pub fn new(options: &Options, counters: Arc<Counters>) -> Self {
         let rng = Mutex::new(Rng::of(options.seed, "weather"));
-        Self { rng, options: options.clone(), calm: false.into(), tally }
+        Self { rng, options: options.clone(), healed: false.into(), counters }
     }
 
-    /// From now on nothing is lost.
-    pub fn calm(&self) {
-        self.calm.store(true, std::sync::atomic::Ordering::Relaxed);
+    /// Stops injecting faults. This also marks the end of the fault phase.
+    pub fn heal(&self) {
+        self.healed.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    pub fn is_calm(&self) -> bool {
-        self.calm.load(std::sync::atomic::Ordering::Relaxed)
+    pub fn is_healed(&self) -> bool {
+        self.healed.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    fn draw(&self) -> Fate {
+    fn draw(&self) -> Delivery {
         let rng = &mut *self.rng.lock();
         let options = &self.options;
-        let calm = self.is_calm();
+        let healed = self.is_healed();
         let mut chance = |per_mille: u64, name: &'static str| {
-            let hit = rng.per_mille(per_mille) && !calm;
+            let hit = rng.per_mille(per_mille) && !healed;
             if hit {
-                self.tally.count(name);
+                self.counters.count(name);
             }
             hit
         };
         let lost = chance(options.lost, "call lost");
-        let answer_lost = chance(options.answers_lost, "answer lost");
-        let doubled = chance(options.doubled, "call doubled");
-        let given_up = chance(options.given_up, "call given up");
-        Fate {
-            there: rng.millis(0..=options.call_ms_max),
-            back: rng.millis(0..=options.call_ms_max),
-            again_after: rng.millis(0..=200),
+        let response_lost = chance(options.responses_lost, "response lost");
+        let duplicated = chance(options.duplicated, "call duplicated");
+        let cancelled = chance(options.cancelled, "call cancelled");
+        Delivery {
+            request_delay: rng.millis(0..=options.call_ms_max),
+            response_delay: rng.millis(0..=options.call_ms_max),
+            duplicate_after: rng.millis(0..=200),
             lost,
-            answer_lost,
-            doubled,
-            given_up_after: given_up.then(|| rng.millis(0..=20)),
+            response_lost,
+            duplicated,
+            cancel_after: cancelled.then(|| rng.millis(0..=20)),
         }
     }
 }
@@ -107,44 +108,44 @@ impl tower::Service<http::Request<Body>> for Wire {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        carry(self.clone(), request).boxed()
+        send(self.clone(), request).boxed()
     }
 }
 
-async fn carry(wire: Wire, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-    let fate = wire.weather.draw();
+async fn send(wire: Wire, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    let delivery = wire.call_faults.draw();
     let (parts, body) = request.into_parts();
     let bytes = body.collect().await?.to_bytes();
-    sleep(fate.there).await;
-    if fate.lost {
+    sleep(delivery.request_delay).await;
+    if delivery.lost {
         return Err(Status::unavailable("the call was lost"));
     }
-    let patience = timeout_of(&parts).unwrap_or(PATIENCE);
+    let timeout = timeout_of(&parts).unwrap_or(DEFAULT_TIMEOUT);
     let up = wire.node.listening().ok_or_else(|| Status::unavailable("connection refused"))?;
     let first = deliver(&up, parts.clone(), bytes.clone());
-    if fate.doubled {
+    if delivery.duplicated {
         let node = Arc::clone(&wire.node);
         tokio::spawn(async move {
-            sleep(fate.again_after).await;
+            sleep(delivery.duplicate_after).await;
             if let Some(up) = node.listening() {
-                // Nobody waits for the second answer.
+                // The duplicate's response is discarded.
                 drop(deliver(&up, parts, bytes).1.await);
             }
         });
     }
-    let (handler, answer) = first;
-    let patience = fate.given_up_after.unwrap_or(patience);
-    let Ok(answered) = time::timeout(patience, answer).await else {
-        // As when a client goes away: the server drops the handler wherever it waits.
+    let (handler, response) = first;
+    let timeout = delivery.cancel_after.unwrap_or(timeout);
+    let Ok(received) = time::timeout(timeout, response).await else {
+        // When a client disconnects, the server drops the handler at its current await point.
         handler.abort();
         return Err(Status::unavailable("the caller gave up"));
     };
-    let response = answered.map_err(|_| Status::unavailable("connection lost"))?;
-    sleep(fate.back).await;
-    if fate.answer_lost { Err(Status::unavailable("the answer was lost")) } else { Ok(response) }
+    let response = received.map_err(|_| Status::unavailable("connection lost"))?;
+    sleep(delivery.response_delay).await;
+    if delivery.response_lost { Err(Status::unavailable("the response was lost")) } else { Ok(response) }
 }
 
-/// How long the caller waits: a moment longer than it told the server, as clients do.
+/// Returns how long the caller waits. Like a real client, it waits slightly longer than the timeout it sent.
 fn timeout_of(parts: &http::request::Parts) -> Option<time::Duration> {
     let text = parts.headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -160,9 +161,9 @@ fn timeout_of(parts: &http::request::Parts) -> Option<time::Duration> {
     Some(timeout + time::Duration::from_millis(200))
 }
 
-/// Runs a handler among the node's tasks.
+/// Spawns the handler as one of the node's tasks.
 fn deliver(
-    up: &Up,
+    up: &Running,
     parts: http::request::Parts,
     bytes: Bytes,
 ) -> (tokio::task::AbortHandle, oneshot::Receiver<http::Response<Body>>) {
@@ -173,7 +174,7 @@ fn deliver(
         let Ok(response) = tower::Service::call(&mut service, request).await;
         let (parts, body) = response.into_parts();
         if let Ok(body) = body.collect().await {
-            // Whoever asked may be gone.
+            // The caller may have given up.
             drop(sender.send(http::Response::from_parts(parts, Body::new(body))));
         }
     });

@@ -1,9 +1,9 @@
-//! Simulated workers: they carry scripts out as an SDK's worker would on the wire, and misbehave now and then.
+//! Simulated workers. They execute scripts using the same RPCs as an SDK worker, and occasionally misbehave.
 //!
 //! # Contract
-//! Every workflow task is decided by replaying the whole history: the commands of each former task must be what the
-//! script decides from the events before it, and Started events must be the bytes that were seen when the task was
-//! carried out. A worker may die (its cache with it), stall beyond its timeouts, fail, and complete twice.
+//! Every workflow task replays the full history. Earlier tasks must reproduce their commands, and their started events
+//! must be unchanged, byte for byte. A worker may crash and lose its cache, stall past its timeouts, fail a task, or
+//! complete a task twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
 use super::invariants::{b2_histories, b4_once, replay};
-use super::linear::{Answer, Ask};
+use super::linear::{Call, CallResult};
 use super::rng::Rng;
 use super::script;
 use super::updates;
 use super::world::World;
 
-const POLL_TIME: Duration = Duration::from_secs(8);
+const POLL_TIMEOUT: Duration = Duration::from_secs(8);
 const NAMESPACE: &str = "default";
 
 /// One poller of one worker.
@@ -40,11 +40,11 @@ pub struct Poller {
     pub world: Arc<World>,
     pub worker: u64,
     pub rng: Rng,
-    /// Histories of runs whose next tasks come to the sticky queue; of all pollers of the worker.
+    /// The sticky cache: histories by run id, shared by all pollers of the worker.
     pub cache: Arc<Mutex<BTreeMap<String, Vec<HistoryEvent>>>>,
 }
 
-/// What a poller looks for.
+/// The kind of task queue that a poller polls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Workflow,
@@ -85,26 +85,26 @@ impl Poller {
             identity: format!("worker-{}", self.worker),
             ..PollWorkflowTaskQueueRequest::default()
         });
-        request.set_timeout(POLL_TIME);
+        request.set_timeout(POLL_TIMEOUT);
         let mut service = self.world.service(&mut self.rng);
-        let polled = timeout(POLL_TIME + Duration::from_secs(1), service.poll_workflow_task_queue(request));
-        let task = polled.await.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+        let polled = timeout(POLL_TIMEOUT + Duration::from_secs(1), service.poll_workflow_task_queue(request));
+        let task = polled.await.map_err(|_| Status::deadline_exceeded("poll timed out"))??.into_inner();
         if task.task_token.is_empty() {
             return Ok(());
         }
-        self.carry_out(task).await
+        self.execute_task(task).await
     }
 
-    async fn carry_out(&mut self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
+    async fn execute_task(&mut self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
         let execution = task.workflow_execution.clone().unwrap_or_default();
         let (workflow_id, run_id) = (execution.workflow_id, execution.run_id);
-        self.world.tally.count("workflow task");
+        self.world.counters.count("workflow task");
         let Some(events) = self.history(&task, &workflow_id, &run_id).await? else {
-            return self.forget(task).await;
+            return self.fail_task(task).await;
         };
         let world = Arc::clone(&self.world);
         if let Some(query) = &task.query {
-            world.tally.count("query task");
+            world.counters.count("query task");
             let answer = RespondQueryTaskCompletedRequest {
                 namespace: NAMESPACE.to_string(),
                 task_token: task.task_token,
@@ -115,34 +115,34 @@ impl Poller {
             debug_assert!(!query.query_type.is_empty());
             return world.service(&mut self.rng).respond_query_task_completed(answer).await.map(|_| ());
         }
-        b2_histories::shown(&world, &workflow_id, &run_id, &events);
+        b2_histories::observed(&world, &workflow_id, &run_id, &events);
         replay::check(&world, &workflow_id, &run_id, &events);
         match self.rng.below(100) {
             0..=2 => {
-                world.tally.count("worker died");
+                world.counters.count("worker died");
                 self.cache.lock().clear();
                 return Ok(());
             }
             3..=4 => {
-                world.tally.count("workflow task stalled");
+                world.counters.count("workflow task stalled");
                 let pause = self.rng.millis(2_500..=5_000);
                 sleep(pause).await;
             }
             5..=6 => {
-                world.tally.count("workflow task failed");
-                return self.forget(task).await;
+                world.counters.count("workflow task failed");
+                return self.fail_task(task).await;
             }
             _ => {
                 let pause = self.rng.millis(0..=10);
                 sleep(pause).await;
             }
         }
-        let answers = updates::answer(&task.messages, &mut self.rng);
-        let mut commands = answers.commands;
+        let responses = updates::respond(&task.messages, &mut self.rng);
+        let mut commands = responses.commands;
         commands.extend(script::decide(&workflow_id, &events));
-        // A task that only rejected updates may leave no trace.
-        let traceless = commands.is_empty() && !answers.messages.is_empty();
-        let messages = answers.messages;
+        // A task that only rejects updates may not be recorded in the history.
+        let unrecorded = commands.is_empty() && !responses.messages.is_empty();
+        let messages = responses.messages;
         let queries = task.queries.keys().map(|id| {
             let answer = script::payload(&script::signals(&events).to_string());
             let result = WorkflowQueryResult {
@@ -171,57 +171,57 @@ impl Poller {
         };
         let started = task.started_event_id;
         world.ledger.known.lock().sent.entry((run_id.clone(), started)).or_insert_with(Instant::now);
-        if script::rings(&request.commands) {
-            world.rings.notify_waiters();
+        if script::signals_external(&request.commands) {
+            world.external_signal.notify_waiters();
         }
         let twice = self.rng.per_mille(40);
-        let status = self.answer(&request, &workflow_id, &run_id).await;
+        let status = self.complete_task(&request, &workflow_id, &run_id).await;
         world.trace.line(&format!(
             "{workflow_id} task {started}: {:?}",
             status.as_ref().map(|()| "done").map_err(Status::code)
         ));
         if status.is_ok() {
-            world.tally.count("workflow task done");
-            if !traceless {
+            world.counters.count("workflow task done");
+            if !unrecorded {
                 b4_once::task_accepted(&world, &run_id, started, &events);
             }
             if world.options.sticky {
                 self.cache.lock().insert(run_id.clone(), events.clone());
             }
         } else {
-            // It may have been carried out: then what is cached is no longer what the run is at.
+            // The completion may still have been applied, which would make the cached history stale.
             self.cache.lock().remove(&run_id);
         }
         if twice {
-            world.tally.count("workflow task done twice");
-            if self.answer(&request, &workflow_id, &run_id).await.is_ok() && !traceless {
+            world.counters.count("workflow task done twice");
+            if self.complete_task(&request, &workflow_id, &run_id).await.is_ok() && !unrecorded {
                 b4_once::task_accepted(&world, &run_id, started, &events);
             }
         }
         status
     }
 
-    /// Answers, and answers again while it is unknown whether the answer was taken.
-    async fn answer(
+    /// Sends a workflow task completion, with up to four attempts while the outcome is unknown.
+    async fn complete_task(
         &mut self,
         request: &RespondWorkflowTaskCompletedRequest,
         workflow_id: &str,
         run_id: &str,
     ) -> Result<(), Status> {
-        let closes = script::closes(&request.commands).then(|| Ask::Close { run: run_id.to_string() });
+        let closes = script::closes(&request.commands).then(|| Call::Close { run: run_id.to_string() });
         let mut last = Status::unavailable("");
         for _ in 0..4 {
             let mut call = Request::new(request.clone());
             call.set_timeout(Duration::from_secs(5));
-            let under = closes.clone().map(|ask| self.world.calls.call(workflow_id, ask));
+            let handle = closes.clone().map(|call| self.world.calls.call(workflow_id, call));
             match self.world.service(&mut self.rng).respond_workflow_task_completed(call).await {
                 Ok(_) => {
-                    if let Some(under) = &under {
-                        self.world.calls.returned(under, Answer::Done);
+                    if let Some(handle) = &handle {
+                        self.world.calls.returned(handle, CallResult::Done);
                     }
                     return Ok(());
                 }
-                Err(status) if is_passing(&status) => last = status,
+                Err(status) if is_retryable(&status) => last = status,
                 Err(status) => return Err(status),
             }
             let pause = self.rng.millis(10..=300);
@@ -230,7 +230,7 @@ impl Poller {
         Err(last)
     }
 
-    /// The whole history up to the task; `None` when the cache lacks what the task builds on.
+    /// Returns the full history up to the task, or `None` on a sticky cache miss.
     async fn history(
         &mut self,
         task: &PollWorkflowTaskQueueResponse,
@@ -254,7 +254,7 @@ impl Poller {
         let mut events = match (fresh.first().map(|event| event.event_id), known) {
             (Some(1), _) => Vec::new(),
             (Some(_), Some(known)) => known,
-            // A query that needs nothing new.
+            // A query with no new events.
             (None, known) => return Ok(known),
             (Some(_), None) => return Ok(None),
         };
@@ -262,14 +262,14 @@ impl Poller {
         if first > events.len() as i64 + 1 {
             return Ok(None);
         }
-        // What the cache holds beyond is the worker's own former task, which comes again as it is.
+        // The server resends any cached events from `first` on, which belong to this worker's previous task.
         events.truncate(usize::try_from(first - 1).unwrap_or(0));
         events.extend(fresh);
         b2_histories::contiguous(&self.world, workflow_id, run_id, &events);
         Ok(Some(events))
     }
 
-    async fn forget(&mut self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
+    async fn fail_task(&mut self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
         if task.query.is_some() {
             let answer = RespondQueryTaskCompletedRequest {
                 namespace: NAMESPACE.to_string(),
@@ -297,27 +297,27 @@ impl Poller {
             identity: format!("worker-{}", self.worker),
             ..PollActivityTaskQueueRequest::default()
         });
-        request.set_timeout(POLL_TIME);
+        request.set_timeout(POLL_TIMEOUT);
         let mut service = self.world.service(&mut self.rng);
-        let polled = timeout(POLL_TIME + Duration::from_secs(1), service.poll_activity_task_queue(request));
-        let task = polled.await.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+        let polled = timeout(POLL_TIMEOUT + Duration::from_secs(1), service.poll_activity_task_queue(request));
+        let task = polled.await.map_err(|_| Status::deadline_exceeded("poll timed out"))??.into_inner();
         if task.task_token.is_empty() {
             return Ok(());
         }
-        self.world.tally.count("activity task");
+        self.world.counters.count("activity task");
         self.do_activity(task).await
     }
 
     async fn do_activity(&mut self, task: PollActivityTaskQueueResponse) -> Result<(), Status> {
-        let tally = Arc::clone(&self.world.tally);
+        let counters = Arc::clone(&self.world.counters);
         let mut times = 1;
         match self.rng.below(100) {
             0..=5 => {
-                tally.count("activity abandoned");
+                counters.count("activity abandoned");
                 return Ok(());
             }
             6..=11 => {
-                tally.count("activity failed");
+                counters.count("activity failed");
                 let failure = Failure { message: "as the seed has it".into(), ..Failure::default() };
                 let request = RespondActivityTaskFailedRequest {
                     namespace: NAMESPACE.to_string(),
@@ -328,7 +328,7 @@ impl Poller {
                 return self.world.service(&mut self.rng).respond_activity_task_failed(request).await.map(|_| ());
             }
             12..=16 => {
-                tally.count("activity stalled");
+                counters.count("activity stalled");
                 let pause = self.rng.millis(2_000..=4_000);
                 sleep(pause).await;
             }
@@ -360,11 +360,11 @@ impl Poller {
             self.world.trace.line(&line);
             match status {
                 Ok(_) => {
-                    self.world.tally.count("activity done");
+                    self.world.counters.count("activity done");
                     b4_once::activity_accepted(&self.world, &execution.run_id, &task.activity_id, task.attempt);
                     return;
                 }
-                Err(status) if is_passing(&status) => {}
+                Err(status) if is_retryable(&status) => {}
                 Err(_) => return,
             }
             let pause = self.rng.millis(10..=300);
@@ -373,8 +373,8 @@ impl Poller {
     }
 }
 
-/// Whether another attempt may be answered differently.
-pub fn is_passing(status: &Status) -> bool {
+/// Returns whether a retry may succeed.
+pub fn is_retryable(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable

@@ -1,4 +1,4 @@
-//! Everything that one run has: machines, network, clients, what was seen.
+//! The shared state of one run: machines, network, trace and observations.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,66 +13,66 @@ use tokio::time::Instant;
 
 use super::clock::SimClock;
 use super::copies::DiskCopy;
+use super::counters::Counters;
 use super::ledger::Ledger;
 use super::linear::Calls;
-use super::node::{Happening, SimNode};
+use super::node::{NodeEvent, SimNode};
 use super::options::Options;
 use super::rng::Rng;
-use super::tally::Tally;
 use super::trace::Trace;
-use super::wire::{Service, Weather, Wire};
+use super::wire::{CallFaults, Service, Wire};
 
-/// Of the names under which crashes are counted, by the point at which they came.
-pub const DIED: &str = "died ";
+/// Prefix of the counters that count crashes by crash point.
+pub const CRASH_COUNTER_PREFIX: &str = "died ";
 
 #[derive(Debug)]
 pub struct World {
     pub options: Options,
-    pub begun: Instant,
+    pub started_at: Instant,
     pub network: Model,
     pub trace: Trace,
-    pub tally: Arc<Tally>,
+    pub counters: Arc<Counters>,
     pub ledger: Ledger,
     pub calls: Calls,
-    pub weather: Arc<Weather>,
-    pub happenings: mpsc::UnboundedSender<Happening>,
-    /// A workflow is about to signal another.
-    pub rings: Notify,
+    pub call_faults: Arc<CallFaults>,
+    pub event_sender: mpsc::UnboundedSender<NodeEvent>,
+    /// Notified when a workflow is about to signal another workflow.
+    pub external_signal: Notify,
     /// Machines with copied disks; they are not among [`World::nodes`].
     pub copies: OnceLock<Vec<DiskCopy>>,
     nodes: Mutex<BTreeMap<u64, Arc<SimNode>>>,
-    /// Machines that there ever were: a number is never used again.
+    /// Number of machines ever created. Machine numbers are never reused.
     machines: AtomicU64,
 }
 
 impl World {
-    /// The world, and what happens in it by itself.
+    /// Creates a world with no machines, and the receiver for its node events.
     ///
     /// # Errors
-    /// The trace cannot be written.
+    /// Fails if the trace file cannot be created.
     pub fn new(
         options: Options,
         trace: Option<&Path>,
-    ) -> std::io::Result<(Arc<Self>, mpsc::UnboundedReceiver<Happening>)> {
-        let begun = Instant::now();
-        let tally = Arc::new(Tally::default());
-        let (happenings, happened) = mpsc::unbounded_channel();
+    ) -> std::io::Result<(Arc<Self>, mpsc::UnboundedReceiver<NodeEvent>)> {
+        let started_at = Instant::now();
+        let counters = Arc::new(Counters::default());
+        let (event_sender, node_events) = mpsc::unbounded_channel();
         let world = Self {
-            begun,
+            started_at,
             network: Model::new(Rng::of(options.seed, "network").next()),
-            trace: Trace::new(begun, trace)?,
+            trace: Trace::new(started_at, trace)?,
             ledger: Ledger::default(),
             calls: Calls::default(),
-            weather: Arc::new(Weather::new(&options, Arc::clone(&tally))),
-            tally,
-            happenings,
-            rings: Notify::new(),
+            call_faults: Arc::new(CallFaults::new(&options, Arc::clone(&counters))),
+            counters,
+            event_sender,
+            external_signal: Notify::new(),
             copies: OnceLock::new(),
             nodes: Mutex::default(),
             machines: AtomicU64::new(0),
             options,
         };
-        Ok((Arc::new(world), happened))
+        Ok((Arc::new(world), node_events))
     }
 
     pub fn nodes(&self) -> Vec<Arc<SimNode>> {
@@ -83,10 +83,10 @@ impl World {
         self.nodes.lock().get(&number).cloned()
     }
 
-    /// One more machine, with a node on it.
+    /// Adds a machine and starts a node on it.
     pub fn add_node(&self) -> Arc<SimNode> {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
-        let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.begun)));
+        let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.started_at)));
         self.nodes.lock().insert(number, Arc::clone(&node));
         self.start(&node);
         node
@@ -96,7 +96,7 @@ impl World {
         self.machines.load(Ordering::Relaxed)
     }
 
-    /// A machine that never comes back.
+    /// Destroys a machine permanently.
     pub fn drop_node(&self, number: u64) {
         if let Some(node) = self.nodes.lock().remove(&number) {
             node.crash(true);
@@ -107,18 +107,18 @@ impl World {
         self.trace.line(&format!("node {} starts", node.number));
         let others = self.nodes().into_iter().filter(|other| other.number != node.number);
         let seeds = others.map(|other| format!("{}:7234", other.host)).collect();
-        node.start(&self.options, seeds, &self.network, self.happenings.clone());
+        node.start(&self.options, seeds, &self.network, self.event_sender.clone());
     }
 
     pub fn crash(&self, node: &SimNode, power: bool) {
-        self.trace.line(&format!("node {} dies{}", node.number, if power { ", power off" } else { "" }));
-        if let Some(point) = node.stands_at() {
-            self.tally.count(&format!("{DIED}{point}"));
+        self.trace.line(&format!("node {} crashes{}", node.number, if power { ", power off" } else { "" }));
+        if let Some(point) = node.crash_point() {
+            self.counters.count(&format!("{CRASH_COUNTER_PREFIX}{point}"));
         }
         node.crash(power);
     }
 
-    /// A connection to any node; mostly to one that runs.
+    /// Connects to a random node, usually one that is up.
     pub fn service(&self, rng: &mut Rng) -> Service {
         let all = self.nodes();
         let running: Vec<_> = all.iter().filter(|node| node.up().is_some()).cloned().collect();
@@ -128,16 +128,17 @@ impl World {
     }
 
     pub fn service_of(&self, node: Arc<SimNode>) -> Service {
-        Service::new(Wire { node, weather: Arc::clone(&self.weather) })
+        Service::new(Wire { node, call_faults: Arc::clone(&self.call_faults) })
     }
 
-    pub fn violated(&self, what: String) {
+    /// Records an invariant violation, which fails the run.
+    pub fn report_violation(&self, what: String) {
         self.trace.line(&format!("VIOLATION {what}"));
-        self.ledger.violated(format!("{:.3} s: {what}", self.begun.elapsed().as_secs_f64()));
+        self.ledger.report_violation(format!("{:.3} s: {what}", self.started_at.elapsed().as_secs_f64()));
     }
 }
 
-/// An event in a word.
+/// Formats an event's id and type.
 pub fn name(event: &HistoryEvent) -> String {
     format!("{} {:?}", event.event_id, event.event_type())
 }

@@ -1,10 +1,10 @@
-//! The simulation keeps its promises, and finds the bugs that are planted for it.
+//! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
-//! `BRISTLECONE_SIM_SEEDS` is how many seeds are run (from 1 on). `BRISTLECONE_SIM_BUG_SEEDS`, if set, has each bug
-//! searched in so many seeds from 1 on; otherwise the seed that found it last is tried first.
+//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. If `BRISTLECONE_SIM_BUG_SEEDS` is set, each
+//! bug is searched for in that many seeds, starting at 1. Otherwise the seed that last detected it is tried first.
 //!
-//! There is no list of seeds that once failed: any change to the server changes what a seed does. A bug that a seed
-//! finds is kept as a deterministic test or as a planted bug.
+//! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
+//! seed is preserved as a deterministic test or as a planted bug.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::process::Command;
 
 use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::b5_linear::{Runs, find_order};
-use bristlecone_sim::linear::{Answer, Ask, Op};
+use bristlecone_sim::linear::{Call, CallResult, Op};
 use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;
 
@@ -27,16 +27,16 @@ fn seeds(variable: &str, usual: u64) -> u64 {
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn invariants_hold_for_all_seeds() {
     let summary = campaign(1, seeds("BRISTLECONE_SIM_SEEDS", 20)).run().expect("runs");
     println!("{}", summary.table());
-    assert!(summary.is_good(), "{}", summary.table());
+    assert!(summary.passed(), "{}", summary.table());
 }
 
 #[test]
-fn one_seed_has_one_trace() {
+fn same_seed_produces_same_trace() {
     let campaign = campaign(7, 1);
-    let hashes: Vec<String> = (0..3).map(|_| campaign::one(&campaign, 7).expect("a run").hash).collect();
+    let hashes: Vec<String> = (0..3).map(|_| campaign::run_seed(&campaign, 7).expect("a run").hash).collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
@@ -68,8 +68,8 @@ fn planted_bugs_are_found() {
             let campaign = Campaign { plant: Some(bug.name()), twice_every: 0, quiet: true, ..campaign(first, seeds) };
             campaign.run().expect("runs").found
         };
-        // What a seed does changes with the product; then the bug is searched from the first seed on.
-        let usual = if from_one { None } else { search(usual_finder(bug), 1) };
+        // A change to the server can invalidate the known seed. If so, search again from seed 1.
+        let usual = if from_one { None } else { search(known_seed(bug), 1) };
         match usual.or_else(|| search(1, seeds)) {
             Some((seed, what)) => println!("{bug:?}: found by seed {seed}: {what}"),
             None => missed.push(bug),
@@ -78,8 +78,8 @@ fn planted_bugs_are_found() {
     assert!(missed.is_empty(), "not found within {seeds} seeds: {missed:?}");
 }
 
-/// The seed that found a bug when all were last searched from 1 on.
-fn usual_finder(bug: Bug) -> u64 {
+/// Returns the seed that detected `bug` in the last full search.
+fn known_seed(bug: Bug) -> u64 {
     match bug {
         Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
         Bug::CopyAdmitted => 3,
@@ -98,10 +98,10 @@ fn usual_finder(bug: Bug) -> u64 {
     }
 }
 
-// ---------------------------------------------------------------- the oracle itself
+// Tests of the linearizability checker.
 
-fn op(called: u64, returned: u64, ask: Ask, answer: Answer) -> Op {
-    Op { called, returned: Some((returned, answer)), ask }
+fn op(called: u64, returned: u64, call: Call, result: CallResult) -> Op {
+    Op { called, returned: Some((returned, result)), call }
 }
 
 fn runs(started: &[&str]) -> Runs {
@@ -109,72 +109,72 @@ fn runs(started: &[&str]) -> Runs {
 }
 
 fn described(called: u64, returned: u64, run: &str, running: bool) -> Op {
-    let answer = Answer::Described { run: run.into(), running };
-    op(called, returned, Ask::Describe { run: None }, answer)
+    let result = CallResult::Described { run: run.into(), running };
+    op(called, returned, Call::Describe { run: None }, result)
 }
 
 fn closed(called: u64, returned: u64, run: &str) -> Op {
-    op(called, returned, Ask::Close { run: run.into() }, Answer::Done)
+    op(called, returned, Call::Close { run: run.into() }, CallResult::Done)
 }
 
-fn signal() -> Ask {
-    Ask::Signal { request: "s".into() }
+fn signal() -> Call {
+    Call::Signal { request: "s".into() }
 }
 
 #[test]
-fn a_repeated_signal_is_answered_after_the_close_and_another_is_not() {
-    let started = op(1, 2, Ask::Start, Answer::Started("a".into()));
-    let lost = Op { called: 3, returned: None, ask: signal() };
-    let ops = [started.clone(), lost, closed(4, 5, "a"), op(6, 7, signal(), Answer::Done)];
+fn only_a_retried_signal_succeeds_after_close() {
+    let started = op(1, 2, Call::Start, CallResult::Started("a".into()));
+    let lost = Op { called: 3, returned: None, call: signal() };
+    let ops = [started.clone(), lost, closed(4, 5, "a"), op(6, 7, signal(), CallResult::Done)];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
-    let ops = [started, closed(4, 5, "a"), op(6, 7, signal(), Answer::Done)];
+    let ops = [started, closed(4, 5, "a"), op(6, 7, signal(), CallResult::Done)];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[2]));
 }
 
 #[test]
-fn what_overlaps_may_come_in_any_order() {
-    let started = op(1, 4, Ask::Start, Answer::Started("a".into()));
+fn overlapping_calls_may_be_reordered() {
+    let started = op(1, 4, Call::Start, CallResult::Started("a".into()));
     let ops = [started, described(2, 3, "a", true), closed(5, 9, "a"), described(6, 7, "a", true)];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
 }
 
 #[test]
-fn a_stale_read_fits_nowhere() {
-    let started = op(1, 2, Ask::Start, Answer::Started("a".into()));
+fn stale_read_is_not_linearizable() {
+    let started = op(1, 2, Call::Start, CallResult::Started("a".into()));
     let ops = [started, closed(3, 4, "a"), described(5, 6, "a", true)];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[2]));
-    let early = [described(1, 2, "a", true), op(3, 4, Ask::Start, Answer::Started("a".into()))];
+    let early = [described(1, 2, "a", true), op(3, 4, Call::Start, CallResult::Started("a".into()))];
     assert_eq!(find_order(&early, &runs(&[])).err(), Some(&early[0]));
 }
 
 #[test]
-fn two_open_runs_fit_nowhere() {
-    let start = |called, run: &str| op(called, called + 1, Ask::Start, Answer::Started(run.into()));
+fn two_open_runs_are_not_linearizable() {
+    let start = |called, run: &str| op(called, called + 1, Call::Start, CallResult::Started(run.into()));
     let ops = [start(1, "a"), start(3, "b")];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[1]));
-    let ops = [start(1, "a"), closed(3, 4, "a"), start(5, "b"), op(7, 8, Ask::Start, Answer::Exists)];
+    let ops = [start(1, "a"), closed(3, 4, "a"), start(5, "b"), op(7, 8, Call::Start, CallResult::Exists)];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
 }
 
 #[test]
-fn a_start_of_unknown_outcome_may_have_happened_at_any_time() {
-    let lost = Op { called: 1, returned: None, ask: Ask::Start };
-    let ops = [lost.clone(), described(5, 6, "a", true), op(7, 8, signal(), Answer::Done)];
+fn start_with_unknown_outcome_may_take_effect_at_any_time() {
+    let lost = Op { called: 1, returned: None, call: Call::Start };
+    let ops = [lost.clone(), described(5, 6, "a", true), op(7, 8, signal(), CallResult::Done)];
     assert_eq!(find_order(&ops, &runs(&["a"])).ok(), Some(true));
-    let ops = [lost, op(2, 3, signal(), Answer::NotFound), op(4, 5, signal(), Answer::NotFound)];
+    let ops = [lost, op(2, 3, signal(), CallResult::NotFound), op(4, 5, signal(), CallResult::NotFound)];
     assert_eq!(find_order(&ops, &runs(&["a"])).ok(), Some(true));
 }
 
 #[test]
-fn many_calls_of_unknown_outcome_are_no_riddle() {
-    let mut ops = vec![op(1, 2, Ask::Start, Answer::Started("a".into()))];
+fn many_unknown_outcomes_stay_within_search_limits() {
+    let mut ops = vec![op(1, 2, Call::Start, CallResult::Started("a".into()))];
     for number in 0..40 {
         let request = format!("s{}", number / 10);
-        ops.push(Op { called: 3 + number, returned: None, ask: Ask::Signal { request } });
+        ops.push(Op { called: 3 + number, returned: None, call: Call::Signal { request } });
     }
     for number in 0..4 {
         let at = 50 + 2 * number;
-        ops.push(op(at, at + 1, Ask::Signal { request: format!("s{number}") }, Answer::Done));
+        ops.push(op(at, at + 1, Call::Signal { request: format!("s{number}") }, CallResult::Done));
     }
     ops.push(closed(70, 71, "a"));
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));

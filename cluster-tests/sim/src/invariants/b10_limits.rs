@@ -1,5 +1,5 @@
-//! B-10: an input at the store's size limits is accepted and readable, or rejected, or quarantines only its own
-//! workflow, which can then be deleted. That the shard goes on is checked by the main workload.
+//! B-10: an input near the store's size limits is either accepted and readable, or rejected, or quarantines only its
+//! own workflow, which can then be deleted. The main workload checks that the shard keeps working.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::script;
 use crate::tenants::{Client, Tenant, call, execution};
 
 const WORKFLOW_ID: &str = "extreme";
-/// Seconds of a healed cluster within which a due timer must have fired.
+/// Seconds within which a healed cluster must fire a due timer.
 const WAKE_SECONDS_MAX: u32 = 60;
 
-/// Sends one input near the limit on keys or on log entries.
-pub async fn at_the_limit(client: &mut Client, tenant: &Tenant) -> Option<()> {
+/// Sends one input near the size limit for keys or log entries. Returns `None` if a violation ends the check early.
+pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option<()> {
     let mut start = tenant.start(WORKFLOW_ID);
     let text = |bytes: u64| "x".repeat(usize::try_from(bytes).unwrap_or(0));
     let (key_max, entry_max) = (KEY_BYTES_MAX as u64, client.world.options.segment_kib << 9);
@@ -29,7 +29,7 @@ pub async fn at_the_limit(client: &mut Client, tenant: &Tenant) -> Option<()> {
         0 => start.workflow_type = Some(WorkflowType { name: text(client.rng.between(key_max - 120..=key_max + 20)) }),
         1 => start.input = Some(script::payload(&text(client.rng.between(entry_max / 2..=entry_max * 5 / 4)))),
         _ => {
-            // The start fits. The task row that its timer writes does not, and no caller is there to be rejected.
+            // The start fits, but the task row written by its timer does not, and there is no caller to reject.
             start.task_queue = Some(TaskQueue { name: text(key_max), ..TaskQueue::default() });
             start.workflow_start_delay = script::millis(500);
             return quarantined_by_its_timer(client, start).await;
@@ -41,9 +41,9 @@ pub async fn at_the_limit(client: &mut Client, tenant: &Tenant) -> Option<()> {
         GetWorkflowExecutionHistoryRequest { namespace, execution: execution(WORKFLOW_ID, ""), ..Default::default() };
     let read = call!(client, "B-10", get_workflow_execution_history, history)?;
     match (started.err().map(|status| status.code()), read.err().map(|status| status.code())) {
-        (None, None) => client.world.tally.count("input at a limit accepted"),
-        (Some(Code::InvalidArgument), Some(Code::NotFound)) => client.world.tally.count("input at a limit rejected"),
-        errors => client.world.violated(format!("B-10: a start at a limit and its read end with {errors:?}")),
+        (None, None) => client.world.counters.count("input at a limit accepted"),
+        (Some(Code::InvalidArgument), Some(Code::NotFound)) => client.world.counters.count("input at a limit rejected"),
+        errors => client.world.report_violation(format!("B-10: a start at a limit and its read returned {errors:?}")),
     }
     Some(())
 }
@@ -51,7 +51,7 @@ pub async fn at_the_limit(client: &mut Client, tenant: &Tenant) -> Option<()> {
 async fn quarantined_by_its_timer(client: &mut Client, start: StartWorkflowExecutionRequest) -> Option<()> {
     let namespace = start.namespace.clone();
     let run_id = match call!(client, "B-10", start_workflow_execution, start) {
-        // A retry may come after the timer.
+        // A retry may arrive after the timer has fired.
         Some(Err(status)) if status.code() == Code::FailedPrecondition => String::new(),
         outcome => client.succeeded("B-10", "a delayed start", outcome)?.run_id,
     };
@@ -63,18 +63,20 @@ async fn quarantined_by_its_timer(client: &mut Client, start: StartWorkflowExecu
             Err(status) if status.code() == Code::FailedPrecondition => break,
             Ok(_) if healed_seconds < WAKE_SECONDS_MAX => sleep(Duration::from_secs(1)).await,
             outcome => {
-                client.world.violated(format!("B-10: a step over a limit is not quarantined: {:?}", outcome.err()));
+                client
+                    .world
+                    .report_violation(format!("B-10: a step over a limit is not quarantined: {:?}", outcome.err()));
                 return None;
             }
         }
-        healed_seconds += u32::from(client.world.weather.is_calm());
+        healed_seconds += u32::from(client.world.call_faults.is_healed());
     }
     let delete = DeleteWorkflowExecutionRequest { namespace, workflow_execution: execution(WORKFLOW_ID, &run_id) };
     match call!(client, "B-10", delete_workflow_execution, delete) {
-        // An earlier attempt got through.
+        // An earlier attempt succeeded.
         Some(Err(status)) if status.code() == Code::NotFound => {}
         outcome => drop(client.succeeded("B-10", "deleting a quarantined workflow", outcome)?),
     }
-    client.world.tally.count("quarantined workflow deleted");
+    client.world.counters.count("quarantined workflow deleted");
     Some(())
 }

@@ -1,6 +1,8 @@
-//! B-11: a copy of a disk never harms the cluster. Nothing but a handshake passes between a copy and an original, no
-//! original takes a copy's address, and each copy ends and names both addresses. That no original ends, and that none
-//! loses a write or stops serving, is checked as in every run.
+//! B-11: a copied disk never harms the cluster.
+//!
+//! A copy and an original exchange nothing but handshakes, no original adopts a copy's address, and each copy exits
+//! with an error that names both addresses. The other invariants check that the originals keep serving and lose no
+//! writes.
 
 use std::io;
 use std::pin::Pin;
@@ -18,25 +20,25 @@ use crate::nemesis::MACHINES_MAX;
 use crate::node::host;
 use crate::world::World;
 
-/// Whether a process ended because it is a copy. If so, `why` must name its address and the original's.
-pub fn check_ending(world: &World, copy: &DiskCopy, why: &str) -> bool {
+/// Returns whether the process exited because it is a copy. If so, checks that `why` names both addresses.
+pub fn check_exit(world: &World, copy: &DiskCopy, why: &str) -> bool {
     if !why.contains("cannot run as node") {
         return false;
     }
-    world.tally.count("copy ended");
+    world.counters.count("copy exited");
     if ![&copy.machine, &copy.original].iter().all(|machine| why.contains(&format!("{}:7234", machine.host))) {
-        world.violated(format!("B-11: a copy ended without naming both addresses: {why}"));
+        world.report_violation(format!("B-11: a copy exited without naming both addresses: {why}"));
     }
     true
 }
 
-/// No original dials a copy, or has one in its metadata.
+/// Checks that no original dials a copy or has a copy's address in its metadata.
 pub fn check_addresses(world: &World) {
     for up in world.nodes().iter().filter_map(|node| node.up()) {
         for member in up.internals.meta.view().present_members() {
             let dialled = up.internals.peers.address(member.node_id);
             if is_copy(&member.internal_address) || dialled.is_some_and(|address| is_copy(&address)) {
-                world.violated(format!("B-11: an original takes a copy for node {}", member.node_id));
+                world.report_violation(format!("B-11: an original uses a copy's address for node {}", member.node_id));
             }
         }
     }
@@ -46,7 +48,7 @@ fn is_copy(address: &str) -> bool {
     (1..=MACHINES_MAX).any(|number| address.starts_with(&format!("{}:", host(number + COPY_OFFSET))))
 }
 
-/// Reads the frames between one copy and the originals.
+/// Inspects the frames exchanged between one copy and the originals.
 #[derive(Debug, Clone)]
 pub struct Wiretap(Weak<World>);
 
@@ -55,7 +57,7 @@ impl Wiretap {
         Self(Arc::downgrade(world))
     }
 
-    /// The copy's view of the network, tapped.
+    /// Wraps the copy's network so that its traffic is inspected.
     pub fn on(&self, network: ModelNetwork) -> Arc<dyn Network> {
         Arc::new(Tapped { tap: self.clone(), inner: network })
     }
@@ -67,13 +69,13 @@ impl Wiretap {
         Box::new(Tapped { tap: self.clone(), inner: (stream, Decoder::default(), Decoder::default()) })
     }
 
-    fn look(&self, decoder: &mut Decoder, bytes: &[u8]) {
+    fn inspect(&self, decoder: &mut Decoder, bytes: &[u8]) {
         decoder.room().extend_from_slice(bytes);
         while let Ok(Some(frame)) = decoder.next_frame() {
             let Some(world) = self.0.upgrade() else { return };
             match frame.kind {
-                Kind::Hello => world.tally.count("handshake frame between a copy and an original"),
-                kind => world.violated(format!("B-11: a {kind:?} frame passes between a copy and an original")),
+                Kind::Hello => world.counters.count("handshake frame between a copy and an original"),
+                kind => world.report_violation(format!("B-11: a copy and an original exchanged a {kind:?} frame")),
             }
         }
     }
@@ -85,7 +87,7 @@ struct Tapped<T> {
     inner: T,
 }
 
-/// A stream, and the decoders of what is read from it and written to it.
+/// A stream with one frame decoder for reads and one for writes.
 type Stream = Tapped<(Box<dyn ByteStream>, Decoder, Decoder)>;
 
 impl Network for Tapped<ModelNetwork> {
@@ -119,7 +121,7 @@ impl AsyncRead for Stream {
         let Self { tap, inner: (stream, read, _) } = self.get_mut();
         let before = buf.filled().len();
         ready!(Pin::new(stream).poll_read(cx, buf))?;
-        tap.look(read, &buf.filled()[before..]);
+        tap.inspect(read, &buf.filled()[before..]);
         Poll::Ready(Ok(()))
     }
 }
@@ -128,7 +130,7 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let Self { tap, inner: (stream, _, written) } = self.get_mut();
         let count = ready!(Pin::new(stream).poll_write(cx, bytes))?;
-        tap.look(written, &bytes[..count]);
+        tap.inspect(written, &bytes[..count]);
         Poll::Ready(Ok(count))
     }
 

@@ -1,4 +1,4 @@
-//! B-1: what a client was told happened is in the final histories.
+//! B-1: everything that was acknowledged to a client appears in the final histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,15 @@ use crate::script;
 use crate::updates;
 use crate::world::World;
 
-/// Compares the final histories (by run) with everything that was acknowledged.
+/// Compares the final histories, keyed by run id, with everything that was acknowledged.
 pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     let known = world.ledger.known.lock();
     for ((workflow_id, request_id), run_id) in &known.starts {
         if !histories.contains_key(run_id) {
-            world.violated(format!("B-1: the run {run_id} that {request_id} started for {workflow_id} is gone"));
+            world.report_violation(format!("B-1: run {run_id} of {workflow_id}, started by {request_id}, was lost"));
         }
     }
-    // By workflow id and name: how often in all runs. A run takes a request id once; the next run knows nothing of it.
+    // Occurrences of each (workflow id, signal name) across all runs. Request ids are only deduplicated within a run.
     let mut signals: BTreeMap<(String, String), u64> = BTreeMap::new();
     for (run_id, events) in histories {
         let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.clone()).unwrap_or_default();
@@ -30,10 +30,10 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
         }
         for event in events {
             if let Some(Attributes::WorkflowExecutionSignaledEventAttributes(a)) = &event.attributes {
-                // What a reset applies again may come once more from its sender.
+                // A signal that a reset reapplied may also be retried by its sender.
                 if !here.insert(a.signal_name.clone()) && !known.reset.contains(&workflow_id) {
-                    world.violated(format!(
-                        "B-4: the signal {} to {workflow_id} {run_id} is there twice",
+                    world.report_violation(format!(
+                        "B-4: signal {} to {workflow_id} {run_id} was recorded twice",
                         a.signal_name
                     ));
                 }
@@ -42,37 +42,43 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
         }
     }
     for ((workflow_id, name), times) in &signals {
-        if name.starts_with(script::RING) && *times > 1 {
-            world.violated(format!("B-4: the signal {name}, sent once to {workflow_id}, is there {times} times"));
+        if name.starts_with(script::EXTERNAL_SIGNAL_PREFIX) && *times > 1 {
+            world.report_violation(format!(
+                "B-4: signal {name} to {workflow_id} was sent once but recorded {times} times"
+            ));
         }
     }
     for ((workflow_id, update_id), outcome) in &known.updates {
         let of = |run_id: &String| known.runs.get(run_id).is_some_and(|run| run.workflow_id == *workflow_id);
         let mut runs = histories.iter().filter(|(run_id, _)| of(run_id));
         if !runs.any(|(_, events)| completes_update(events, update_id, outcome)) {
-            world.violated(format!("B-1: the update {update_id} of {workflow_id}, {outcome:?}, is gone"));
+            world.report_violation(format!(
+                "B-1: update {update_id} of {workflow_id} with outcome {outcome:?} was lost"
+            ));
         }
     }
     for ((workflow_id, name), acknowledged) in &known.signals {
         let times = signals.get(&(workflow_id.clone(), name.clone())).copied().unwrap_or(0);
         if times == 0 && *acknowledged {
-            world.violated(format!("B-1: the signal {name} to {workflow_id} is gone"));
+            world.report_violation(format!("B-1: signal {name} to {workflow_id} was lost"));
         }
-        if times > 1 && known.single.contains(workflow_id) {
-            world.violated(format!("B-4: the signal {name} to {workflow_id} is there {times} times"));
+        if times > 1 && known.single_run.contains(workflow_id) {
+            world.report_violation(format!("B-4: signal {name} to {workflow_id} was recorded {times} times"));
         }
     }
     for ((run_id, started), accepted) in &known.tasks {
         let index = usize::try_from(started - 1).unwrap_or(usize::MAX);
         let there = histories.get(run_id).and_then(|events| events.get(index));
         if there.is_none_or(|event| ledger::hash(event) != accepted.started) {
-            world.violated(format!("B-1: the accepted workflow task {started} of {run_id} is gone or another"));
+            world.report_violation(format!("B-1: accepted workflow task {started} of {run_id} was lost or changed"));
         }
     }
     for ((run_id, activity), attempts) in &known.activities {
         let completed = histories.get(run_id).is_some_and(|events| completes(events, activity));
         if !completed {
-            world.violated(format!("B-1: the accepted completion of {activity} of {run_id}, {attempts:?}, is gone"));
+            world.report_violation(format!(
+                "B-1: accepted completion of {activity} of {run_id}, {attempts:?}, was lost"
+            ));
         }
     }
 }

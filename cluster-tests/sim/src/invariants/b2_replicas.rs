@@ -1,7 +1,7 @@
-//! B-2 and B-8: at an equal applied index replicas have equal states, now and after any restart.
+//! B-2 and B-8: replicas at the same applied index have the same state, including after restarts.
 //!
-//! The state hash of a group is the chain over all decisions in its cursor row: equal hashes mean that the same
-//! decisions were applied in the same order, and that none of another epoch came between.
+//! A group's cursor row holds a hash chain over all applied decisions. Equal hashes mean that the same decisions were
+//! applied in the same order, with none from another epoch in between.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Looks at every replica that runs; one line of the trace.
-    pub fn look(&self, world: &World) {
+    /// Compares the state hash of every running replica with earlier samples, and writes one trace line.
+    pub fn sample(&self, world: &World) {
         let mut line = String::new();
         for node in world.nodes() {
             let Some(up) = node.up() else { continue };
@@ -34,25 +34,25 @@ impl Replicas {
                     status.applied_index,
                     if status.role == "leader" { "*" } else { "" }
                 ));
-                self.note(world, &node, &status);
+                self.record(world, &node, &status);
             }
         }
         world.trace.line(&line);
     }
 
-    fn note(&self, world: &World, node: &SimNode, status: &GroupStatus) {
+    fn record(&self, world: &World, node: &SimNode, status: &GroupStatus) {
         let key = (status.group_id, status.applied_index);
         let (hash, first) = *self.seen.lock().entry(key).or_insert((status.state_hash, node.number));
         if hash != status.state_hash {
-            world.violated(format!(
-                "B-2: group {} at index {} is one thing on node {first} and another on node {}",
+            world.report_violation(format!(
+                "B-2: the state hash of group {} at index {} differs between node {first} and node {}",
                 status.group_id, status.applied_index, node.number
             ));
         }
     }
 }
 
-/// The rows of all replicas of each group that stand at the same index.
+/// Checks that replicas of a group that are at the same index have identical rows.
 pub fn rows(world: &World) {
     let mut seen: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     for node in world.nodes() {
@@ -63,7 +63,7 @@ pub fn rows(world: &World) {
             let key = (status.group_id, status.applied_index);
             let (first, of) = *seen.entry(key).or_insert((hash, node.number));
             if first != hash {
-                world.violated(format!(
+                world.report_violation(format!(
                     "B-2: the rows of group {} at index {} differ between node {of} and node {}",
                     status.group_id, status.applied_index, node.number
                 ));

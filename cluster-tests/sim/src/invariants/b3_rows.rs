@@ -1,6 +1,6 @@
-//! B-3 while the run goes on: whatever waits has exactly one row that wakes it, and no such row is left over.
+//! B-3, checked during the run: each pending deadline or task has exactly one row, and no such row is orphaned.
 //!
-//! Rows are what the next leader would go by. That memory follows them shows in `b3_wakes.rs`.
+//! A new leader recovers from these rows. `b3_liveness.rs` checks that the in-memory state acts on them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ enum Wake {
     Task { run_id: String, event: i64 },
 }
 
-/// Looks at the rows of every leader.
+/// Checks the rows of every group leader.
 pub fn check(world: &World) {
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
         let groups = up.internals.groups.list();
         for status in groups.iter().map(Group::status).filter(|status| status.role == "leader") {
             match compare(&node.store(), status.first_slot..status.end_slot) {
-                Ok(wakes) => world.tally.add("row that wakes checked", wakes as u64),
-                Err(error) => world.violated(format!("B-3 of rows: group {}: {error:#}", status.group_id)),
+                Ok(wakes) => world.counters.add("deadline or task row checked", wakes as u64),
+                Err(error) => world.report_violation(format!("B-3 of rows: group {}: {error:#}", status.group_id)),
             }
         }
     }
 }
 
-/// How many rows there are that wake something.
+/// Compares the stored deadline and task rows with the expected ones, and returns their number.
 fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
     let range = keys::slot_range(Slot::try_from(slots.start)?, Slot::try_from(slots.end)?);
     // The disk has failed, and the node is about to end.
@@ -55,18 +55,18 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
                     encoded_id: workflow.into(),
                     ..EntityId::default()
                 };
-                wanted.extend(demanded(store, slot, &id).context(id.encoded_id)?);
+                wanted.extend(expected_rows(store, slot, &id).context(id.encoded_id)?);
             }
             _ => {}
         }
     }
     found.sort();
     wanted.sort();
-    ensure!(found == wanted, "there are {found:?} where {wanted:?} belong");
+    ensure!(found == wanted, "found {found:?}, expected {wanted:?}");
     Ok(found.len())
 }
 
-fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec<Wake>> {
+fn expected_rows(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec<Wake>> {
     let mut entity = loader::entity(store, slot, id)?;
     let record = entity.record.clone().unwrap_or_default();
     let mut wakes = Vec::new();
@@ -74,7 +74,7 @@ fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec
         wakes.extend(waiting_tasks(&run).map(|event| Wake::Task { run_id: run.id.clone(), event }));
         entity.runs.insert(run.id.clone(), Arc::new(run));
     }
-    // Among others: no timer or timeout is due before the deadline row, and children and signals are in the outbox.
+    // This also checks that nothing is due before the deadline row, and that children and signals are in the outbox.
     bristlecone_machine::check(&entity).map_err(|violation| anyhow!(violation.0))?;
     if record.deadline_row != 0 {
         wakes.push(Wake::Deadline { workflow_id: id.encoded_id.clone(), due: record.deadline_row });
@@ -82,7 +82,7 @@ fn demanded(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Result<Vec
     Ok(wakes)
 }
 
-/// Scheduled events of the tasks that no worker is known to have.
+/// Returns the scheduled event ids of the tasks that are not recorded as started.
 fn waiting_tasks(run: &Run) -> impl Iterator<Item = i64> {
     let workflow = run.head.workflow_task.iter().filter(|task| run.is_running() && task.started_event_id == 0);
     let activities = run.activities.iter().filter(|(_, activity)| activity.offered);

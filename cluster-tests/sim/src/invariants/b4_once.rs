@@ -1,4 +1,5 @@
-//! B-4: one accepted completion per attempt and per workflow task, one start per request id, one open run per id.
+//! B-4: at most one accepted completion per activity and per workflow task, one run per start request id, and one open
+//! run per workflow id.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +9,31 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use crate::ledger;
 use crate::world::{World, name};
 
-/// A start was acknowledged.
+/// Records an acknowledged start, and checks that request ids and runs correspond one to one.
 pub fn started(world: &World, workflow_id: &str, request_id: &str, run_id: &str) {
     let mut known = world.ledger.known.lock();
     known.workflows.insert(workflow_id.to_string());
     known.runs.entry(run_id.to_string()).or_default().workflow_id = workflow_id.to_string();
     let key = (workflow_id.to_string(), request_id.to_string());
     let first = known.starts.entry(key).or_insert_with(|| run_id.to_string()).clone();
-    let stolen = known.starts.iter().any(|((_, request), run)| run == run_id && request != request_id);
+    let reused = known.starts.iter().any(|((_, request), run)| run == run_id && request != request_id);
     drop(known);
     if first != run_id {
-        world.violated(format!("B-4: {request_id} of {workflow_id} started {first} and {run_id}"));
+        world.report_violation(format!("B-4: {request_id} of {workflow_id} started {first} and {run_id}"));
     }
-    if stolen {
-        world.violated(format!("B-4: the run {run_id} of {workflow_id} was given to two requests"));
-    }
-}
-
-/// A start was refused because a run is open: an id that one client alone uses has no such run of others.
-pub fn start_refused(world: &World, workflow_id: &str) {
-    if world.ledger.known.lock().single.contains(workflow_id) {
-        world.violated(format!("B-4: {workflow_id} is refused though only this request id ever started it"));
+    if reused {
+        world.report_violation(format!("B-4: run {run_id} of {workflow_id} was returned for two requests"));
     }
 }
 
-/// A completion of a workflow task was accepted.
+/// Checks a start that was rejected because a run is open. This must not happen for an id that only one client uses.
+pub fn start_rejected(world: &World, workflow_id: &str) {
+    if world.ledger.known.lock().single_run.contains(workflow_id) {
+        world.report_violation(format!("B-4: {workflow_id} already exists, but no other request started it"));
+    }
+}
+
+/// Records an accepted workflow task completion, and checks that it is the first.
 pub fn task_accepted(world: &World, run_id: &str, started: i64, events: &[HistoryEvent]) {
     let hash = events.last().map_or(0, ledger::hash);
     let mut known = world.ledger.known.lock();
@@ -42,11 +43,12 @@ pub fn task_accepted(world: &World, run_id: &str, started: i64, events: &[Histor
     let times = accepted.times;
     drop(known);
     if times > 1 {
-        world.violated(format!("B-4: {times} completions of the workflow task {started} of {run_id} were accepted"));
+        world
+            .report_violation(format!("B-4: {times} completions of workflow task {started} of {run_id} were accepted"));
     }
 }
 
-/// A completion of an activity's attempt was accepted.
+/// Records an accepted activity completion, and checks that it is the first.
 pub fn activity_accepted(world: &World, run_id: &str, activity: &str, attempt: i32) {
     let mut known = world.ledger.known.lock();
     let attempts = known.activities.entry((run_id.to_string(), activity.to_string())).or_default();
@@ -54,20 +56,20 @@ pub fn activity_accepted(world: &World, run_id: &str, activity: &str, attempt: i
     let attempts = attempts.clone();
     drop(known);
     if attempts.len() > 1 {
-        world.violated(format!("B-4: {activity} of {run_id} was completed by the attempts {attempts:?}"));
+        world.report_violation(format!("B-4: {activity} of {run_id} was completed by the attempts {attempts:?}"));
     }
 }
 
-/// The outcome of an update was told.
+/// Records an update's outcome, and checks that it matches any earlier one.
 pub fn updated(world: &World, workflow_id: &str, update_id: &str, outcome: &str) {
     let key = (workflow_id.to_string(), update_id.to_string());
     let first = world.ledger.known.lock().updates.entry(key).or_insert_with(|| outcome.to_string()).clone();
     if first != outcome {
-        world.violated(format!("B-4: {update_id} of {workflow_id} came out as {first:?} and as {outcome:?}"));
+        world.report_violation(format!("B-4: {update_id} of {workflow_id} returned both {first:?} and {outcome:?}"));
     }
 }
 
-/// A reset was acknowledged.
+/// Records an acknowledged reset, and checks that its request id created only one run.
 pub fn reset(world: &World, workflow_id: &str, request_id: &str, run_id: &str) {
     let mut known = world.ledger.known.lock();
     known.workflows.insert(workflow_id.to_string());
@@ -76,11 +78,11 @@ pub fn reset(world: &World, workflow_id: &str, request_id: &str, run_id: &str) {
     let first = known.reset_runs.entry(key).or_insert_with(|| run_id.to_string()).clone();
     drop(known);
     if first != run_id {
-        world.violated(format!("B-4: {request_id} of {workflow_id} began {first} and {run_id}"));
+        world.report_violation(format!("B-4: {request_id} of {workflow_id} created both {first} and {run_id}"));
     }
 }
 
-/// An update is accepted once in a run, and ends once.
+/// Checks that each update is accepted and completed at most once in a run.
 pub fn updates(world: &World, run_id: &str, events: &[HistoryEvent]) {
     let mut seen = BTreeMap::<(bool, String), u64>::new();
     for event in events {
@@ -96,11 +98,11 @@ pub fn updates(world: &World, run_id: &str, events: &[HistoryEvent]) {
     }
     for ((accepted, id), times) in seen.into_iter().filter(|(_, times)| *times > 1) {
         let what = if accepted { "accepted" } else { "completed" };
-        world.violated(format!("B-4: the update {id} of {run_id} is {what} {times} times"));
+        world.report_violation(format!("B-4: update {id} of {run_id} was {what} {times} times"));
     }
 }
 
-/// No run of an id begins before the one before it has ended, by the events' own times.
+/// Checks, using event timestamps, that the runs of a workflow id do not overlap.
 pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     let known = world.ledger.known.lock();
     let mut spans: BTreeMap<String, Vec<(i128, i128, String)>> = BTreeMap::new();
@@ -110,7 +112,7 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
         };
         let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.clone()).unwrap_or_default();
-        // A reset copies the times of the events before it.
+        // A reset copies earlier events with their timestamps.
         if known.reset.contains(&workflow_id) {
             continue;
         }
@@ -123,13 +125,13 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             if let [(_, ended, first), (begun, _, second)] = pair
                 && begun < ended
             {
-                world.violated(format!("B-4: {workflow_id} has two open runs, {first} and {second}"));
+                world.report_violation(format!("B-4: {workflow_id} has two open runs, {first} and {second}"));
             }
         }
     }
 }
 
-/// How children of a run ended: each is started once, and completes, unless resets come between.
+/// Checks that no child failed to start, failed or was terminated. Only valid for workflows that were never reset.
 pub fn children(world: &World, run_id: &str, events: &[HistoryEvent]) {
     for event in events {
         let odd = matches!(
@@ -141,7 +143,7 @@ pub fn children(world: &World, run_id: &str, events: &[HistoryEvent]) {
             )
         );
         if odd {
-            world.violated(format!("B-4: {run_id} has {}, and was never reset", name(event)));
+            world.report_violation(format!("B-4: {run_id} has event {} but was never reset", name(event)));
         }
     }
 }

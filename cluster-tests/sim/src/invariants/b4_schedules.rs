@@ -1,5 +1,5 @@
-//! B-3 and B-4 of schedules: each time that has come is acted on, and on none twice; in order, and none beside another
-//! where the overlap policy says so.
+//! B-3 and B-4 for schedules: each due time triggers exactly one action. Actions run in order and without overlap if
+//! the overlap policy requires it.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -8,35 +8,35 @@ use bristlecone_proto::temporal::api::enums::v1::{EventType, ScheduleOverlapPoli
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use prost_types::Timestamp;
 
-use crate::ledger::Known;
-use crate::schedules::{Asked, PREFIX, Span};
+use crate::ledger::Observed;
+use crate::schedules::{PREFIX, ScheduleRequests, Span};
 use crate::world::World;
 
-/// How far the clock of a leader may be from the right time, and what fractions of seconds there are in ids.
+/// Tolerance for the leader's clock skew and for the truncation of times in workflow ids to seconds.
 const SLACK_MS: i64 = 2_000;
 
-/// Compares the runs that schedules started with what was asked of them.
+/// Compares the runs that each schedule started with the requests made to it.
 pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     let mut wrong = Vec::new();
     {
         let known = world.ledger.known.lock();
-        for (id, asked) in &known.schedules {
+        for (id, requests) in &known.schedules {
             let runs = runs_by_time(&known, id, histories.keys());
-            counts(id, asked, &runs, &mut wrong);
-            missing(id, asked, &runs, &mut wrong);
-            if asked.policy != Policy::AllowAll {
-                order(id, asked, &runs, histories, &known, &mut wrong);
+            counts(id, requests, &runs, &mut wrong);
+            missing(id, requests, &runs, &mut wrong);
+            if requests.policy != Policy::AllowAll {
+                order(id, requests, &runs, histories, &known, &mut wrong);
             }
-            world.tally.add("scheduled time acted on", runs.len() as u64);
+            world.counters.add("scheduled time acted on", runs.len() as u64);
         }
     }
     for what in wrong {
-        world.violated(what);
+        world.report_violation(what);
     }
 }
 
-/// The runs that a schedule started, by the times in their ids.
-fn runs_by_time<'a>(known: &Known, id: &str, all: impl Iterator<Item = &'a String>) -> BTreeMap<i64, Vec<&'a str>> {
+/// Returns the runs that a schedule started, keyed by the Unix second in their workflow ids.
+fn runs_by_time<'a>(known: &Observed, id: &str, all: impl Iterator<Item = &'a String>) -> BTreeMap<i64, Vec<&'a str>> {
     let mut runs: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for run_id in all {
         let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.as_str()).unwrap_or_default();
@@ -48,80 +48,80 @@ fn runs_by_time<'a>(known: &Known, id: &str, all: impl Iterator<Item = &'a Strin
     runs
 }
 
-/// Whether the span covers a second, be the clocks as wrong as they may.
-fn perhaps(span: &Span, second: i64) -> bool {
+/// Returns whether the span may cover `second`, allowing for clock skew.
+fn may_cover(span: &Span, second: i64) -> bool {
     span.from - SLACK_MS <= second * 1_000 && second * 1_000 <= span.to.saturating_add(SLACK_MS)
 }
 
-/// Whether the span covers a second for certain.
-fn surely(span: &Span, second: i64) -> bool {
+/// Returns whether the span covers `second` regardless of clock skew.
+fn must_cover(span: &Span, second: i64) -> bool {
     span.from + SLACK_MS < second * 1_000 && second * 1_000 < span.to - SLACK_MS
 }
 
-/// Whether the schedule may act on a time by itself.
-fn is_due(asked: &Asked, second: i64) -> bool {
-    let life = Span { from: asked.created.from, to: asked.deleted.map_or(i64::MAX, |deleted| deleted.to) };
-    let paused = asked.paused.iter().any(|span| surely(span, second));
-    second % asked.every_s == 0 && perhaps(&life, second) && !paused
+/// Returns whether the schedule's spec allows an action at `second`.
+fn is_due(requests: &ScheduleRequests, second: i64) -> bool {
+    let life = Span { from: requests.created.from, to: requests.deleted.map_or(i64::MAX, |deleted| deleted.to) };
+    let paused = requests.paused.iter().any(|span| must_cover(span, second));
+    second % requests.every_s == 0 && may_cover(&life, second) && !paused
 }
 
-fn counts(id: &str, asked: &Asked, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
+fn counts(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
     for (second, runs) in runs {
-        let triggers = asked.triggers.iter().filter(|span| perhaps(span, *second)).count();
-        let past = asked.past.as_ref().is_some_and(|(times, _)| times.contains(second));
-        let most = triggers + usize::from(is_due(asked, *second)) + usize::from(past);
+        let triggers = requests.triggers.iter().filter(|span| may_cover(span, *second)).count();
+        let backfill = requests.backfill.as_ref().is_some_and(|(times, _)| times.contains(second));
+        let most = triggers + usize::from(is_due(requests, *second)) + usize::from(backfill);
         if runs.len() > most {
-            wrong.push(format!("B-4: the schedule {id} acted on {second} {} times, {most} are right", runs.len()));
+            wrong.push(format!("B-4: schedule {id} acted {} times for {second}, expected at most {most}", runs.len()));
         }
     }
 }
 
-fn missing(id: &str, asked: &Asked, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
-    let mut lacks = |second: i64, what: &str| wrong.push(format!("B-3: the schedule {id} lacks {what} {second}"));
-    // What waits when a schedule is paused is dropped.
-    let takes_all = match asked.policy {
+fn missing(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
+    let mut report_missed = |second: i64, what: &str| wrong.push(format!("B-3: schedule {id} missed {what} {second}"));
+    // Pausing a schedule drops its buffered actions.
+    let runs_every_action = match requests.policy {
         Policy::AllowAll => true,
-        Policy::BufferAll => asked.perhaps_paused.is_empty(),
+        Policy::BufferAll => requests.possibly_paused.is_empty(),
         _ => false,
     };
-    if takes_all && let Some(decided) = asked.decided {
-        let first = (asked.created.to.saturating_add(SLACK_MS) / 1_000) / asked.every_s + 1;
-        let times = (first..).map(|number| number * asked.every_s).take_while(|second| *second < decided);
-        let paused = |second: &i64| asked.perhaps_paused.iter().any(|span| perhaps(span, *second));
+    if runs_every_action && let Some(decided) = requests.decided {
+        let first = (requests.created.to.saturating_add(SLACK_MS) / 1_000) / requests.every_s + 1;
+        let times = (first..).map(|number| number * requests.every_s).take_while(|second| *second < decided);
+        let paused = |second: &i64| requests.possibly_paused.iter().any(|span| may_cover(span, *second));
         for second in times.filter(|second| !paused(second) && !runs.contains_key(second)) {
-            lacks(second, "the time");
+            report_missed(second, "the time");
         }
     }
-    if let Some((times, true)) = &asked.past {
+    if let Some((times, true)) = &requests.backfill {
         for second in times.iter().filter(|second| !runs.contains_key(second)) {
-            lacks(*second, "the past time");
+            report_missed(*second, "the backfill time");
         }
     }
-    for trigger in asked.triggers.iter().filter(|trigger| trigger.to < i64::MAX) {
-        if !runs.keys().any(|second| perhaps(trigger, *second)) {
-            lacks(trigger.from / 1_000, "the trigger at");
+    for trigger in requests.triggers.iter().filter(|trigger| trigger.to < i64::MAX) {
+        if !runs.keys().any(|second| may_cover(trigger, *second)) {
+            report_missed(trigger.from / 1_000, "the trigger at");
         }
     }
 }
 
-/// Where one action waits for another, or gives way to it: none begins before the one before it has ended.
+/// Checks that no action starts before the previous one has finished, for policies that buffer or skip actions.
 fn order(
     id: &str,
-    asked: &Asked,
+    requests: &ScheduleRequests,
     runs: &BTreeMap<i64, Vec<&str>>,
     histories: &BTreeMap<String, Vec<HistoryEvent>>,
-    known: &Known,
+    known: &Observed,
     wrong: &mut Vec<String>,
 ) {
-    // Triggers and backfills run beside everything.
-    let own = runs
-        .iter()
-        .filter(|(second, _)| is_due(asked, **second) && !asked.triggers.iter().any(|span| perhaps(span, **second)));
+    // Triggers and backfills are allowed to overlap.
+    let own = runs.iter().filter(|(second, _)| {
+        is_due(requests, **second) && !requests.triggers.iter().any(|span| may_cover(span, **second))
+    });
     let own: Vec<(&i64, &str)> = own.filter_map(|(second, runs)| Some((second, *runs.first()?))).collect();
     for pair in own.windows(2) {
         let [(first, one), (second, other)] = pair else { continue };
-        // Seen to have begun, before the task was sent that ended the one before.
-        let begun = known.runs.get(*other).and_then(|run| run.shown.get(&1));
+        // It is an overlap if the later run was observed before the earlier run's final completion was sent.
+        let begun = known.runs.get(*other).and_then(|run| run.observed.get(&1));
         let last = histories.get(*one).and_then(|events| {
             let started = events.iter().rev().find(|event| event.event_type() == EventType::WorkflowTaskStarted);
             started.map(|event| event.event_id)
@@ -130,12 +130,12 @@ fn order(
         if let (Some(begun), Some(ended)) = (begun, ended)
             && begun < ended
         {
-            wrong.push(format!("B-4: the schedule {id} acted on {second} while {first} ran, which {:?}", asked.policy));
+            wrong.push(format!("B-4: schedule {id} started {second} while {first} ran, despite {:?}", requests.policy));
         }
     }
 }
 
-/// Whether a workflow was started by a schedule.
+/// Returns whether a schedule started the workflow.
 pub fn is_scheduled(workflow_id: &str) -> bool {
     workflow_id.starts_with(PREFIX)
 }

@@ -1,10 +1,11 @@
-//! B-5: the calls of each workflow id are linearizable: there is one order of all of them, each between its call and
-//! its answer, in which every answer is right.
+//! B-5: the calls on each workflow id are linearizable. There must be a total order that places each call between its
+//! invocation and its response, and explains every response.
 //!
 //! # Contract
-//! The model of a workflow id is its current run, whether that is open, which signals it took, and which runs there
-//! were. Calls are taken in the order of their beginnings and ends; at an end every order that is still possible must
-//! have placed the call. A call whose outcome is unknown may be placed at any time from its beginning on, or never.
+//! The model of a workflow id consists of its current run, whether that run is open, the signals it accepted, and all
+//! earlier runs. The checker processes invocations and responses in time order. At each response, it keeps only the
+//! candidate orders that include that call. A call with an unknown outcome may take effect at any time after its
+//! invocation, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +13,13 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::b4_schedules::is_scheduled;
-use crate::linear::{Answer, Ask, Op};
+use crate::linear::{Call, CallResult, Op};
 use crate::world::World;
 
-/// Orders that are kept in mind for one workflow id; with more the id counts as not checked.
+/// Maximum number of candidate orders for one workflow id. Beyond it, the id counts as unchecked.
 const ORDERS_MAX: usize = 20_000;
-/// Orders that are carried from one moment to the next, summed over all moments of an id. Without this limit an id that
-/// dozens of clients share takes minutes.
+/// Maximum number of candidate orders, summed over all steps of the search for one id. Without this limit, an id shared
+/// by dozens of clients takes minutes to check.
 const CARRIED_MAX: usize = 200_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -26,39 +27,39 @@ struct State {
     current: Option<String>,
     open: bool,
     /// Request ids of the current run's signals.
-    taken: BTreeSet<String>,
+    accepted_signals: BTreeSet<String>,
     seen: BTreeSet<String>,
 }
 
-/// One order so far: where it led, and which calls under way it has placed already.
+/// A candidate order: the resulting state, and the in-flight calls that it already includes.
 type Order = (State, BTreeSet<usize>);
 
-/// What is known of an id's runs when all is over.
+/// The runs of one workflow id, taken from the final histories.
 #[derive(Debug, Default)]
 pub struct Runs {
-    /// By which run another was continued.
+    /// Maps each run that continued as new to its successor.
     pub next: BTreeMap<String, String>,
-    /// The others: starts began them, one whose outcome is unknown perhaps.
+    /// Runs created by a start call, including calls with an unknown outcome.
     pub started: BTreeSet<String>,
 }
 
-/// Checks all ids that nothing else than the recorded calls acts on.
+/// Checks every workflow id that is affected only by recorded calls.
 pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     for (workflow_id, ops) in world.calls.all() {
         let by_others = workflow_id.contains('/') || is_scheduled(&workflow_id);
-        let acted_on = by_others || world.ledger.known.lock().reset.contains(&workflow_id);
-        if acted_on {
+        let has_unrecorded_calls = by_others || world.ledger.known.lock().reset.contains(&workflow_id);
+        if has_unrecorded_calls {
             continue;
         }
         let runs = Runs::of(world, &workflow_id, histories);
         match find_order(&ops, &runs) {
-            Ok(true) => world.tally.count("workflow id in one order"),
-            Ok(false) => world.tally.count("workflow id of too many orders"),
+            Ok(true) => world.counters.count("workflow id linearizable"),
+            Ok(false) => world.counters.count("workflow id too complex to check"),
             Err(op) => {
                 for op in &ops {
                     world.trace.line(&format!("{workflow_id} {op:?}"));
                 }
-                world.violated(format!("B-5: no order of the calls of {workflow_id} explains {op:?}"));
+                world.report_violation(format!("B-5: the calls on {workflow_id} are not linearizable at {op:?}"));
             }
         }
     }
@@ -83,10 +84,10 @@ impl Runs {
     }
 }
 
-/// Whether there is an order; `Ok(false)`: that was too much to find out.
+/// Searches for a linearization. Returns `true` if one exists, and `false` if the search exceeded its limits.
 ///
 /// # Errors
-/// The call that fits nowhere.
+/// Returns the first call that no order can explain.
 pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
     let mut moments: Vec<(u64, usize, bool)> = Vec::new();
     for (index, op) in ops.iter().enumerate() {
@@ -94,7 +95,7 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
         moments.extend(op.returned.iter().map(|(at, _)| (*at, index, false)));
     }
     moments.sort_unstable();
-    let mut under_way = BTreeSet::new();
+    let mut in_flight = BTreeSet::new();
     let mut orders: BTreeSet<Order> = BTreeSet::from([Order::default()]);
     let mut carried = 0;
     for (_, index, begins) in moments {
@@ -104,15 +105,15 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
         }
         let Some(op) = ops.get(index) else { continue };
         if begins {
-            if op.returned.is_some() || matters(op, ops) {
-                under_way.insert(index);
-                orders = orders.into_iter().map(|order| settled(order, ops, runs, &under_way)).collect();
+            if op.returned.is_some() || can_affect_results(op, ops) {
+                in_flight.insert(index);
+                orders = orders.into_iter().map(|order| place_no_ops(order, ops, runs, &in_flight)).collect();
             }
             continue;
         }
-        let Some(placed) = place(index, ops, runs, &under_way, orders) else { return Ok(false) };
+        let Some(placed) = place(index, ops, runs, &in_flight, orders) else { return Ok(false) };
         orders = placed;
-        under_way.remove(&index);
+        in_flight.remove(&index);
         if orders.is_empty() {
             return Err(op);
         }
@@ -120,35 +121,37 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
     Ok(true)
 }
 
-/// Whether a call of unknown outcome can change any answer. A read cannot, nor a signal of which nobody heard more.
-fn matters(op: &Op, ops: &[Op]) -> bool {
-    match &op.ask {
-        Ask::Start | Ask::Close { .. } => true,
-        Ask::Signal { .. } => {
-            let taken = |other: &&Op| other.ask == op.ask && matches!(other.returned, Some((_, Answer::Done)));
-            ops.iter().any(|other| taken(&other))
+/// Returns whether a call with an unknown outcome can affect any response. Reads cannot, and neither can signals that
+/// were never acknowledged on a retry.
+fn can_affect_results(op: &Op, ops: &[Op]) -> bool {
+    match &op.call {
+        Call::Start | Call::Close { .. } => true,
+        Call::Signal { .. } => {
+            let acknowledged =
+                |other: &&Op| other.call == op.call && matches!(other.returned, Some((_, CallResult::Done)));
+            ops.iter().any(|other| acknowledged(&other))
         }
-        Ask::Describe { .. } => false,
+        Call::Describe { .. } => false,
     }
 }
 
-/// Places all calls under way that are right in this state and change nothing: to place them later can be no better.
-fn settled((state, mut done): Order, ops: &[Op], runs: &Runs, under_way: &BTreeSet<usize>) -> Order {
-    for next in under_way {
+/// Adds every in-flight call that is valid in this state and does not change it. Deferring such a call never helps.
+fn place_no_ops((state, mut done): Order, ops: &[Op], runs: &Runs, in_flight: &BTreeSet<usize>) -> Order {
+    for next in in_flight {
         let Some(op) = ops.get(*next).filter(|op| op.returned.is_some() && !done.contains(next)) else { continue };
-        if after(&state, op, runs).first() == Some(&state) {
+        if next_states(&state, op, runs).first() == Some(&state) {
             done.insert(*next);
         }
     }
     (state, done)
 }
 
-/// Calls under way that may come next. Of calls of unknown outcome that ask the same the first stands for all.
-fn candidates<'a>(done: &BTreeSet<usize>, ops: &'a [Op], under_way: &BTreeSet<usize>) -> Vec<(usize, &'a Op)> {
+/// Returns the in-flight calls that may come next. Identical calls with unknown outcomes are represented by the first.
+fn candidates<'a>(done: &BTreeSet<usize>, ops: &'a [Op], in_flight: &BTreeSet<usize>) -> Vec<(usize, &'a Op)> {
     let mut candidates: Vec<(usize, &Op)> = Vec::new();
-    for next in under_way.iter().filter(|next| !done.contains(next)) {
+    for next in in_flight.iter().filter(|next| !done.contains(next)) {
         let Some(op) = ops.get(*next) else { continue };
-        let same = |(_, other): &(usize, &Op)| other.returned.is_none() && other.ask == op.ask;
+        let same = |(_, other): &(usize, &Op)| other.returned.is_none() && other.call == op.call;
         if op.returned.is_some() || !candidates.iter().any(same) {
             candidates.push((*next, op));
         }
@@ -156,12 +159,12 @@ fn candidates<'a>(done: &BTreeSet<usize>, ops: &'a [Op], under_way: &BTreeSet<us
     candidates
 }
 
-/// All orders that go on from these and have placed the call; `None` when they are too many.
+/// Returns all extensions of `orders` that include the call at `index`, or `None` if there are too many.
 fn place(
     index: usize,
     ops: &[Op],
     runs: &Runs,
-    under_way: &BTreeSet<usize>,
+    in_flight: &BTreeSet<usize>,
     orders: BTreeSet<Order>,
 ) -> Option<BTreeSet<Order>> {
     let mut known = orders.clone();
@@ -174,13 +177,13 @@ fn place(
             placed.insert((state, done));
             continue;
         }
-        for (next, op) in candidates(&done, ops, under_way) {
-            // One of unknown outcome that changes nothing here had better be placed later, or never.
-            let changes = |after: &State| op.returned.is_some() || *after != state;
-            for after in after(&state, op, runs).into_iter().filter(changes) {
+        for (next, op) in candidates(&done, ops, in_flight) {
+            // Defer a call with an unknown outcome if it would have no effect here.
+            let changes = |next: &State| op.returned.is_some() || *next != state;
+            for successor in next_states(&state, op, runs).into_iter().filter(changes) {
                 let mut done = done.clone();
                 done.insert(next);
-                let order = settled((after, done), ops, runs, under_way);
+                let order = place_no_ops((successor, done), ops, runs, in_flight);
                 if known.insert(order.clone()) {
                     todo.push(order);
                 }
@@ -193,40 +196,42 @@ fn place(
     Some(placed)
 }
 
-/// The states to which a call leads, if its answer is right here.
-fn after(state: &State, op: &Op, runs: &Runs) -> Vec<State> {
-    let answer = op.returned.as_ref().map(|(_, answer)| answer);
+/// Returns the states that a call can lead to, or none if its response is impossible in `state`.
+fn next_states(state: &State, op: &Op, runs: &Runs) -> Vec<State> {
+    let result = op.returned.as_ref().map(|(_, result)| result);
     let begun = |run: &String| {
         let mut seen = state.seen.clone();
-        let taken = BTreeSet::new();
-        seen.insert(run.clone()).then(|| State { current: Some(run.clone()), open: true, taken, seen })
+        let accepted_signals = BTreeSet::new();
+        seen.insert(run.clone()).then(|| State { current: Some(run.clone()), open: true, accepted_signals, seen })
     };
-    let right = |right: bool| if right { vec![state.clone()] } else { Vec::new() };
-    match (&op.ask, answer) {
-        // The same request again is told of the same run.
-        (Ask::Start, Some(Answer::Started(run))) if state.current.as_ref() == Some(run) => vec![state.clone()],
-        (Ask::Start, Some(Answer::Started(run))) if !state.open => begun(run).into_iter().collect(),
-        (Ask::Start, None) if !state.open => runs.started.iter().filter_map(begun).collect(),
-        (Ask::Start, Some(Answer::Exists)) => right(state.open),
-        (Ask::Signal { request }, Some(Answer::Done)) if state.taken.contains(request) => vec![state.clone()],
-        (Ask::Signal { request }, Some(Answer::Done) | None) if state.open => {
+    let valid_if = |valid: bool| if valid { vec![state.clone()] } else { Vec::new() };
+    match (&op.call, result) {
+        // A retried start returns the same run.
+        (Call::Start, Some(CallResult::Started(run))) if state.current.as_ref() == Some(run) => vec![state.clone()],
+        (Call::Start, Some(CallResult::Started(run))) if !state.open => begun(run).into_iter().collect(),
+        (Call::Start, None) if !state.open => runs.started.iter().filter_map(begun).collect(),
+        (Call::Start, Some(CallResult::Exists)) => valid_if(state.open),
+        (Call::Signal { request }, Some(CallResult::Done)) if state.accepted_signals.contains(request) => {
+            vec![state.clone()]
+        }
+        (Call::Signal { request }, Some(CallResult::Done) | None) if state.open => {
             let mut next = state.clone();
-            next.taken.insert(request.clone());
+            next.accepted_signals.insert(request.clone());
             vec![next]
         }
-        (Ask::Signal { .. }, Some(Answer::NotFound)) => right(!state.open),
-        (Ask::Close { run }, Some(Answer::Done) | None) if state.open && state.current.as_ref() == Some(run) => {
+        (Call::Signal { .. }, Some(CallResult::NotFound)) => valid_if(!state.open),
+        (Call::Close { run }, Some(CallResult::Done) | None) if state.open && state.current.as_ref() == Some(run) => {
             match runs.next.get(run) {
                 Some(next) => begun(next).into_iter().collect(),
                 None => vec![State { open: false, ..state.clone() }],
             }
         }
-        (Ask::Describe { run: asked }, Some(Answer::Described { run, running })) => {
+        (Call::Describe { run: requested_run }, Some(CallResult::Described { run, running })) => {
             let current = state.current.as_ref() == Some(run);
-            let there = if asked.is_some() { state.seen.contains(run) } else { current };
-            right(there && *running == (current && state.open))
+            let there = if requested_run.is_some() { state.seen.contains(run) } else { current };
+            valid_if(there && *running == (current && state.open))
         }
-        (Ask::Describe { run: None }, Some(Answer::NotFound)) => right(state.current.is_none()),
+        (Call::Describe { run: None }, Some(CallResult::NotFound)) => valid_if(state.current.is_none()),
         _ => Vec::new(),
     }
 }

@@ -1,4 +1,4 @@
-//! B-5: a read shows everything that was acknowledged, or shown to anybody, before it was sent.
+//! B-5: a read reflects everything that was acknowledged or observed before it was sent.
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -9,24 +9,26 @@ use tonic::{Code, Status};
 use crate::ledger::Run;
 use crate::world::World;
 
-/// What a read must show, taken down before it is sent.
+/// What a read must reflect, captured before it is sent.
 #[derive(Debug, Default)]
-pub struct Demand {
-    /// The last event that anybody was shown of the run.
+pub struct Expectations {
+    /// The highest event id observed in the run.
     last: i64,
     closed: bool,
-    /// Acknowledged signals and updates, of a workflow id that has one run.
+    /// Acknowledged signals. Like `updates`, this is only tracked for workflow ids with a single run.
     signals: Vec<String>,
     updates: Vec<String>,
 }
 
-pub fn demand(world: &World, workflow_id: &str, run_id: &str) -> Demand {
+/// Captures the expectations for a read that is about to be sent.
+pub fn expectations(world: &World, workflow_id: &str, run_id: &str) -> Expectations {
     let known = world.ledger.known.lock();
     let run = known.runs.get(run_id);
-    let single = known.single.contains(workflow_id);
-    let signals = known.signals.iter().filter(|((of, _), acknowledged)| of == workflow_id && **acknowledged && single);
-    let updates = known.updates.keys().filter(|(of, _)| of == workflow_id && single);
-    Demand {
+    let single_run = known.single_run.contains(workflow_id);
+    let signals =
+        known.signals.iter().filter(|((of, _), acknowledged)| of == workflow_id && **acknowledged && single_run);
+    let updates = known.updates.keys().filter(|(of, _)| of == workflow_id && single_run);
+    Expectations {
         updates: updates.map(|(_, id)| id.clone()).collect(),
         last: run.map_or(0, Run::last),
         closed: run.is_some_and(|run| run.closed),
@@ -34,19 +36,23 @@ pub fn demand(world: &World, workflow_id: &str, run_id: &str) -> Demand {
     }
 }
 
-/// A read of a run that somebody was told of was refused.
+/// Checks a failed read: a run that was already observed must not be reported as not found.
 pub fn failed(world: &World, run_id: &str, status: &Status) {
     if status.code() == Code::NotFound && !run_id.is_empty() {
-        world.violated(format!("B-5: a run that was acknowledged is not found: {run_id}: {status}"));
+        world.report_violation(format!("B-5: acknowledged run {run_id} was not found: {status}"));
     }
 }
 
-pub fn history(world: &World, run_id: &str, demand: &Demand, events: &[HistoryEvent]) {
+/// Checks a history against the expectations.
+pub fn history(world: &World, run_id: &str, expectations: &Expectations, events: &[HistoryEvent]) {
     let length = events.len() as i64;
-    if length < demand.last {
-        world.violated(format!("B-5: {run_id} has {length} events, {} were shown before", demand.last));
+    if length < expectations.last {
+        world.report_violation(format!(
+            "B-5: {run_id} has {length} events, but {} were observed earlier",
+            expectations.last
+        ));
     }
-    for id in &demand.updates {
+    for id in &expectations.updates {
         let has = |event: &HistoryEvent| match &event.attributes {
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(a)) => {
                 a.meta.as_ref().is_some_and(|meta| meta.update_id == *id)
@@ -54,50 +60,54 @@ pub fn history(world: &World, run_id: &str, demand: &Demand, events: &[HistoryEv
             _ => false,
         };
         if !events.iter().any(has) {
-            world.violated(format!("B-5: the history of {run_id} lacks the acknowledged update {id}"));
+            world.report_violation(format!("B-5: the history of {run_id} lacks the acknowledged update {id}"));
         }
     }
-    for name in &demand.signals {
+    for name in &expectations.signals {
         let has = |event: &HistoryEvent| match &event.attributes {
             Some(Attributes::WorkflowExecutionSignaledEventAttributes(a)) => a.signal_name == *name,
             _ => false,
         };
-        // A signal that came while a workflow task was under way gets its event when that task ends.
-        if !events.iter().any(has) && ends_settled(events) {
-            world.violated(format!("B-5: the history of {run_id} lacks the acknowledged signal {name}"));
+        // A signal that arrives during a workflow task is buffered until the task ends.
+        if !events.iter().any(has) && no_task_in_flight(events) {
+            world.report_violation(format!("B-5: the history of {run_id} lacks the acknowledged signal {name}"));
         }
     }
 }
 
-/// Whether no workflow task is under way.
-fn ends_settled(events: &[HistoryEvent]) -> bool {
+/// Returns whether the history ends with no workflow task in flight.
+fn no_task_in_flight(events: &[HistoryEvent]) -> bool {
     use bristlecone_proto::temporal::api::enums::v1::EventType;
     events.last().is_none_or(|event| event.event_type() != EventType::WorkflowTaskStarted)
 }
 
-pub fn described(world: &World, run_id: &str, demand: &Demand, info: &WorkflowExecutionInfo) {
+/// Checks a describe response against the expectations, and records whether the run has closed.
+pub fn described(world: &World, run_id: &str, expectations: &Expectations, info: &WorkflowExecutionInfo) {
     if run_id.is_empty() {
         return;
     }
-    if info.history_length < demand.last {
-        let shown = demand.last;
-        world.violated(format!("B-5: {run_id} is described with {} events, {shown} were shown", info.history_length));
+    if info.history_length < expectations.last {
+        let observed = expectations.last;
+        world.report_violation(format!(
+            "B-5: {run_id} reports {} events, but {observed} were observed",
+            info.history_length
+        ));
     }
     let running = info.status() == WorkflowExecutionStatus::Running;
-    if demand.closed && running {
-        world.violated(format!("B-5: {run_id} was closed and is described as running"));
+    if expectations.closed && running {
+        world.report_violation(format!("B-5: {run_id} was closed and is described as running"));
     }
     if !running && let Some(run) = world.ledger.known.lock().runs.get_mut(run_id) {
         run.closed = true;
     }
 }
 
-/// The worker that answered had to see every signal acknowledged before the query was sent.
-pub fn queried(world: &World, workflow_id: &str, demand: &Demand, signals: u64) {
-    if signals < demand.signals.len() as u64 {
-        world.violated(format!(
+/// Checks that a query saw every signal that was acknowledged before it was sent.
+pub fn queried(world: &World, workflow_id: &str, expectations: &Expectations, signals: u64) {
+    if signals < expectations.signals.len() as u64 {
+        world.report_violation(format!(
             "B-5: a query of {workflow_id} saw {signals} signals, {} were acknowledged before",
-            demand.signals.len()
+            expectations.signals.len()
         ));
     }
 }

@@ -1,5 +1,5 @@
-//! B-6: a timer never fires early, neither by the events' own times nor by the time outside; in a cluster that is
-//! healed it is less than a second late.
+//! B-6: a timer never fires early, by event timestamps or by simulated time. In a healed cluster it fires less than a
+//! second late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,23 @@ use tokio::time::Instant;
 
 use crate::world::World;
 
-/// How far the clocks of two nodes that may lead can be apart: each is within half a second of the median.
-const CLOCKS_APART: Duration = Duration::from_millis(1_100);
-/// How long after the last fault leaders and clocks have settled, and how late a timer may be from then on.
-const SETTLED: Duration = Duration::from_secs(5);
+/// Maximum clock skew between two eligible leaders, each of which is within half a second of the median.
+const CLOCK_SKEW_MAX: Duration = Duration::from_millis(1_100);
+/// Time for leaders and clocks to settle after the last fault.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How late a timer may fire in a settled cluster.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
-/// Faults have their effects after healing, too: a node starts, or is replaced.
-pub fn look(world: &World) {
-    if let Some(since) = &mut world.ledger.known.lock().calm_since
+/// Restarts the settling period while any node is not ready. Restarts and replacements can outlast the fault phase.
+pub fn track_readiness(world: &World) {
+    if let Some(since) = &mut world.ledger.known.lock().healed_since
         && !world.nodes().iter().all(|node| node.up().is_some_and(|up| up.internals.health.is_ready()))
     {
         *since = Instant::now();
     }
 }
 
+/// Checks the firing time of every timer in a history.
 pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
     let mut timers = BTreeMap::new();
     let known = world.ledger.known.lock();
@@ -44,20 +46,20 @@ pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
                 let Some((began, length, task)) = timers.get(&a.timer_id) else { continue };
                 let late = nanos(event) - began - length.as_nanos().cast_signed();
                 if late < 0 {
-                    wrong.push(format!("B-6: timer {} of {run_id} is early by its own events", a.timer_id));
+                    wrong.push(format!("B-6: timer {} of {run_id} fired early by event time", a.timer_id));
                 }
                 let sent = task.and_then(|task| known.sent.get(&(run_id.to_string(), task)));
-                if sent.zip(known.calm_since).is_some_and(|(sent, calm)| *sent > calm + SETTLED) {
-                    world.tally.count("timer seen in a calm cluster");
+                if sent.zip(known.healed_since).is_some_and(|(sent, healed)| *sent > healed + SETTLE_TIME) {
+                    world.counters.count("timer checked in a healed cluster");
                     if late >= LATE_MAX.as_nanos().cast_signed() {
                         wrong.push(format!("B-6: timer {} of {run_id} is {} ms late", a.timer_id, late / 1_000_000));
                     }
                 }
-                let shown = known.runs.get(run_id).and_then(|run| run.shown.get(&event.event_id));
-                if let (Some(sent), Some(shown)) = (sent, shown)
-                    && shown.duration_since(*sent) + CLOCKS_APART < *length
+                let observed = known.runs.get(run_id).and_then(|run| run.observed.get(&event.event_id));
+                if let (Some(sent), Some(observed)) = (sent, observed)
+                    && observed.duration_since(*sent) + CLOCK_SKEW_MAX < *length
                 {
-                    let after = shown.duration_since(*sent);
+                    let after = observed.duration_since(*sent);
                     wrong.push(format!("B-6: timer {} of {run_id}, {length:?}, fired after {after:?}", a.timer_id));
                 }
             }
@@ -66,7 +68,7 @@ pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
     }
     drop(known);
     for what in wrong {
-        world.violated(what);
+        world.report_violation(what);
     }
 }
 

@@ -1,5 +1,5 @@
-//! B-9: a run cannot be read or changed through another namespace, even one that shares its slot; and no node denies a
-//! namespace whose registration was acknowledged.
+//! B-9: a run cannot be read or changed through another namespace, even one that shares its slot. No node reports a
+//! namespace as missing once its registration has been acknowledged.
 
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -14,23 +14,24 @@ use tonic::Code;
 use crate::tenants::{Client, Tenant, call, execution, timed};
 use crate::world::World;
 
-/// Asks every node once, including those that are cut off or behind. They may fail, but not for good.
-pub async fn known_everywhere(world: &World, namespace: &str) {
-    let asks = world.nodes().into_iter().map(|node| async move {
+/// Sends one request to every node, including partitioned and lagging ones. None may report the namespace as missing.
+pub async fn check_namespace_on_all_nodes(world: &World, namespace: &str) {
+    let probes = world.nodes().into_iter().map(|node| async move {
         let request =
             DescribeWorkflowExecutionRequest { namespace: namespace.into(), execution: execution("none", "") };
         let number = node.number;
         let outcome = world.service_of(node).describe_workflow_execution(timed(request)).await;
         if outcome.is_err_and(|status| status.code() == Code::NotFound && status.message().starts_with("Namespace")) {
-            world.violated(format!("B-9: node {number} denies the registered namespace {namespace}"));
+            world.report_violation(format!("B-9: node {number} reports registered namespace {namespace} as missing"));
         }
     });
-    join_all(asks).await;
-    world.tally.count("new namespace asked of every node");
+    join_all(probes).await;
+    world.counters.count("new namespace checked on every node");
 }
 
-/// Starts a run of `owner` under an id that has the same slot in both namespaces, and has `intruder` use its run id.
-pub async fn foreign_run(client: &mut Client, owner: &Tenant, intruder: &Tenant) -> Option<()> {
+/// Starts a run in `owner` with an id that maps to the same slot in both namespaces, then uses its run id in
+/// `intruder`.
+pub async fn check_foreign_run_id(client: &mut Client, owner: &Tenant, intruder: &Tenant) -> Option<()> {
     let mut ids = (0_u64..).map(|number| format!("{}-{number}", intruder.name));
     let workflow_id = ids.find(|id| slot_of(&owner.id, id) == slot_of(&intruder.id, id))?;
     let started = call!(client, "B-3", start_workflow_execution, owner.start(&workflow_id));
@@ -68,7 +69,9 @@ pub async fn foreign_run(client: &mut Client, owner: &Tenant, intruder: &Tenant)
     ];
     for (what, error) in errors {
         if error.as_ref().is_none_or(|status| status.code() != Code::NotFound) {
-            client.world.violated(format!("B-9: {workflow_id} is {what} through another namespace: {error:?}"));
+            client
+                .world
+                .report_violation(format!("B-9: {workflow_id} was {what} through another namespace: {error:?}"));
         }
     }
 
@@ -76,8 +79,8 @@ pub async fn foreign_run(client: &mut Client, owner: &Tenant, intruder: &Tenant)
     let events = client.succeeded("B-9", "the owner's read", read)?.history.unwrap_or_default().events;
     let types: Vec<EventType> = events.iter().map(HistoryEvent::event_type).collect();
     if types != [EventType::WorkflowExecutionStarted, EventType::WorkflowTaskScheduled] {
-        client.world.violated(format!("B-9: another namespace changed {workflow_id}: {types:?}"));
+        client.world.report_violation(format!("B-9: another namespace changed {workflow_id}: {types:?}"));
     }
-    client.world.tally.count("run id tried in another namespace");
+    client.world.counters.count("run id tried in another namespace");
     Some(())
 }

@@ -1,4 +1,4 @@
-//! Replay: from event 1 on, the script decides what it decided when each task was carried out.
+//! Replay: running the script over a history reproduces the commands of every completed workflow task.
 
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -7,17 +7,18 @@ use crate::ledger;
 use crate::script;
 use crate::world::World;
 
+/// Replays each completed task, and checks that its commands and its started event are unchanged.
 pub fn check(world: &World, workflow_id: &str, run_id: &str, events: &[HistoryEvent]) {
     for completed in events {
         let Some(Attributes::WorkflowTaskCompletedEventAttributes(a)) = &completed.attributes else { continue };
         let Some(past) = usize::try_from(a.started_event_id).ok().and_then(|end| events.get(..end)) else { continue };
         let commands = script::decide(workflow_id, past);
-        let commands: Vec<String> = commands.iter().map(script::command_word).collect();
-        let came = events.iter().filter_map(script::event_word).filter(|(task, _)| *task == completed.event_id);
-        let came: Vec<String> = came.map(|(_, word)| word).collect();
-        if commands != came {
-            world.violated(format!(
-                "replay: task {} of {workflow_id} {run_id} decides {commands:?}, its events are {came:?}",
+        let commands: Vec<String> = commands.iter().map(script::command_summary).collect();
+        let recorded = events.iter().filter_map(script::event_summary).filter(|(task, _)| *task == completed.event_id);
+        let recorded: Vec<String> = recorded.map(|(_, word)| word).collect();
+        if commands != recorded {
+            world.report_violation(format!(
+                "replay: task {} of {workflow_id} {run_id} produces {commands:?}, but the history has {recorded:?}",
                 a.started_event_id
             ));
         }
@@ -27,7 +28,10 @@ pub fn check(world: &World, workflow_id: &str, run_id: &str, events: &[HistoryEv
         if let (Some(seen), Some(now)) = (seen, past.last().map(ledger::hash))
             && seen != now
         {
-            world.violated(format!("replay: the Started event {} of {run_id} was rewritten", a.started_event_id));
+            world.report_violation(format!(
+                "replay: the Started event {} of {run_id} was rewritten",
+                a.started_event_id
+            ));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A batch job whose node is killed.
+//! Scenario: the node that runs a batch job is killed.
 
 use anyhow::{Context, ensure};
 use bristlecone::jobs::batch::TASK_QUEUE;
@@ -11,24 +11,24 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartBatchOperationRequest,
 };
 
-use super::{Stage, complete_task, internals, until};
+use super::{TestCluster, complete_task, internals, until};
 use crate::tenants::{Tenant, execution};
 
-/// Several pages of a job.
+/// Enough workflows for the job to need several pages.
 const WORKFLOWS: i64 = 130;
 const NAMESPACE: &str = "default";
 
-/// Another node finishes the job, and each workflow is reset once although the job repeats what it had not recorded.
+/// Another node finishes the job. Each workflow is reset exactly once, although the job retries unrecorded work.
 #[allow(deprecated, reason = "tools still send the reset type")]
-pub(super) async fn runner_killed(stage: &Stage) -> anyhow::Result<()> {
-    let any = internals(&*stage.other(&[])?)?;
+pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
+    let any = internals(&*cluster.other(&[])?)?;
     let id = any.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
     let queue = QueueKey { namespace_id: id.clone(), name: TASK_QUEUE.into(), kind: TaskKind::Activity.into() };
     let brokers = [TaskKind::Activity, TaskKind::Workflow]
         .map(|kind| any.queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
-    // The brokers of the job's queues poll them, so one of these runs it.
-    let survivor = stage.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
-    let api = stage.api(&survivor.context("all nodes are brokers")?);
+    // The job's queues are polled by their brokers' nodes, so one of those nodes runs the job.
+    let survivor = cluster.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
+    let api = cluster.api(&survivor.context("all nodes are brokers")?);
 
     let tenant = Tenant { name: NAMESPACE.into(), id };
     for number in 0..WORKFLOWS {
@@ -64,19 +64,22 @@ pub(super) async fn runner_killed(stage: &Stage) -> anyhow::Result<()> {
     let is_ahead = async || count("Terminated").await > describe().await.complete_operation_count.max(20) + 3;
     until("resets that the job has not recorded", is_ahead).await?;
     let killed: Vec<_> =
-        stage.world.nodes().into_iter().filter(|node| node.id().is_some_and(|id| brokers.contains(&id))).collect();
+        cluster.world.nodes().into_iter().filter(|node| node.id().is_some_and(|id| brokers.contains(&id))).collect();
     for node in &killed {
-        stage.world.crash(node, false);
+        cluster.world.crash(node, false);
     }
     // A quorum needs two nodes.
     for node in killed.iter().skip(1) {
-        stage.world.start(node);
+        cluster.world.start(node);
     }
     until("the job's second attempt", async || attempt().await > Some(1)).await?;
     until("the end of the job", async || describe().await.state() == BatchOperationState::Completed).await?;
 
     let job = describe().await;
     let counts = [job.complete_operation_count, count("Terminated").await, count("Running").await];
-    ensure!(counts == [WORKFLOWS; 3] && job.failure_operation_count == 0, "violated: not one reset each: {counts:?}");
+    ensure!(
+        counts == [WORKFLOWS; 3] && job.failure_operation_count == 0,
+        "violated: expected one reset each: {counts:?}"
+    );
     Ok(())
 }

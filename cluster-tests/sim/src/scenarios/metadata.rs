@@ -1,4 +1,5 @@
-//! A shard leader whose metadata is stale: it is cut off from the metadata's leader, and keeps its own quorum.
+//! Scenarios in which a shard leader has stale metadata: it is partitioned from the meta group's leader, but keeps its
+//! shard quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use bristlecone_storage::state::keys::slot_of;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::{Stage, complete_task, internals, leads, poll, until};
+use super::{TestCluster, complete_task, internals, leads, poll, until};
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution};
@@ -27,27 +28,27 @@ const NAMESPACE: &str = "tenant";
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// A child is started although its shard's leader does not know the namespace when the message first arrives.
-pub(super) async fn stale_receiver(stage: &Stage) -> anyhow::Result<()> {
-    let (shard, [stale, meta_leader, current]) = stage.roles().await?;
-    stage.world.network.cut_both(&stale.host, &meta_leader.host);
-    let tenant = register(stage, &current).await?;
+pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
+    let tenant = register(cluster, &current).await?;
     let view = internals(&current)?.meta.view();
     let id_in = |is_wanted: &dyn Fn(u64) -> bool| {
         let fits = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|shard| is_wanted(shard.group_id));
         (0..1_000).map(|number| number.to_string()).find(fits).context("no such shard")
     };
     let (parent, child) = (id_in(&|group| leads(&current, group))?, id_in(&|group| group == shard)?);
-    stage.api(&current).start_workflow_execution(tenant.start(&parent)).await?;
-    complete_task(&stage.api(&current), NAMESPACE, vec![script::child(&child)]).await?;
+    cluster.api(&current).start_workflow_execution(tenant.start(&parent)).await?;
+    complete_task(&cluster.api(&current), NAMESPACE, vec![script::child(&child)]).await?;
     sleep(Duration::from_secs(10)).await;
     ensure!(
         leads(&stale, shard) && internals(&stale)?.meta.view().namespace(NAMESPACE).is_none(),
         "the leader is not stale"
     );
 
-    stage.world.network.heal_both(&stale.host, &meta_leader.host);
+    cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     let task = loop {
-        let task = poll(&stage.api(&current), NAMESPACE).await?;
+        let task = poll(&cluster.api(&current), NAMESPACE).await?;
         if task.workflow_execution.as_ref().is_some_and(|execution| execution.workflow_id == parent) {
             break task;
         }
@@ -57,74 +58,77 @@ pub(super) async fn stale_receiver(stage: &Stage) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A run outlives its former retention although its shard's leader has not heard that it was raised.
-pub(super) async fn stale_retention(stage: &Stage) -> anyhow::Result<()> {
-    let (shard, [stale, meta_leader, current]) = stage.roles().await?;
-    let tenant = register(stage, &current).await?;
+/// A run is not purged under its old retention period by a shard leader that has missed the increase.
+pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
+    let tenant = register(cluster, &current).await?;
     set_retention(&current, 20_000).await?;
-    stage.api(&current).start_workflow_execution(tenant.start("w")).await?;
+    cluster.api(&current).start_workflow_execution(tenant.start("w")).await?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_execution: execution("w", ""),
         ..Default::default()
     };
-    stage.api(&current).terminate_workflow_execution(terminate).await?;
-    stage.world.network.cut_both(&stale.host, &meta_leader.host);
+    cluster.api(&current).terminate_workflow_execution(terminate).await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     set_retention(&current, DAY_MS).await?;
     // Longer than the former retention and the interval between sweeps.
     sleep(Duration::from_secs(90)).await;
     ensure!(leads(&stale, shard), "the leader is not stale");
-    ensure!(exists(stage, &current, "w").await?, "violated: the run was purged by its former retention");
+    ensure!(exists(cluster, &current, "w").await?, "violated: the run was purged by its former retention");
 
-    stage.world.network.heal_both(&stale.host, &meta_leader.host);
+    cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     set_retention(&current, 20_000).await?;
-    until("sweeps to resume", async || matches!(exists(stage, &current, "w").await, Ok(false))).await
+    until("sweeps to resume", async || matches!(exists(cluster, &current, "w").await, Ok(false))).await
 }
 
 /// A namespace's name is not freed while a leader would still accept writes under it.
-pub(super) async fn deletion_with_stale_leader(stage: &Stage) -> anyhow::Result<()> {
-    let (_, [stale, meta_leader, current]) = stage.roles().await?;
-    let former = register(stage, &current).await?;
-    stage.world.network.cut_both(&stale.host, &meta_leader.host);
-    match delete(stage, &current).await {
-        Ok(()) => return start_is_not_lost(stage, [&stale, &meta_leader, &current]).await,
+pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [stale, meta_leader, current]) = cluster.roles().await?;
+    let former = register(cluster, &current).await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
+    match delete(cluster, &current).await {
+        Ok(()) => return start_is_not_lost(cluster, [&stale, &meta_leader, &current]).await,
         Err(status) => ensure!(status.code() == Code::Unavailable, "the deletion cannot be retried: {status}"),
     }
-    // Accepted while the deletion is not acknowledged, so it is removed with the rest.
-    stage.api(&stale).start_workflow_execution(former.start("during")).await?;
+    // The deletion has not been acknowledged, so this start is accepted and later deleted with the namespace.
+    cluster.api(&stale).start_workflow_execution(former.start("during")).await?;
 
-    stage.world.network.heal_both(&stale.host, &meta_leader.host);
+    cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     until_removed(&current, &former).await
 }
 
 /// A node that missed a whole deletion becomes the shard's leader.
-pub(super) async fn deletion_before_stale_leader(stage: &Stage) -> anyhow::Result<()> {
-    let (shard, [current, meta_leader, stale]) = stage.roles().await?;
-    let former = register(stage, &current).await?;
-    stage.world.network.cut_both(&stale.host, &meta_leader.host);
-    delete(stage, &current).await?;
+pub(super) async fn deletion_before_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [current, meta_leader, stale]) = cluster.roles().await?;
+    let former = register(cluster, &current).await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
+    delete(cluster, &current).await?;
     until_removed(&current, &former).await?;
-    stage.transfer(shard, &stale).await?;
-    let attempt = stage.api(&stale).start_workflow_execution(former.start("orphan")).await;
+    cluster.transfer(shard, &stale).await?;
+    let attempt = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await;
     ensure!(attempt.is_err(), "violated: a start in a removed namespace was acknowledged");
     until("a leader that is current", async || leads(&current, shard)).await?;
-    start_is_not_lost(stage, [&stale, &meta_leader, &current]).await
+    start_is_not_lost(cluster, [&stale, &meta_leader, &current]).await
 }
 
-/// Registers the name again. A start through the stale node then fails, or is in the new namespace.
-async fn start_is_not_lost(stage: &Stage, [stale, meta_leader, current]: [&Arc<SimNode>; 3]) -> anyhow::Result<()> {
-    let tenant = register(stage, current).await?;
-    let is_acknowledged = stage.api(stale).start_workflow_execution(tenant.start("w")).await.is_ok();
-    stage.world.network.heal_both(&stale.host, &meta_leader.host);
-    until("an answer", async || exists(stage, current, "w").await.is_ok()).await?;
-    ensure!(is_acknowledged == exists(stage, current, "w").await?, "violated: an acknowledged start is lost");
+/// Registers the name again, and checks that a start on the stale node either fails or lands in the new namespace.
+async fn start_is_not_lost(
+    cluster: &TestCluster,
+    [stale, meta_leader, current]: [&Arc<SimNode>; 3],
+) -> anyhow::Result<()> {
+    let tenant = register(cluster, current).await?;
+    let is_acknowledged = cluster.api(stale).start_workflow_execution(tenant.start("w")).await.is_ok();
+    cluster.world.network.heal_both(&stale.host, &meta_leader.host);
+    until("a response", async || exists(cluster, current, "w").await.is_ok()).await?;
+    ensure!(is_acknowledged == exists(cluster, current, "w").await?, "violated: an acknowledged start is lost");
     Ok(())
 }
 
 async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     let internals = internals(node)?;
     until("the removal", async || internals.meta.view().namespace_by_id(&tenant.id).is_none()).await?;
-    let left = internals.namespace_data.remains(&tenant.id, 10, Instant::now() + super::PATIENCE).await;
+    let left = internals.namespace_data.remains(&tenant.id, 10, Instant::now() + super::WAIT_TIMEOUT).await;
     ensure!(
         left.as_ref().is_ok_and(|left| left.items.is_empty() && left.row_count == 0),
         "violated: rows are left: {left:?}"
@@ -132,26 +136,26 @@ async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn register(stage: &Stage, node: &Arc<SimNode>) -> anyhow::Result<Tenant> {
+async fn register(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<Tenant> {
     let request = RegisterNamespaceRequest {
         namespace: NAMESPACE.into(),
         workflow_execution_retention_period: script::millis(DAY_MS),
         ..Default::default()
     };
-    stage.api(node).register_namespace(request).await?;
+    cluster.api(node).register_namespace(request).await?;
     Ok(Tenant { name: NAMESPACE.into(), id: record(node)?.id })
 }
 
-async fn delete(stage: &Stage, node: &Arc<SimNode>) -> Result<(), Status> {
-    let wire = Wire { node: Arc::clone(node), weather: Arc::clone(&stage.world.weather) };
+async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status> {
+    let wire = Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) };
     let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
     OperatorServiceClient::new(wire).delete_namespace(request).await.map(drop)
 }
 
-/// Bypasses the API, whose minimum is much longer than a scenario.
+/// Sets the retention directly, because the API's minimum is much longer than a scenario.
 async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
     let put = meta_call::Kind::PutNamespace(record::Namespace { retention: script::millis(millis), ..record(node)? });
-    let changed = internals(node)?.meta.call(put, Instant::now() + super::PATIENCE).await;
+    let changed = internals(node)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
     changed.map(drop).map_err(|rejection| anyhow!(rejection.message))
 }
 
@@ -159,10 +163,10 @@ fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
     Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
 }
 
-async fn exists(stage: &Stage, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {
+async fn exists(cluster: &TestCluster, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {
     let request =
         DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
-    match stage.api(node).describe_workflow_execution(request).await {
+    match cluster.api(node).describe_workflow_execution(request).await {
         Err(status) if status.code() == Code::NotFound => Ok(false),
         described => described.map(|_| true),
     }

@@ -1,8 +1,8 @@
-//! Scripted runs on three nodes, for situations that random faults reach too rarely or cannot judge.
+//! Scripted three-node runs, for situations that random faults rarely reach or that the invariants cannot check.
 //!
 //! # Contract
-//! A scenario has no random faults and no workload but its own. Like a seed, it does the same in every process of one
-//! build. `sim scenario --name NAME` runs one.
+//! A scenario has no random faults and no background workload. Like a seeded run, it is deterministic for a given
+//! build. Run one with `sim scenario --name NAME`.
 
 mod batch;
 mod metadata;
@@ -21,7 +21,7 @@ use bristlecone_storage::planted::Bug;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::node::{Happening, SimNode};
+use super::node::{NodeEvent, SimNode};
 use super::options::Options;
 use super::run::is_formed;
 use super::script;
@@ -39,46 +39,50 @@ pub const ALL: [(&str, Option<Bug>); 6] = [
     ("task-dies", None),
 ];
 
-/// Simulated time that a condition may take to hold.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// How long to wait for a condition, in simulated time.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs a scenario. The process does nothing else meanwhile.
+/// Runs a scenario. Nothing else may run in the process at the same time.
 ///
 /// # Errors
-/// There is no such scenario, or it failed. The text of a broken guarantee starts with `violated`.
+/// Fails if the scenario is unknown or does not pass. If a guarantee was broken, the message starts with `violated`.
 pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     runtime.block_on(async {
         match name {
-            "stale-receiver" => metadata::stale_receiver(&Stage::new(seed, 3).await?).await,
-            "stale-retention" => metadata::stale_retention(&Stage::new(seed, 1).await?).await,
-            "deletion-with-stale-leader" => metadata::deletion_with_stale_leader(&Stage::new(seed, 1).await?).await,
-            "deletion-before-stale-leader" => metadata::deletion_before_stale_leader(&Stage::new(seed, 1).await?).await,
-            "batch-runner-killed" => batch::runner_killed(&Stage::new(seed, 3).await?).await,
-            "task-dies" => task_dies(Stage::new(seed, 1).await?).await,
-            _ => bail!("there is no scenario {name}"),
+            "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
+            "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
+            "deletion-with-stale-leader" => {
+                metadata::deletion_with_stale_leader(&TestCluster::new(seed, 1).await?).await
+            }
+            "deletion-before-stale-leader" => {
+                metadata::deletion_before_stale_leader(&TestCluster::new(seed, 1).await?).await
+            }
+            "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
+            "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
+            _ => bail!("unknown scenario {name}"),
         }
     })
 }
 
-/// A formed cluster on a network that loses nothing.
-struct Stage {
+/// A formed cluster on a lossless network.
+struct TestCluster {
     world: Arc<World>,
-    happened: UnboundedReceiver<Happening>,
+    node_events: UnboundedReceiver<NodeEvent>,
 }
 
-impl Stage {
+impl TestCluster {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
         let options = Options { nodes: 3, shards, faults: Vec::new(), call_ms_max: 3, ..Options::draw(seed) };
-        let (world, happened) = World::new(options, None)?;
-        world.weather.calm();
+        let (world, node_events) = World::new(options, None)?;
+        world.call_faults.heal();
         for _ in 0..world.options.nodes {
             world.add_node();
         }
         until("a formed cluster", async || is_formed(&world)).await?;
-        // Leaders move to their preferred nodes.
+        // Let leadership move to the preferred nodes.
         sleep(Duration::from_secs(15)).await;
-        Ok(Self { world, happened })
+        Ok(Self { world, node_events })
     }
 
     fn api(&self, node: &Arc<SimNode>) -> Service {
@@ -89,13 +93,13 @@ impl Stage {
         self.world.nodes().into_iter().find(|node| leads(node, group)).context("the group has no leader")
     }
 
-    /// A node that is none of these.
+    /// Returns a node that is not in `than`.
     fn other(&self, than: &[&Arc<SimNode>]) -> anyhow::Result<Arc<SimNode>> {
         let is_other = |node: &Arc<SimNode>| than.iter().all(|known| known.number != node.number);
         self.world.nodes().into_iter().find(is_other).context("there is no other node")
     }
 
-    /// The first shard, its leader, the metadata's leader and the third node. The nodes differ.
+    /// Returns the first shard and three distinct nodes: its leader, the meta group's leader, and the remaining node.
     async fn roles(&self) -> anyhow::Result<(u64, [Arc<SimNode>; 3])> {
         let meta_leader = self.leader(META_GROUP)?;
         let shard = internals(&meta_leader)?.meta.view().shards().next().context("there is no shard")?.group_id;
@@ -125,7 +129,7 @@ fn leads(node: &SimNode, group: u64) -> bool {
 }
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     while !holds().await {
         ensure!(Instant::now() < end, "timed out waiting for {what}");
         sleep(Duration::from_millis(50)).await;
@@ -136,7 +140,7 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Resu
 async fn poll(api: &Service, namespace: &str) -> anyhow::Result<PollWorkflowTaskQueueResponse> {
     let task_queue = Some(script::queue());
     let request = PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue, ..Default::default() };
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         let task = api.clone().poll_workflow_task_queue(timed(request.clone())).await?.into_inner();
         if !task.task_token.is_empty() {
@@ -154,10 +158,10 @@ async fn complete_task(api: &Service, namespace: &str, commands: Vec<Command>) -
 }
 
 /// A node exits when one of its tasks panics or one of its services ends, and another node takes over its shard.
-async fn task_dies(mut stage: Stage) -> anyhow::Result<()> {
+async fn task_dies(mut cluster: TestCluster) -> anyhow::Result<()> {
     for expected in ["panicked: injected", "the injected task ended unexpectedly"] {
-        let (shard, [leader, ..]) = stage.roles().await?;
-        while stage.happened.try_recv().is_ok() {}
+        let (shard, [leader, ..]) = cluster.roles().await?;
+        while cluster.node_events.try_recv().is_ok() {}
         let tasks = leader.up().context("the node is down")?.tasks;
         if expected.starts_with("panicked") {
             // Shard actors are spawned like this.
@@ -165,14 +169,14 @@ async fn task_dies(mut stage: Stage) -> anyhow::Result<()> {
         } else {
             tasks.spawn_service("injected", async {});
         }
-        match timeout(PATIENCE, stage.happened.recv()).await {
-            Ok(Some(Happening::Ended(number, why))) if number == leader.number && why.contains(expected) => {}
+        match timeout(WAIT_TIMEOUT, cluster.node_events.recv()).await {
+            Ok(Some(NodeEvent::Ended(number, why))) if number == leader.number && why.contains(expected) => {}
             other => bail!("violated: the node did not exit with `{expected}`: {other:?}"),
         }
-        stage.world.crash(&leader, false);
-        until("another leader", async || stage.leader(shard).is_ok()).await?;
-        stage.world.start(&leader);
-        until("the restarted node", async || is_formed(&stage.world)).await?;
+        cluster.world.crash(&leader, false);
+        until("another leader", async || cluster.leader(shard).is_ok()).await?;
+        cluster.world.start(&leader);
+        until("the restarted node", async || is_formed(&cluster.world)).await?;
         sleep(Duration::from_secs(15)).await;
     }
     Ok(())

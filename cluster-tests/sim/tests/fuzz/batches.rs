@@ -1,11 +1,11 @@
-//! Mutation batches: what is taken has one encoding, which is the input.
+//! Fuzzes write batches. An accepted input must re-encode to the same bytes.
 
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
-fn own() -> Vec<Vec<u8>> {
+fn corpus() -> Vec<Vec<u8>> {
     let mut all = BatchBuilder::new();
     all.put(b"key", &[0xAA; 200]);
     all.delete(b"other key");
@@ -19,11 +19,11 @@ fn own() -> Vec<Vec<u8>> {
 
 #[test]
 fn batches() {
-    let target = Target { name: "batches", own: own(), words: &[], inputs: 100_000, bytes: 4 << 10 };
+    let target = Target { name: "batches", corpus: corpus(), dictionary: &[], inputs: 100_000, bytes: 4 << 10 };
     target.run(|input| {
         let batch = match Batch::decode(Bytes::copy_from_slice(input)) {
             Ok(batch) => batch,
-            Err(error) => return Answer::Refused(error.to_string()),
+            Err(error) => return Verdict::Rejected(error.to_string()),
         };
         let mut again = BatchBuilder::new();
         let mut kinds = String::new();
@@ -43,8 +43,8 @@ fn batches() {
                 Op::DeleteRange { start, end } => again.delete_range(&KeyRange::new(start.to_vec(), end.to_vec())),
             }
         }
-        let again = again.finish().expect("what was decoded keeps all limits");
+        let again = again.finish().expect("a decoded batch is within the limits");
         assert_eq!((&again.bytes()[..], again.len()), (input, batch.len()));
-        Answer::Taken(kinds)
+        Verdict::Accepted(kinds)
     });
 }

@@ -1,4 +1,4 @@
-//! Filters of listings, and the predicates of workflow rules, which share the language.
+//! Fuzzes visibility queries and workflow rule predicates, which share a language.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::{ActivitySt
 use bristlecone_proto::temporal::api::rules::v1::{WorkflowRule, WorkflowRuleSpec};
 use prost_types::Timestamp;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
-const WORDS: &[&str] = &[
+const DICTIONARY: &[&str] = &[
     "WorkflowId",
     "ExecutionStatus",
     "StartTime",
@@ -70,7 +70,7 @@ const WORDS: &[&str] = &[
     "\0",
 ];
 
-fn own() -> Vec<Vec<u8>> {
+fn corpus() -> Vec<Vec<u8>> {
     let queries = [
         "",
         "WorkflowType = 'Order' AND Amount > 17.5 OR NOT (Tags IN ('a', 'b') AND Note = 'some words')",
@@ -101,38 +101,39 @@ fn execution() -> Visibility {
 fn filters() {
     let custom: BTreeMap<String, i32> = [("Amount", 4), ("Note", 1), ("Tags", 7)].map(|(n, t)| (n.into(), t)).into();
     let execution = execution();
-    let target = Target { name: "filters", own: own(), words: WORDS, inputs: 60_000, bytes: 256 << 10 };
+    let target = Target { name: "filters", corpus: corpus(), dictionary: DICTIONARY, inputs: 60_000, bytes: 256 << 10 };
     target.run(|input| {
         let text = String::from_utf8_lossy(input);
-        let mut answer = Answer::Refused(String::new());
+        let mut verdict = Verdict::Rejected(String::new());
         for parse in [Filter::parse, Filter::parse_for_activities] {
             let filter = match parse(&text, &custom) {
                 Ok(filter) => filter,
-                Err(_) if matches!(answer, Answer::Taken(_)) => continue,
+                Err(_) if matches!(verdict, Verdict::Accepted(_)) => continue,
                 Err(error) => {
-                    answer = Answer::Refused(error.to_string());
+                    verdict = Verdict::Rejected(error.to_string());
                     continue;
                 }
             };
-            // As it goes to other nodes.
+            // Filters are sent to other nodes as text, so they must round-trip.
             assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()), "{filter}");
             let matches = filter.matches(&execution);
             filter.sort_values(&execution);
-            answer = Answer::Taken(format!("{matches} {:?} {}", filter.plans(), filter.is_countable_from_counters()));
+            verdict =
+                Verdict::Accepted(format!("{matches} {:?} {}", filter.plans(), filter.is_countable_from_counters()));
         }
-        answer
+        verdict
     });
 }
 
 #[test]
 fn predicates() {
-    let own = [
+    let corpus = [
         "ActivityType = 'Charge' AND Attempts > 2",
         "(ActivityState = 'Started' OR StartedTime NOT BETWEEN '2026-01-01T00:00:00Z' AND 5) AND BackoffInterval >= 3",
         "WorkflowType STARTS_WITH 'Order' AND ExecutionStatus != 'Paused'",
     ];
-    let own = own.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "predicates", own, words: WORDS, inputs: 50_000, bytes: 256 << 10 };
+    let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
+    let target = Target { name: "predicates", corpus, dictionary: DICTIONARY, inputs: 50_000, bytes: 256 << 10 };
     target.run(|input| {
         let text = String::from_utf8_lossy(input).into_owned();
         let spec = WorkflowRuleSpec {
@@ -142,10 +143,10 @@ fn predicates() {
         };
         let rule = WorkflowRule { spec: Some(spec), ..WorkflowRule::default() };
         let read = rules::read(&record::WorkflowRule { rule: Some(rule), request_id: String::new() });
-        let read = read.expect("a rule that makes no sense is a rule too");
+        let read = read.expect("a rule with an invalid predicate still loads");
         match (&read.activity, &read.workflow) {
-            (Condition::Invalid, None | Some(Condition::Invalid)) => Answer::Refused(String::new()),
-            known => Answer::Taken(format!("{known:?}")),
+            (Condition::Invalid, None | Some(Condition::Invalid)) => Verdict::Rejected(String::new()),
+            known => Verdict::Accepted(format!("{known:?}")),
         }
     });
 }

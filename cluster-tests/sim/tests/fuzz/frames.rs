@@ -1,8 +1,8 @@
-//! What nodes send to each other: frames, and the messages in them.
+//! Fuzzes the frames and messages that nodes exchange.
 //!
 //! # Contract
-//! A changed frame is refused: none of its checksums fits by chance. Messages come here without their frame, as from a
-//! node of another version.
+//! A mutated frame must be rejected, because its checksums will not match by chance. Messages are fuzzed without a
+//! frame, to simulate a peer that runs another version.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bytes::BufMut;
 use prost::Message;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
 fn hello() -> Hello {
     Hello { protocol: 1, cluster_id: "blue".into(), node_id: 9, boot: 7, version: "1".into(), ..Hello::default() }
@@ -45,8 +45,8 @@ fn notice() -> Notice {
     Notice { kind: Some(notice::Kind::Offer(offer)) }
 }
 
-/// What a connection may carry in a row.
-fn own() -> Vec<Vec<Frame>> {
+/// Returns valid frame sequences, one per connection.
+fn corpus() -> Vec<Vec<Frame>> {
     let frame = |kind, call, payload: Vec<u8>| Frame { kind, call, payload: payload.into() };
     let hello = frame(Kind::Hello, 0, hello().encode_to_vec());
     vec![
@@ -62,16 +62,17 @@ fn key(frame: &Frame) -> (String, u64, Vec<u8>) {
 
 #[test]
 fn frames() {
-    let own = own();
-    let known: BTreeSet<_> = own.iter().flatten().map(key).collect();
-    let encoded = own.iter().map(|frames| {
+    let corpus = corpus();
+    let known: BTreeSet<_> = corpus.iter().flatten().map(key).collect();
+    let encoded = corpus.iter().map(|frames| {
         let mut stream = bytes::BytesMut::new();
         for Frame { kind, call, payload } in frames {
             frame::append(&mut stream, *kind, *call, |to| to.put_slice(payload));
         }
         stream.to_vec()
     });
-    let target = Target { name: "frames", own: encoded.collect(), words: &[], inputs: 100_000, bytes: 512 << 10 };
+    let target =
+        Target { name: "frames", corpus: encoded.collect(), dictionary: &[], inputs: 100_000, bytes: 512 << 10 };
     target.run(|input| {
         let mut decoder = Decoder::default();
         let mut found = String::new();
@@ -84,24 +85,28 @@ fn frames() {
                         found.push_str(&format!("{:?} ", frame.kind));
                     }
                     Ok(None) => break,
-                    Err(error) => return Answer::Refused(format!("{found}{error}")),
+                    Err(error) => return Verdict::Rejected(format!("{found}{error}")),
                 }
             }
         }
-        if decoder.is_between_frames() { Answer::Taken(found) } else { Answer::Refused(format!("{found}cut off")) }
+        if decoder.is_between_frames() {
+            Verdict::Accepted(found)
+        } else {
+            Verdict::Rejected(format!("{found}cut off"))
+        }
     });
 }
 
-/// Decodes a message, which must come to the same when it is encoded again.
+/// Decodes a message, checks that it round-trips, and returns its encoded length.
 fn read<M: Message + Default>(input: &[u8]) -> Result<usize, String> {
     let encoded = M::decode(input).map_err(|error| error.to_string())?.encode_to_vec();
-    let again = M::decode(encoded.as_slice()).expect("what was encoded can be decoded");
-    // Not the messages: a number that is none differs from itself.
+    let again = M::decode(encoded.as_slice()).expect("an encoded message can be decoded");
+    // Compare bytes rather than messages, because NaN is not equal to itself.
     assert_eq!(again.encode_to_vec(), encoded);
     Ok(encoded.len())
 }
 
-/// A failure that was caused by another, and so on.
+/// Builds a failure with `causes` nested causes.
 fn deep(causes: usize) -> Failure {
     let mut failure = Failure { message: "the first".into(), ..Failure::default() };
     for _ in 0..causes {
@@ -113,15 +118,15 @@ fn deep(causes: usize) -> Failure {
 #[test]
 fn messages() {
     let failed = RespondActivityTaskFailedRequest { failure: Some(deep(40)), ..Default::default() };
-    let own = vec![
+    let corpus = vec![
         hello().encode_to_vec(),
         request().encode_to_vec(),
         response().encode_to_vec(),
         notice().encode_to_vec(),
         failed.encode_to_vec(),
     ];
-    // An empty message in a list takes two bytes, and some hundred in memory.
-    let target = Target { name: "messages", own, words: &[], inputs: 50_000, bytes: 64 << 10 };
+    // An empty message in a repeated field takes two bytes on the wire, but hundreds in memory.
+    let target = Target { name: "messages", corpus, dictionary: &[], inputs: 50_000, bytes: 64 << 10 };
     target.run(|input| {
         let read = [
             read::<Hello>(input),
@@ -130,8 +135,9 @@ fn messages() {
             read::<Notice>(input),
             read::<RespondActivityTaskFailedRequest>(input),
         ];
-        let words: Vec<&str> = read.iter().map(|read| read.as_ref().map_or_else(String::as_str, |_| "taken")).collect();
-        let words = words.join(", ");
-        if read.iter().any(Result::is_ok) { Answer::Taken(words) } else { Answer::Refused(words) }
+        let results: Vec<&str> =
+            read.iter().map(|read| read.as_ref().map_or_else(String::as_str, |_| "taken")).collect();
+        let results = results.join(", ");
+        if read.iter().any(Result::is_ok) { Verdict::Accepted(results) } else { Verdict::Rejected(results) }
     });
 }

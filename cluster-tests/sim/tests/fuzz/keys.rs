@@ -1,4 +1,4 @@
-//! Keys of rows: bytes that read as a key are its encoding.
+//! Fuzzes row keys. An accepted key must re-encode to the same bytes.
 
 use std::cmp::Reverse;
 
@@ -6,11 +6,11 @@ use bristlecone_storage::state::keys::{
     Attribute, Double, EntityRow, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
 };
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
 const RUN: &str = "00010203-0405-0607-0809-0a0b0c0d0e0f";
 
-fn own() -> Vec<(Slot, Key<'static>)> {
+fn corpus() -> Vec<(Slot, Key<'static>)> {
     let namespace = || Id::new("32049b68-7872-4094-8e63-d0dd59896a83");
     let run = || Id::new(RUN);
     let receipt = EntityRow::Receipt { namespace: Id::new("n"), workflow: "a\0b\u{1}".into(), sequence: 7 };
@@ -64,14 +64,14 @@ fn own() -> Vec<(Slot, Key<'static>)> {
 
 #[test]
 fn keys() {
-    let own = own().into_iter().map(|(slot, key)| key.encode(slot)).collect();
-    let target = Target { name: "keys", own, words: &[], inputs: 200_000, bytes: 4 << 10 };
+    let corpus = corpus().into_iter().map(|(slot, key)| key.encode(slot)).collect();
+    let target = Target { name: "keys", corpus, dictionary: &[], inputs: 200_000, bytes: 4 << 10 };
     target.run(|input| match Key::parse(input) {
         Ok((slot, key)) => {
             assert_eq!(key.encode(slot), input, "{key:?}");
             let name = format!("{key:?}");
-            Answer::Taken(name.split(' ').next().unwrap_or_default().to_string())
+            Verdict::Accepted(name.split(' ').next().unwrap_or_default().to_string())
         }
-        Err(error) => Answer::Refused(error.to_string()),
+        Err(error) => Verdict::Rejected(error.to_string()),
     });
 }

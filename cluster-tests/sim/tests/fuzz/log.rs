@@ -1,9 +1,9 @@
-//! The segment log: its files, changed as disks change them, and records that are nonsense under good checksums.
+//! Fuzzes the segment log with corrupt segment files, and with malformed records that have valid checksums.
 //!
 //! # Contract
-//! Of a changed file either the log is refused, or it holds what was written, perhaps less of its last batch. What a
-//! checksum vouches for is never made by a disk, only by a fault of ours or by another version: it must be read or
-//! refused, and no more. How sectors, batches and records look stands in `storage/src/log`.
+//! A corrupt segment must either be rejected or yield what was written, possibly without part of the last batch. A
+//! malformed record with a valid checksum can only come from a bug or another version; it must be read or rejected
+//! without a panic. The format of sectors, batches and records is described in `storage/src/log`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,25 +15,25 @@ use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::{ModelVfs, Open, SECTOR, Vfs};
 use tokio::runtime::Runtime;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
 const OPTIONS: LogOptions =
     LogOptions { segment_bytes: 64 << 10, spare_segments: 1, tail_bytes: 1 << 10, queued_bytes: 1 << 20 };
-/// Bytes of a sector before its piece of the batch; of a batch before its records; of a record before its body.
+/// Header sizes of a sector, a batch and a record, in bytes.
 const SECTOR_HEAD: usize = 16;
 const BATCH_HEAD: usize = 32;
 const RECORD_HEAD: usize = 20;
 
 #[derive(Debug)]
-struct OneSession;
+struct FixedEntropy;
 
-impl Entropy for OneSession {
+impl Entropy for FixedEntropy {
     fn next(&self) -> u128 {
         7 << 96
     }
 }
 
-/// By group and index.
+/// Log entries by group and index.
 type Entries = BTreeMap<(u64, u64), LogEntry>;
 
 /// A closed log on a disk.
@@ -41,7 +41,7 @@ struct Sample {
     runtime: Runtime,
     disk: ModelVfs,
     path: PathBuf,
-    /// Of its one segment, as far as it was written.
+    /// The written part of the log's only segment.
     bytes: Vec<u8>,
     entries: Entries,
 }
@@ -53,7 +53,7 @@ fn entry(index: u64) -> LogEntry {
 
 async fn open(disk: &ModelVfs) -> Result<Log, LogError> {
     let tasks = Tasks::single_threaded();
-    Log::open(Arc::new(disk.clone()), Path::new("/log").to_owned(), OPTIONS, &tasks, &OneSession).await
+    Log::open(Arc::new(disk.clone()), Path::new("/log").to_owned(), OPTIONS, &tasks, &FixedEntropy).await
 }
 
 fn entries(log: &Log) -> Result<Entries, LogError> {
@@ -67,7 +67,7 @@ fn entries(log: &Log) -> Result<Entries, LogError> {
 }
 
 impl Sample {
-    /// All kinds of records, in one batch after the one that begins the segment.
+    /// Writes every kind of record in a single batch, which follows the segment's opening batch.
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         let disk = ModelVfs::new(1);
@@ -104,22 +104,22 @@ impl Sample {
         Self { runtime, disk, path, bytes, entries }
     }
 
-    /// What the log holds when its segment is this, and zeros after it.
+    /// Opens the log with its segment replaced by `segment`, padded with zeros, and returns the entries.
     fn read(&self, segment: &[u8]) -> Result<Entries, LogError> {
         let disk = self.disk.fork(1);
-        let file = disk.open(&self.path, Open::Existing).expect("it is there");
+        let file = disk.open(&self.path, Open::Existing).expect("the segment exists");
         let mut bytes = segment.to_vec();
         bytes.resize(bytes.len().max(self.bytes.len()), 0);
         file.write_at(&bytes, 0).expect("written");
         self.runtime.block_on(async { entries(&open(&disk).await?) })
     }
 
-    /// The segment with other records in its last batch, under checksums that fit.
+    /// Returns the segment with the last batch's records replaced and all checksums recomputed.
     fn with_records(&self, records: &[u8]) -> Vec<u8> {
         let (first, last) = self.bytes.split_at(self.last_batch());
         let mut stream = last.get(SECTOR_HEAD..SECTOR_HEAD + BATCH_HEAD).expect("a head").to_vec();
         stream.extend_from_slice(records);
-        vouch(&mut stream);
+        fix_checksums(&mut stream);
         let heads = last.get(4..SECTOR_HEAD).expect("a sector");
         let mut segment = first.to_vec();
         for piece in stream.chunks(SECTOR - SECTOR_HEAD) {
@@ -133,7 +133,7 @@ impl Sample {
         segment
     }
 
-    /// Where the last batch begins: its sectors have the highest number.
+    /// Returns the offset of the last batch, whose sectors carry the highest batch number.
     fn last_batch(&self) -> usize {
         let number = |sector: &[u8]| sector.get(8..SECTOR_HEAD).map(<[u8]>::to_vec);
         let last = self.bytes.chunks(SECTOR).last().and_then(number);
@@ -149,8 +149,8 @@ impl Sample {
     }
 }
 
-/// Puts in the length of the records, and the checksum of each as far as they can be told apart.
-fn vouch(stream: &mut [u8]) {
+/// Fills in the total length of the records, and the checksum of each record whose boundaries can be parsed.
+fn fix_checksums(stream: &mut [u8]) {
     let (head, mut rest) = stream.split_at_mut(BATCH_HEAD);
     let len = u32::try_from(rest.len()).expect("inputs are short");
     head[4..8].copy_from_slice(&len.to_le_bytes());
@@ -163,10 +163,10 @@ fn vouch(stream: &mut [u8]) {
     }
 }
 
-fn answer(found: Result<Entries, LogError>) -> Answer {
+fn verdict(found: Result<Entries, LogError>) -> Verdict {
     match found {
-        Ok(entries) => Answer::Taken("x".repeat(entries.len().min(60))),
-        Err(LogError::Corrupt(damage)) => Answer::Refused(damage.what),
+        Ok(entries) => Verdict::Accepted("x".repeat(entries.len().min(60))),
+        Err(LogError::Corrupt(damage)) => Verdict::Rejected(damage.what),
         Err(other) => panic!("{other}"),
     }
 }
@@ -174,28 +174,28 @@ fn answer(found: Result<Entries, LogError>) -> Answer {
 #[test]
 fn segments() {
     let sample = Sample::new();
-    let own = vec![sample.bytes.clone()];
-    let target = Target { name: "segments", own, words: &[], inputs: 10_000, bytes: 8 << 20 };
+    let corpus = vec![sample.bytes.clone()];
+    let target = Target { name: "segments", corpus, dictionary: &[], inputs: 10_000, bytes: 8 << 20 };
     target.run(|input| {
         let found = sample.read(input);
         for (key, entry) in found.iter().flatten() {
-            assert_eq!(sample.entries.get(key), Some(entry), "{key:?} was never written so");
+            assert_eq!(sample.entries.get(key), Some(entry), "{key:?} differs from what was written");
         }
-        answer(found)
+        verdict(found)
     });
 }
 
 #[test]
 fn records() {
     let sample = Sample::new();
-    let own = vec![sample.records()];
+    let corpus = vec![sample.records()];
     assert_eq!(sample.with_records(&sample.records()), sample.bytes, "the same checksums");
-    let target = Target { name: "records", own, words: &[], inputs: 10_000, bytes: 8 << 20 };
+    let target = Target { name: "records", corpus, dictionary: &[], inputs: 10_000, bytes: 8 << 20 };
     target.run(|input| {
         let segment = sample.with_records(input);
         if segment.len() > 64 << 10 {
-            return Answer::Refused("too long".into());
+            return Verdict::Rejected("too long".into());
         }
-        answer(sample.read(&segment))
+        verdict(sample.read(&segment))
     });
 }

@@ -1,29 +1,23 @@
-//! Whatever decodes bytes from outside bears any bytes.
-//!
-//! ```text
-//! target.rs   one decoder under many inputs: what must hold of every one       change.rs   how inputs are made
-//! log.rs      the segment log                 frames.rs    what nodes send to each other
-//! batches.rs  mutation batches                keys.rs      keys of rows               rows.rs    rows of chains
-//! tokens.rs   tokens of tasks and pages       filters.rs   filters of listings, and predicates of workflow rules
-//! settings.rs dynamic configuration           schedules.rs specs of schedules, cron strings
-//! ```
+//! Fuzz tests for every decoder of external input. `target.rs` is the harness, and `mutate.rs` generates the inputs.
 //!
 //! # Contract
-//! Inputs begin as what the project's own encoders make, and are changed with the structure of such bytes in mind. An
-//! input whose answer was new is changed further. For each input: no panic, no endless work, no memory out of
-//! proportion; what is taken is encoded again to the same; what was tampered with is refused where that is promised.
-//! `BRISTLECONE_FUZZ_INPUTS` says how many inputs each target gets, `BRISTLECONE_FUZZ_SEED` which ones (`scripts/fuzz`).
+//! Inputs start as valid output of the project's encoders and receive structure-aware mutations. An input that produces
+//! a new kind of result is kept for further mutation. No input may cause a panic, a hang or disproportionate
+//! allocation. Accepted inputs must round-trip, and formats that detect tampering must reject it.
 //!
-//! The messages of Raft groups are changed in `raft/src/tests/mutated.rs`: only that crate knows them.
+//! `BRISTLECONE_FUZZ_INPUTS` sets the number of inputs per target, and `BRISTLECONE_FUZZ_SEED` sets the seed (see
+//! `scripts/fuzz`).
+//!
+//! Raft messages are private to their crate, so they are fuzzed in `raft/src/tests/mutated.rs`.
 
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "an out-of-bounds index just fails the test")]
 
 mod batches;
-mod change;
 mod filters;
 mod frames;
 mod keys;
 mod log;
+mod mutate;
 mod rows;
 mod schedules;
 mod settings;

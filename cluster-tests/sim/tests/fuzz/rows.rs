@@ -1,5 +1,5 @@
-//! Rows of a chain: checksums keep changed ones away; one that was written so (by a fault of ours, by another version)
-//! puts its chain out of service at most.
+//! Fuzzes an entity's rows. Checksums catch disk corruption, but a bug or another version can still write a malformed
+//! row. At worst, such a row may quarantine its entity.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use bristlecone_storage::vfs::ModelVfs;
 use bytes::Bytes;
 use prost_types::Timestamp;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
 const RUN: &str = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853";
 const SLOT: Slot = 7;
@@ -32,7 +32,7 @@ fn id() -> EntityId {
     }
 }
 
-/// A chain with one run that waits for something of every kind.
+/// Returns the rows of an entity whose only run has pending work of every kind.
 fn stored() -> Vec<Row> {
     let run_id = RUN.to_string();
     let at = Some(Timestamp { seconds: 1_767_225_600, nanos: 5 });
@@ -78,12 +78,12 @@ fn rows() {
     for row in stored() {
         write(SLOT, &id(), &row, &mut batch);
     }
-    let own = vec![batch.finish().expect("small").bytes().to_vec()];
-    let target = Target { name: "rows", own, words: &[], inputs: 40_000, bytes: 1 << 20 };
+    let corpus = vec![batch.finish().expect("small").bytes().to_vec()];
+    let target = Target { name: "rows", corpus, dictionary: &[], inputs: 40_000, bytes: 1 << 20 };
     target.run(|input| {
         let batch = match Batch::decode(Bytes::copy_from_slice(input)) {
             Ok(batch) if batch.iter().all(|op| matches!(op, Op::Put { .. })) => batch,
-            _ => return Answer::Refused("no rows".into()),
+            _ => return Verdict::Rejected("no rows".into()),
         };
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         store.write(&[batch]).expect("written");
@@ -93,10 +93,10 @@ fn rows() {
             Ok((mut entity, Some((run, _)))) => {
                 entity.runs.insert(RUN.into(), run.into());
                 let deadlines = deadline(&entity);
-                Answer::Taken(format!("{} {}", deadlines.durable.is_some(), entity.schedule.is_some()))
+                Verdict::Accepted(format!("{} {}", deadlines.durable.is_some(), entity.schedule.is_some()))
             }
-            Ok((_, None)) => Answer::Refused("no run".into()),
-            Err(error) => Answer::Refused(error.to_string()),
+            Ok((_, None)) => Verdict::Rejected("no run".into()),
+            Err(error) => Verdict::Rejected(error.to_string()),
         }
     });
 }

@@ -1,6 +1,6 @@
-//! Specs of schedules and cron strings, through the state machine that takes them.
+//! Fuzzes schedule specs and cron strings through the state machine.
 
-#![allow(deprecated, reason = "clients still send what the API has given up")]
+#![allow(deprecated, reason = "clients still send deprecated fields")]
 
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::{Entity, Limits, Namespace, StepContext, deadline, step};
@@ -18,34 +18,34 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::Message;
 use prost_types::{Duration, Timestamp};
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
 /// 2026-01-01T00:00:00Z, in seconds.
 const NOW: i64 = 1_767_225_600;
 
 #[derive(Debug)]
-struct NoOther;
+struct NoNamespaces;
 
-impl NamespaceLookup for NoOther {
+impl NamespaceLookup for NoNamespaces {
     fn id_of(&self, _name: &str) -> Option<String> {
         None
     }
 }
 
-/// What the chain comes to, or why it does not.
-fn sent(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
+/// Applies an input, and returns the new entity and the reply, or the rejection.
+fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
     let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
     let at = StepContext {
         now: NOW * 1_000_000_000,
         seed: 1,
         limits: &limits,
         namespace: &namespace,
-        namespaces: &NoOther,
+        namespaces: &NoNamespaces,
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
     };
     let step = step(entity, &Input { kind: Some(kind), origin: None }, &at);
-    match step.reply.kind.expect("an answer") {
+    match step.reply.kind.expect("every step has a reply") {
         reply::Kind::Rejected(rejection) => Err(rejection),
         reply => Ok((step.next.unwrap_or_else(|| entity.clone()), reply)),
     }
@@ -59,7 +59,7 @@ fn queue() -> Option<TaskQueue> {
     Some(TaskQueue { name: "queue".into(), ..TaskQueue::default() })
 }
 
-fn kind_of_workflow() -> Option<WorkflowType> {
+fn workflow_type() -> Option<WorkflowType> {
     Some(WorkflowType { name: "Order".into() })
 }
 
@@ -67,7 +67,7 @@ fn seconds(seconds: i64) -> Option<Duration> {
     Some(Duration { seconds, nanos: 0 })
 }
 
-fn own_specs() -> Vec<Vec<u8>> {
+fn spec_corpus() -> Vec<Vec<u8>> {
     let range = |start, end, step| vec![Range { start, end, step }];
     let specs = [
         ScheduleSpec { cron_string: vec!["TZ=Europe/Berlin 0 8 * * MON-FRI # mornings".into()], ..Default::default() },
@@ -103,10 +103,10 @@ fn own_specs() -> Vec<Vec<u8>> {
 }
 
 /// Creates a schedule with this spec, and lists its times.
-fn times(spec: ScheduleSpec) -> Answer {
+fn times(spec: ScheduleSpec) -> Verdict {
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: "report".into(),
-        workflow_type: kind_of_workflow(),
+        workflow_type: workflow_type(),
         task_queue: queue(),
         ..NewWorkflowExecutionInfo::default()
     };
@@ -116,10 +116,10 @@ fn times(spec: ScheduleSpec) -> Answer {
         schedule: Some(Schedule { spec: Some(spec), action: Some(ScheduleAction { action }), ..Schedule::default() }),
         ..CreateScheduleRequest::default()
     };
-    let created = sent(&entity(EntityKind::Schedule.encode("nightly")), input::Kind::CreateSchedule(create.into()));
+    let created = apply(&entity(EntityKind::Schedule.encode("nightly")), input::Kind::CreateSchedule(create.into()));
     let created = match created {
         Ok((created, _)) => created,
-        Err(rejection) => return Answer::Refused(rejection.message),
+        Err(rejection) => return Verdict::Rejected(rejection.message),
     };
     deadline(&created);
     let times = ListScheduleMatchingTimesRequest {
@@ -127,28 +127,28 @@ fn times(spec: ScheduleSpec) -> Answer {
         end_time: Some(Timestamp { seconds: NOW + 100_000_000, nanos: 0 }),
         ..ListScheduleMatchingTimesRequest::default()
     };
-    match sent(&created, input::Kind::ScheduleMatchingTimes(times)) {
+    match apply(&created, input::Kind::ScheduleMatchingTimes(times)) {
         Ok((_, reply::Kind::ScheduleMatchingTimes(times))) => {
             let times = times.start_time;
             let rise = |pair: &[Timestamp]| (pair[0].seconds, pair[0].nanos) < (pair[1].seconds, pair[1].nanos);
             assert!(times.windows(2).all(rise), "{times:?}");
-            Answer::Taken(["no time", "one", "some"][times.len().min(2)].to_string())
+            Verdict::Accepted(["no time", "one", "some"][times.len().min(2)].to_string())
         }
         Ok((_, other)) => panic!("{other:?}"),
-        Err(rejection) => Answer::Refused(rejection.message),
+        Err(rejection) => Verdict::Rejected(rejection.message),
     }
 }
 
 #[test]
 fn specs() {
-    let target = Target { name: "specs", own: own_specs(), words: &[], inputs: 60_000, bytes: 1 << 20 };
+    let target = Target { name: "specs", corpus: spec_corpus(), dictionary: &[], inputs: 60_000, bytes: 1 << 20 };
     target.run(|input| match ScheduleSpec::decode(input) {
         Ok(spec) => times(spec),
-        Err(error) => Answer::Refused(error.to_string()),
+        Err(error) => Verdict::Rejected(error.to_string()),
     });
 }
 
-const WORDS: &[&str] = &[
+const DICTIONARY: &[&str] = &[
     "*",
     "?",
     "*/7",
@@ -174,16 +174,16 @@ const WORDS: &[&str] = &[
     "@yearly",
 ];
 
-/// A cron string, and in further lines what calendars are made of.
+/// The first line of the input is a cron string. Any further lines are the fields of a calendar spec.
 #[test]
 fn calendars() {
-    let own = [
+    let corpus = [
         "TZ=Europe/Berlin 0 8 * * MON-FRI # mornings",
         "@every 36h/12h",
         "*/20 30 9 * * * 2027\n0\n*/15\n9-17/2\n1-7,15\njan-mar,DECEMBER\nmo,Thurs\n2026-2030/2",
     ];
-    let own = own.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "calendars", own, words: WORDS, inputs: 60_000, bytes: 1 << 20 };
+    let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
+    let target = Target { name: "calendars", corpus, dictionary: DICTIONARY, inputs: 60_000, bytes: 1 << 20 };
     target.run(|input| {
         let text = String::from_utf8_lossy(input);
         let mut lines = text.split('\n').map(str::to_string);
@@ -200,21 +200,21 @@ fn calendars() {
 
 #[test]
 fn crons() {
-    let own = ["*/15 9-17 * * mon-fri", "CRON_TZ=America/New_York 30 2 29 2 *", "@every 1m30s", "@daily", ""];
-    let own = own.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "crons", own, words: WORDS, inputs: 30_000, bytes: 256 << 10 };
+    let corpus = ["*/15 9-17 * * mon-fri", "CRON_TZ=America/New_York 30 2 29 2 *", "@every 1m30s", "@daily", ""];
+    let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
+    let target = Target { name: "crons", corpus, dictionary: DICTIONARY, inputs: 30_000, bytes: 256 << 10 };
     target.run(|input| {
         let start = StartWorkflowExecutionRequest {
             workflow_id: "order".into(),
-            workflow_type: kind_of_workflow(),
+            workflow_type: workflow_type(),
             task_queue: queue(),
             cron_schedule: String::from_utf8_lossy(input).into_owned(),
             request_id: "r".into(),
             ..StartWorkflowExecutionRequest::default()
         };
-        match sent(&entity("order".into()), input::Kind::Start(start.into())) {
-            Ok((started, _)) => Answer::Taken(format!("{}", deadline(&started).soft.is_some())),
-            Err(rejection) => Answer::Refused(rejection.message),
+        match apply(&entity("order".into()), input::Kind::Start(start.into())) {
+            Ok((started, _)) => Verdict::Accepted(format!("{}", deadline(&started).soft.is_some())),
+            Err(rejection) => Verdict::Rejected(rejection.message),
         }
     });
 }

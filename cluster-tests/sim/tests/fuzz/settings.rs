@@ -1,12 +1,12 @@
-//! Files of dynamic configuration: each is loaded, perhaps with warnings, or refused with words.
+//! Fuzzes dynamic configuration files. Each must either load, possibly with warnings, or be rejected with an error.
 
 use std::path::Path;
 
 use bristlecone::config::{DynamicConfig, Settings, TaskType};
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
-const WORDS: &[&str] = &[
+const DICTIONARY: &[&str] = &[
     "limit.blobSize.error:",
     "limit.maxIDLength:",
     "matching.longPollExpirationInterval:",
@@ -49,7 +49,7 @@ const WORDS: &[&str] = &[
     "\u{feff}",
 ];
 
-fn own() -> Vec<Vec<u8>> {
+fn corpus() -> Vec<Vec<u8>> {
     let files = [
         "limit.blobSize.error:\n- value: 1048576\n- value: 4194304\n  constraints: {namespace: reports}\n",
         "matching.longPollExpirationInterval:\n- value: 20s\n  constraints:\n    namespace: reports\n    \
@@ -63,15 +63,15 @@ fn own() -> Vec<Vec<u8>> {
 #[test]
 fn settings() {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dynamic.yaml");
-    let target = Target { name: "settings", own: own(), words: WORDS, inputs: 2_000, bytes: 1 << 20 };
+    let target = Target { name: "settings", corpus: corpus(), dictionary: DICTIONARY, inputs: 2_000, bytes: 1 << 20 };
     target.run(|input| {
         std::fs::write(&path, input).expect("written");
         match DynamicConfig::from_file(Settings::default(), path.clone()) {
             Ok(dynamic) => {
                 dynamic.poll_timeout("reports", "nightly", TaskType::Activity);
-                Answer::Taken(format!("{}", *dynamic.for_namespace("reports") != Settings::default()))
+                Verdict::Accepted(format!("{}", *dynamic.for_namespace("reports") != Settings::default()))
             }
-            Err(error) => Answer::Refused(format!("{:?}", error.root_cause().to_string())),
+            Err(error) => Verdict::Rejected(format!("{:?}", error.root_cause().to_string())),
         }
     });
 }

@@ -1,4 +1,4 @@
-//! One decoder under many inputs.
+//! The fuzzing harness: runs one decoder on many inputs, with time and memory limits.
 
 use std::alloc::System;
 use std::cell::Cell;
@@ -15,90 +15,90 @@ use bristlecone_sim::rng::Rng;
 use parking_lot::Mutex;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
-use crate::change::changed;
+use crate::mutate::mutated;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Memory is counted for the whole process: one target at a time.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Allocations are counted per process, so only one target may run at a time.
+static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
-/// Inputs that are kept to be changed further.
+/// Maximum number of inputs kept for further mutation.
 const KEPT_MAX: usize = 4_000;
-/// Far above what any input takes, on a machine that does other things too.
+/// Time limit per input, generous enough for a busy machine.
 const TIME_MAX: Duration = Duration::from_secs(5);
-/// After this an input is taken for one that never ends.
-const HANG: Duration = Duration::from_secs(60);
-/// Bytes that may be allocated for each byte of an input.
-const BYTES_EACH: usize = 2_000;
+/// An input that runs this long is considered hung.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// Allocation allowed per input byte, in bytes.
+const ALLOCATION_PER_BYTE: usize = 2_000;
 
-/// A decoder, and what it is tried with.
+/// The fuzzing parameters for one decoder.
 pub struct Target {
     pub name: &'static str,
-    /// What the project's own encoders make; all of it is taken.
-    pub own: Vec<Vec<u8>>,
-    /// Words of its language.
-    pub words: &'static [&'static str],
-    /// How many inputs it gets unless told otherwise: a few seconds' worth.
+    /// Valid inputs, all of which the decoder must accept.
+    pub corpus: Vec<Vec<u8>>,
+    /// Dictionary of tokens that mutations insert.
+    pub dictionary: &'static [&'static str],
+    /// Default number of inputs, chosen to take a few seconds.
     pub inputs: u64,
-    /// Bytes that may be allocated whatever the input is.
+    /// Allocation allowed regardless of the input's size, in bytes.
     pub bytes: usize,
 }
 
-/// What a decoder said, in words that tell one kind of answer from another.
+/// A decoder's result, with a text that distinguishes kinds of results.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Answer {
-    Taken(String),
-    Refused(String),
+pub enum Verdict {
+    Accepted(String),
+    Rejected(String),
 }
 
 impl Target {
-    /// Tries all inputs. `decode` panics when something does not hold.
-    pub fn run(self, mut decode: impl FnMut(&[u8]) -> Answer) {
-        let _alone = ALONE.lock();
+    /// Runs `decode` on all inputs. It should panic if a property is violated.
+    pub fn run(self, mut decode: impl FnMut(&[u8]) -> Verdict) {
+        let _exclusive = EXCLUSIVE.lock();
         let seed = number("BRISTLECONE_FUZZ_SEED").unwrap_or(1);
         let inputs = number("BRISTLECONE_FUZZ_INPUTS").unwrap_or(self.inputs);
         let trial = Trial::new(&self, seed);
-        let mut kept = self.own.clone();
-        let mut answers = BTreeSet::new();
-        for own in &self.own {
-            let answer = trial.one(own, &mut decode);
-            assert!(matches!(answer, Answer::Taken(_)), "{}: {answer:?} to {}", self.name, own.escape_ascii());
-            answers.insert(kind(&answer));
+        let mut kept = self.corpus.clone();
+        let mut verdicts = BTreeSet::new();
+        for corpus in &self.corpus {
+            let verdict = trial.one(corpus, &mut decode);
+            assert!(matches!(verdict, Verdict::Accepted(_)), "{}: {verdict:?} to {}", self.name, corpus.escape_ascii());
+            verdicts.insert(kind(&verdict));
         }
         let mut rng = Rng::of(seed, self.name);
-        let mut taken = 0;
+        let mut accepted = 0;
         for _ in 0..inputs {
-            // As often from what is whole as from what is broken already.
-            let from = if rng.per_mille(500) { &self.own } else { &kept };
-            let input = changed(&mut rng, from, self.words);
-            let answer = trial.one(&input, &mut decode);
-            taken += u64::from(matches!(answer, Answer::Taken(_)));
-            if answers.insert(kind(&answer)) && kept.len() < KEPT_MAX {
+            // Mutate a valid input half of the time, and any kept input otherwise.
+            let from = if rng.per_mille(500) { &self.corpus } else { &kept };
+            let input = mutated(&mut rng, from, self.dictionary);
+            let verdict = trial.one(&input, &mut decode);
+            accepted += u64::from(matches!(verdict, Verdict::Accepted(_)));
+            if verdicts.insert(kind(&verdict)) && kept.len() < KEPT_MAX {
                 kept.push(input);
             }
         }
-        let (kinds, slowest) = (answers.len(), trial.slowest.get());
+        let (kinds, slowest) = (verdicts.len(), trial.slowest.get());
         println!(
-            "{}: {inputs} inputs of seed {seed}, {taken} taken, {kinds} kinds of answers, {slowest:.1?} at most",
+            "{}: {inputs} inputs, seed {seed}, {accepted} accepted, {kinds} distinct results, slowest {slowest:.1?}",
             self.name
         );
     }
 }
 
-/// Of an answer what does not change with every number and name.
-fn kind(answer: &Answer) -> Answer {
+/// Strips numbers and quoted names from a result, so that similar results compare equal.
+fn kind(verdict: &Verdict) -> Verdict {
     let plain = |text: &String| -> String {
-        let words = text.chars().take_while(|c| !matches!(c, '\'' | '"' | '`'));
-        words.filter(|c| !c.is_ascii_digit()).take(60).collect()
+        let prefix = text.chars().take_while(|c| !matches!(c, '\'' | '"' | '`'));
+        prefix.filter(|c| !c.is_ascii_digit()).take(60).collect()
     };
-    match answer {
-        Answer::Taken(text) => Answer::Taken(plain(text)),
-        Answer::Refused(text) => Answer::Refused(plain(text)),
+    match verdict {
+        Verdict::Accepted(text) => Verdict::Accepted(plain(text)),
+        Verdict::Rejected(text) => Verdict::Rejected(plain(text)),
     }
 }
 
-/// The input that is tried now stands in a file: whatever ends the process, it is known.
+/// Runs inputs one by one. Each is first saved to a file, so that it is available even if the process aborts.
 struct Trial {
     name: &'static str,
     seed: u64,
@@ -106,7 +106,7 @@ struct Trial {
     path: PathBuf,
     file: File,
     tried: Arc<AtomicU64>,
-    /// Its watcher ends with it.
+    /// Dropping this stops the watchdog thread.
     _watched: Sender<()>,
     slowest: Cell<Duration>,
 }
@@ -114,25 +114,25 @@ struct Trial {
 impl Trial {
     fn new(target: &Target, seed: u64) -> Self {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fuzz-{}", target.name));
-        let file = File::create(&path).expect("the build's directory can be written");
+        let file = File::create(&path).expect("the target directory is writable");
         let tried = Arc::default();
         let _watched = watch(target.name, Arc::clone(&tried), path.clone());
         Self { name: target.name, seed, bytes: target.bytes, path, file, tried, _watched, slowest: Cell::default() }
     }
 
-    fn one(&self, input: &[u8], decode: &mut impl FnMut(&[u8]) -> Answer) -> Answer {
+    fn one(&self, input: &[u8], decode: &mut impl FnMut(&[u8]) -> Verdict) -> Verdict {
         self.tried.fetch_add(1, Ordering::Relaxed);
         self.file.set_len(0).and_then(|()| self.file.write_all_at(input, 0)).expect("a file can be written");
-        let told = Told { trial: self, input };
-        let (begun, memory) = (Instant::now(), Region::new(ALLOCATOR));
-        let answer = decode(input);
-        let (allocated, took) = (memory.change().bytes_allocated, begun.elapsed());
-        let most = self.bytes + input.len() * BYTES_EACH;
+        let reporter = PanicReporter { trial: self, input };
+        let (started_at, memory) = (Instant::now(), Region::new(ALLOCATOR));
+        let verdict = decode(input);
+        let (allocated, took) = (memory.change().bytes_allocated, started_at.elapsed());
+        let most = self.bytes + input.len() * ALLOCATION_PER_BYTE;
         assert!(allocated <= most, "{allocated} bytes were allocated for an input of {}", input.len());
         assert!(took <= TIME_MAX, "an input of {} bytes took {took:?}", input.len());
         self.slowest.set(self.slowest.get().max(took));
-        drop(told);
-        answer
+        drop(reporter);
+        verdict
     }
 }
 
@@ -144,13 +144,13 @@ impl Drop for Trial {
     }
 }
 
-/// Tells the input when it was too much.
-struct Told<'a> {
+/// Prints the current input if dropped during a panic.
+struct PanicReporter<'a> {
     trial: &'a Trial,
     input: &'a [u8],
 }
 
-impl Drop for Told<'_> {
+impl Drop for PanicReporter<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Trial { name, seed, path, .. } = self.trial;
@@ -159,15 +159,15 @@ impl Drop for Told<'_> {
     }
 }
 
-/// Ends the process when it is at one input for too long, until what it returns is dropped.
+/// Starts a watchdog that aborts the process if an input hangs. It stops when the returned sender is dropped.
 fn watch(name: &'static str, tried: Arc<AtomicU64>, path: PathBuf) -> Sender<()> {
     let (watched, ended) = mpsc::channel();
     std::thread::spawn(move || {
         let mut last = 0;
-        while ended.recv_timeout(HANG) == Err(RecvTimeoutError::Timeout) {
+        while ended.recv_timeout(HANG_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             let now = tried.load(Ordering::Relaxed);
             if now == last {
-                eprintln!("{name}: the input in {} takes for ever", path.display());
+                eprintln!("{name}: the input in {} hangs", path.display());
                 std::process::abort();
             }
             last = now;

@@ -1,4 +1,4 @@
-//! Tokens of tasks, histories and listings: one opens only as what it was sealed as, and unchanged.
+//! Fuzzes task and page tokens. A token must open only if it is unmodified, and only as the type it was sealed as.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -7,9 +7,9 @@ use bristlecone::token::{ActivityChangeToken, BadToken, ListPageToken, NamePageT
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::target::{Answer, Target};
+use crate::target::{Target, Verdict};
 
-fn own(tokens: &Tokens) -> Vec<Vec<u8>> {
+fn corpus(tokens: &Tokens) -> Vec<Vec<u8>> {
     let (namespace_id, run_id) = ("32049b68-7872-4094-8e63-d0dd59896a83", "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853");
     let started = HistoryEvent { event_id: 3, task_id: 9, ..HistoryEvent::default() };
     let sealed = [
@@ -47,9 +47,9 @@ fn opened<T: Token + Debug>(tokens: &Tokens, input: &[u8]) -> Option<u8> {
 #[test]
 fn tokens() {
     let tokens = Tokens::new(b"a cluster's key");
-    let own = own(&tokens);
-    let known: BTreeSet<Vec<u8>> = own.iter().cloned().collect();
-    let target = Target { name: "tokens", own, words: &[], inputs: 30_000, bytes: 64 << 10 };
+    let corpus = corpus(&tokens);
+    let known: BTreeSet<Vec<u8>> = corpus.iter().cloned().collect();
+    let target = Target { name: "tokens", corpus, dictionary: &[], inputs: 30_000, bytes: 64 << 10 };
     target.run(|input| {
         let kinds = [
             opened::<WorkflowTaskToken>(&tokens, input),
@@ -63,8 +63,8 @@ fn tokens() {
         let kinds: Vec<u8> = kinds.into_iter().flatten().collect();
         assert_eq!(kinds.len(), usize::from(known.contains(input)), "opened as {kinds:?}");
         match kinds.first() {
-            Some(kind) => Answer::Taken(char::from(b'a' + kind).to_string()),
-            None => Answer::Refused(String::new()),
+            Some(kind) => Verdict::Accepted(char::from(b'a' + kind).to_string()),
+            None => Verdict::Rejected(String::new()),
         }
     });
 }

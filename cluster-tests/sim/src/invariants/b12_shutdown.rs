@@ -1,8 +1,8 @@
-//! B-12: after an orderly stop, no activity is started that no worker received.
+//! B-12: a graceful shutdown never leaves an activity started but undelivered.
 //!
 //! # Contract
-//! A crash or a lost message may strand an attempt, so this runs last, in a cluster without faults. Activities have one
-//! attempt and a timeout of an hour: one that is stranded is never received.
+//! A crash or a lost message may legitimately strand an attempt, so this check runs last, without faults. Each activity
+//! has one attempt and a one-hour timeout, so a stranded one is never redelivered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::node::SimNode;
 use crate::rng::Rng;
 use crate::run::{is_formed, until};
 use crate::script;
-use crate::world::{DIED, World};
+use crate::world::{CRASH_COUNTER_PREFIX, World};
 
-/// Of a thousand seeds, how many stop their nodes at the end.
+/// Share of seeds that run this check.
 const SEEDS_PER_MILLE: u64 = 400;
-/// Several, so that the stopping node brokers some and not others.
+/// Several queues, so that the stopping node is the broker for only some of them.
 const QUEUES: u64 = 3;
 const POLLERS: u64 = 18;
-/// Each queue gets at most this many activities in a round.
+/// Maximum number of activities per queue and round.
 const ACTIVITIES_MAX: u64 = 40;
 /// The bound that the operations guide states.
 const STOP_TIME_MAX: Duration = Duration::from_secs(24);
@@ -39,11 +39,11 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(24);
 #[derive(Debug, Default)]
 struct Activities {
     acknowledged: BTreeSet<String>,
-    /// How often each was given to a worker.
+    /// How many times each activity was delivered to a worker.
     received: BTreeMap<String, u32>,
 }
 
-/// Stops one node under load, and then all nodes: at once, or one after another.
+/// Shuts down one node under load, then all nodes, either concurrently or one by one.
 pub async fn run(world: &Arc<World>) {
     let mut rng = Rng::of(world.options.seed, "orderly stops");
     if !rng.per_mille(SEEDS_PER_MILLE) || !until(world, || is_formed(world)).await {
@@ -62,27 +62,27 @@ pub async fn run(world: &Arc<World>) {
     }
     let one: Vec<_> = rng.pick(&nodes).cloned().into_iter().collect();
     for (round, stopped) in [one, nodes].iter().enumerate() {
-        let is_over = Arc::new(AtomicBool::new(false));
+        let is_done = Arc::new(AtomicBool::new(false));
         let mut starters = JoinSet::new();
         for queue in 0..QUEUES {
-            starters.spawn(start(Arc::clone(world), (round, queue), Arc::clone(&activities), Arc::clone(&is_over)));
+            starters.spawn(start(Arc::clone(world), (round, queue), Arc::clone(&activities), Arc::clone(&is_done)));
         }
         sleep(rng.millis(200..=500)).await;
         let has_stopped = stop(world, stopped, rng.per_mille(500)).await;
-        is_over.store(true, Ordering::Relaxed);
-        // A disk fault that was armed earlier may strike only now.
+        is_done.store(true, Ordering::Relaxed);
+        // A disk fault that was armed earlier may only trigger now.
         if crashes(world) != crashes_before {
             return;
         }
         if !has_stopped {
-            return world.violated(format!("B-12: an orderly stop took more than {STOP_TIME_MAX:?}"));
+            return world.report_violation(format!("B-12: a graceful shutdown took more than {STOP_TIME_MAX:?}"));
         }
         for node in stopped {
             world.crash(node, false);
             world.start(node);
         }
         if !until(world, || is_formed(world)).await {
-            return world.violated("B-12: the cluster is not ready again after an orderly stop".to_string());
+            return world.report_violation("B-12: the cluster did not recover from a graceful shutdown".to_string());
         }
     }
     let stranded = || {
@@ -94,25 +94,25 @@ pub async fn run(world: &Arc<World>) {
         return;
     }
     if let Some(id) = stranded() {
-        world.violated(format!("B-12: no worker received activity {id} after an orderly stop"));
+        world.report_violation(format!("B-12: no worker received activity {id} after a graceful shutdown"));
     }
     let activities = activities.lock();
     if let Some((id, times)) = activities.received.iter().find(|(_, times)| **times > 1) {
-        world.violated(format!("B-12: workers received the only attempt of activity {id} {times} times"));
+        world.report_violation(format!("B-12: workers received the only attempt of activity {id} {times} times"));
     }
-    world.tally.add("activity received across orderly stops", activities.received.len() as u64);
+    world.counters.add("activity received across graceful shutdowns", activities.received.len() as u64);
 }
 
 /// Returns whether all of the nodes stopped in time.
-async fn stop(world: &World, nodes: &[Arc<SimNode>], at_once: bool) -> bool {
-    for together in nodes.chunks(if at_once { nodes.len().max(1) } else { 1 }) {
+async fn stop(world: &World, nodes: &[Arc<SimNode>], concurrently: bool) -> bool {
+    for together in nodes.chunks(if concurrently { nodes.len().max(1) } else { 1 }) {
         for node in together {
-            world.trace.line(&format!("node {} stops in order", node.number));
-            node.ask_to_stop();
+            world.trace.line(&format!("node {} shuts down gracefully", node.number));
+            node.request_shutdown();
         }
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         while !together.iter().all(|node| node.has_stopped()) {
-            if asked.elapsed() > STOP_TIME_MAX {
+            if requested_at.elapsed() > STOP_TIME_MAX {
                 return false;
             }
             sleep(Duration::from_millis(10)).await;
@@ -121,11 +121,11 @@ async fn stop(world: &World, nodes: &[Arc<SimNode>], at_once: bool) -> bool {
     true
 }
 
-async fn start(world: Arc<World>, of: (usize, u64), activities: Arc<Mutex<Activities>>, is_over: Arc<AtomicBool>) {
+async fn start(world: Arc<World>, of: (usize, u64), activities: Arc<Mutex<Activities>>, is_done: Arc<AtomicBool>) {
     let (round, queue) = of;
     let mut rng = Rng::of(world.options.seed, &format!("starter {round} {queue}"));
     let mut calls = JoinSet::new();
-    for number in (0..ACTIVITIES_MAX).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+    for number in (0..ACTIVITIES_MAX).take_while(|_| !is_done.load(Ordering::Relaxed)) {
         let id = format!("stop-{round}-{queue}-{number}");
         let request = StartActivityExecutionRequest {
             namespace: NAMESPACE.to_string(),
@@ -169,7 +169,13 @@ fn task_queue(number: u64) -> TaskQueue {
     TaskQueue { name: format!("stops-{number}"), ..TaskQueue::default() }
 }
 
-/// Processes that have ended other than by an orderly stop.
+/// Counts the processes that ended without a graceful shutdown.
 fn crashes(world: &World) -> u64 {
-    world.tally.all().iter().filter(|(name, _)| name.starts_with(DIED)).map(|(_, times)| *times).sum()
+    world
+        .counters
+        .all()
+        .iter()
+        .filter(|(name, _)| name.starts_with(CRASH_COUNTER_PREFIX))
+        .map(|(_, times)| *times)
+        .sum()
 }

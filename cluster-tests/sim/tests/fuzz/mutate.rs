@@ -1,11 +1,11 @@
-//! Changed copies of bytes that mean something: what a damaged, hostile or newer sender might send.
+//! Mutates valid inputs into what a corrupt, hostile or newer sender might produce.
 
 use bristlecone_sim::rng::Rng;
 
-/// Longest input that is made.
+/// Maximum size of a generated input.
 const BYTES_MAX: usize = 64 << 10;
-/// Numbers at which lengths, counts and times go wrong.
-const EDGES: [u64; 14] = [
+/// Boundary values for lengths, counts and times.
+const BOUNDARIES: [u64; 14] = [
     0,
     1,
     0x7f,
@@ -22,28 +22,28 @@ const EDGES: [u64; 14] = [
     u64::MAX,
 ];
 
-/// One of the inputs with a few changes.
-pub fn changed(rng: &mut Rng, of: &[Vec<u8>], words: &[&str]) -> Vec<u8> {
+/// Picks an input from `of` and applies one to four mutations.
+pub fn mutated(rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str]) -> Vec<u8> {
     let mut bytes = rng.pick(of).cloned().unwrap_or_default();
     for _ in 0..=rng.below(2) * rng.below(4) {
-        change(&mut bytes, rng, of, words);
+        mutate(&mut bytes, rng, of, dictionary);
     }
     bytes.truncate(BYTES_MAX);
     bytes
 }
 
-fn change(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], words: &[&str]) {
+fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str]) {
     let at = place(rng, bytes.len() + 1);
     let end = (at + place(rng, 32)).min(bytes.len());
     if rng.per_mille(15) {
-        // Brackets within brackets, lists of lists, and so on.
-        let word = rng.pick(words).filter(|_| at.is_multiple_of(2)).map(|word| word.as_bytes().to_vec());
+        // Repeat a fragment many times, to produce deep nesting or long lists.
+        let word = rng.pick(dictionary).filter(|_| at.is_multiple_of(2)).map(|word| word.as_bytes().to_vec());
         let piece = word.unwrap_or_else(|| bytes.iter().skip(at).take(1 + at % 5).copied().collect());
         let times = 1 << rng.between(3..=12);
         bytes.splice(at..at, piece.repeat(times));
         return;
     }
-    match rng.below(if words.is_empty() { 9 } else { 13 }) {
+    match rng.below(if dictionary.is_empty() { 9 } else { 13 }) {
         0 | 1 => {
             let bit = rng.below(8);
             if let Some(byte) = bytes.get_mut(at) {
@@ -57,31 +57,31 @@ fn change(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], words: &[&str]) {
             bytes.splice(at..at, piece);
         }
         5 => {
-            // The rest of another input, or a piece of it.
+            // Splice in the tail or a fragment of another input.
             let other = rng.pick(of).cloned().unwrap_or_default();
             let from = place(rng, other.len() + 1);
             let to = if rng.per_mille(500) { other.len() } else { (from + place(rng, 64)).min(other.len()) };
             bytes.splice(at..end, other.get(from..to).unwrap_or_default().to_vec());
         }
         6 => {
-            let number = edge(rng, bytes.len()).to_le_bytes();
+            let number = boundary(rng, bytes.len()).to_le_bytes();
             let width = [1, 2, 4, 8].get(place(rng, 4)).copied().unwrap_or(1);
             for (byte, new) in bytes.iter_mut().skip(at).zip(number).take(width) {
                 *byte = new;
             }
         }
         7 => {
-            let number = varint(edge(rng, bytes.len()));
+            let number = varint(boundary(rng, bytes.len()));
             bytes.splice(at..at, number);
         }
         8 => {
-            // In place of the varint that is there, perhaps a length.
+            // Overwrite the varint at this position, which may be a length.
             let old = bytes.iter().skip(at).take_while(|byte| **byte & 0x80 != 0).count() + 1;
-            let number = varint(edge(rng, bytes.len()));
+            let number = varint(boundary(rng, bytes.len()));
             bytes.splice(at..(at + old).min(bytes.len()), number);
         }
         _ => {
-            let word = rng.pick(words).copied().unwrap_or_default();
+            let word = rng.pick(dictionary).copied().unwrap_or_default();
             let word = if rng.per_mille(700) { format!(" {word} ") } else { word.to_string() };
             bytes.splice(at..if rng.per_mille(500) { at } else { end }, word.bytes());
         }
@@ -92,10 +92,10 @@ fn place(rng: &mut Rng, end: usize) -> usize {
     usize::try_from(rng.below(end as u64)).unwrap_or(0)
 }
 
-/// A number at an edge, or near the input's own length, or any small one.
-fn edge(rng: &mut Rng, len: usize) -> u64 {
+/// Returns a boundary value, a number close to the input's length, or a small random number.
+fn boundary(rng: &mut Rng, len: usize) -> u64 {
     match rng.below(3) {
-        0 => rng.pick(&EDGES).copied().unwrap_or(0),
+        0 => rng.pick(&BOUNDARIES).copied().unwrap_or(0),
         1 => (len as u64 + 2).saturating_sub(rng.below(5)),
         _ => rng.below(300),
     }

@@ -1,15 +1,15 @@
-//! How often what was done, for the table at the end.
+//! Named event counters, for the summary of a run.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Counters {
     counts: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Tally {
+impl Counters {
     pub fn count(&self, what: &str) {
         self.add(what, 1);
     }

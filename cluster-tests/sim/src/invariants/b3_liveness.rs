@@ -1,4 +1,4 @@
-//! B-3: whatever waits is woken. Once faults are over, everything that was started ends within a bound.
+//! B-3 (liveness): once faults stop, every started workflow finishes within a bounded time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,42 +10,42 @@ use crate::clients;
 use crate::rng::Rng;
 use crate::world::{World, name};
 
-/// The longest script, with every stall of its workers, ends well before.
-pub const PATIENCE: Duration = Duration::from_secs(150);
+/// Much longer than the longest script takes, even if its workers stall at every step.
+pub const COMPLETION_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Waits until every workflow that is known has ended.
+/// Waits until every known workflow has closed, and reports a violation on timeout.
 pub async fn wait(world: &Arc<World>) {
     let rng = &mut Rng::of(world.options.seed, "wakes");
     let mut since = Instant::now();
-    let mut started_before = world.tally.get("workflow started");
+    let mut started_before = world.counters.get("workflow started");
     let mut closed: BTreeSet<String> = BTreeSet::new();
     loop {
         let known: BTreeSet<String> = {
             let known = world.ledger.known.lock();
             known.runs.values().map(|run| run.workflow_id.clone()).chain(known.workflows.iter().cloned()).collect()
         };
-        let started = world.tally.get("workflow started");
-        // Workflows that share an id run one after another, so each gets the whole time. Their number is fixed.
+        let started = world.counters.get("workflow started");
+        // Workflows that share an id run sequentially, so each start resets the timeout. Their number is bounded.
         if started > started_before {
             (since, started_before) = (Instant::now(), started);
         }
-        // Until it is deleted a schedule starts more.
-        let deleted = world.tally.get("schedule deleted") == world.options.schedules;
+        // A schedule keeps starting workflows until it is deleted.
+        let deleted = world.counters.get("schedule deleted") == world.options.schedules;
         let all_started = started == world.options.workflows && deleted;
         let open: Vec<String> = known.difference(&closed).cloned().collect();
         if open.is_empty() && all_started {
             return;
         }
-        if since.elapsed() > PATIENCE {
+        if since.elapsed() > COMPLETION_TIMEOUT {
             let missing = world.options.workflows - started;
             for workflow_id in &open {
-                tell(world, rng, workflow_id).await;
+                trace_stuck_workflow(world, rng, workflow_id).await;
             }
-            return world.violated(format!("B-3: {open:?} do not end, {missing} were never started"));
+            return world.report_violation(format!("B-3: {open:?} did not finish, and {missing} were never started"));
         }
         for workflow_id in open {
             let ended = clients::is_closed(world, rng, &workflow_id).await == Some(true);
-            // Ids that several clients want are opened again and again.
+            // A shared id can be reused until all starts have succeeded.
             if ended && (all_started || !workflow_id.starts_with("shared")) {
                 closed.insert(workflow_id);
             }
@@ -57,13 +57,13 @@ pub async fn wait(world: &Arc<World>) {
     }
 }
 
-/// Writes into the trace what a workflow that does not end has come to.
-async fn tell(world: &World, rng: &mut Rng, workflow_id: &str) {
+/// Writes the history and pending work of a stuck workflow to the trace.
+async fn trace_stuck_workflow(world: &World, rng: &mut Rng, workflow_id: &str) {
     let Ok(description) = clients::describe(world, rng, workflow_id, "").await else { return };
     let execution = description.workflow_execution_info.and_then(|info| info.execution).unwrap_or_default();
     let events = clients::history(world, rng, workflow_id, &execution.run_id).await.unwrap_or_default();
     let names: Vec<String> = events.iter().map(name).collect();
-    world.trace.line(&format!("{workflow_id} {} waits after {}", execution.run_id, names.join(", ")));
+    world.trace.line(&format!("{workflow_id} {} is stuck after {}", execution.run_id, names.join(", ")));
     let pending = (description.pending_workflow_task, description.pending_activities, description.pending_children);
     world.trace.line(&format!("{workflow_id} {} has pending {pending:?}", execution.run_id));
 }

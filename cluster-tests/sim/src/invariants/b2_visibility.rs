@@ -1,4 +1,4 @@
-//! B-2 of listings: the rows behind them are those that the runs demand, whatever the runs went through.
+//! B-2 for visibility: the visibility records and indexes are consistent with the runs.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use bristlecone_storage::state::keys::Slot;
 
 use crate::world::World;
 
-/// Looks at one replica of each group: replicas have equal rows.
+/// Audits one replica of each group. A separate check ensures that replicas have identical rows.
 pub fn check(world: &World) {
-    let mut looked_at = BTreeSet::new();
+    let mut audited = BTreeSet::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
         let namespaces: Vec<String> =
             up.internals.meta.view().namespaces().map(|entry| entry.record.id.clone()).collect();
         for group in up.internals.groups.list() {
             let status = group.status();
-            if looked_at.insert(status.group_id) {
+            if audited.insert(status.group_id) {
                 let slots = status.first_slot..status.end_slot;
                 slots.filter_map(|slot| Slot::try_from(slot).ok()).for_each(|slot| {
                     check_slot(world, &node.store(), slot, &namespaces);
@@ -31,9 +31,9 @@ pub fn check(world: &World) {
 fn check_slot(world: &World, store: &ModelStore, slot: Slot, namespaces: &[String]) {
     match audit(store, slot, namespaces, "") {
         Ok(audit) if audit.faults == (VisibilityFaults { checked: audit.faults.checked, ..Default::default() }) => {
-            world.tally.add("listing checked at the end", audit.faults.checked);
+            world.counters.add("visibility record checked at the end", audit.faults.checked);
         }
-        Ok(audit) => world.violated(format!("B-2: slot {slot} has wrong rows behind listings: {audit:?}")),
-        Err(error) => world.violated(format!("B-2: slot {slot} cannot be read: {error}")),
+        Ok(audit) => world.report_violation(format!("B-2: slot {slot} has inconsistent visibility rows: {audit:?}")),
+        Err(error) => world.report_violation(format!("B-2: slot {slot} cannot be read: {error}")),
     }
 }

@@ -1,21 +1,23 @@
-//! Which promises a planted bug may be caught by: one that is caught by another was not understood, or not found.
+//! Maps each planted bug to the invariants that are expected to detect it.
+//!
+//! Other violations do not count as a detection: they mean that the bug was misunderstood, or that something else
+//! failed.
 
 use bristlecone_storage::planted::Bug;
 
 use super::run::Outcome;
 
-/// Words of the violations that fit, each the beginning of one.
-pub fn fitting(bug: Bug) -> &'static [&'static str] {
+/// Returns the prefixes of the violation messages that count as detecting `bug`.
+pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
     match bug {
-        // What was acknowledged is gone: from histories, from the log, or from one replica of several. A damaged
-        // log is noticed when it is opened.
+        // Acknowledged data is lost from histories, the log or one replica. Opening the log detects corruption.
         Bug::AckBeforeSync | Bug::SyncErrorIgnored => &["B-1", "B-2", "B-4", "B-5", "replay", "node: the log"],
-        // Two leaders of one term, which openraft may notice before anybody else.
+        // Two leaders in one term. An assertion in openraft may catch this first.
         Bug::VoteNotKept | Bug::TermResumed => &["B-1", "B-2", "B-4", "B-5", "replay", "panic"],
         Bug::ReadWithoutBarrier => &["B-5"],
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["B-4"],
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],
-        // Half of the slots are without rows.
+        // Half of the slots lose their rows.
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal
@@ -27,7 +29,7 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
         Bug::CopyAdmitted => &["B-11"],
         Bug::WallClock => &["B-6"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
-        // Rows that no log can bring back.
+        // Rows are lost that the log can no longer restore.
         Bug::PurgeAboveFlushed => &["B-1", "B-2", "node: the log"],
         Bug::StartedRewritten => &["B-2", "replay"],
         // A leader is elected that lacks committed entries.
@@ -37,11 +39,11 @@ pub fn fitting(bug: Bug) -> &'static [&'static str] {
     }
 }
 
-/// The first violation of a run that fits a bug.
-pub fn found(bug: Bug, outcome: &Outcome) -> Option<&String> {
+/// Returns the first violation in `outcome` that counts as detecting `bug`.
+pub fn detecting_violation(bug: Bug, outcome: &Outcome) -> Option<&String> {
     outcome.violations.iter().find(|violation| {
-        // A violation begins with its time.
+        // Strip the timestamp.
         let what = violation.split_once(" s: ").map_or(violation.as_str(), |(_, what)| what);
-        fitting(bug).iter().any(|word| what.starts_with(word))
+        expected_violations(bug).iter().any(|word| what.starts_with(word))
     })
 }
