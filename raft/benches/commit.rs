@@ -1,8 +1,8 @@
-//! What a commit costs: three nodes in one process over real files, one group, one decision at a time.
+//! Measures the cost of a commit: one group on three nodes in one process, with real files and one proposal in flight.
 //!
-//! Prints latency and processor time per decision. Arguments: decisions, bytes of each.
+//! Prints the latency and CPU time per decision. Arguments: the number of decisions and the size of each in bytes.
 
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed run")]
+#![allow(clippy::indexing_slicing, reason = "a panic is an acceptable way for a benchmark to fail")]
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-/// The nodes, as their transports reach them.
+/// All nodes, indexed by node id minus one.
 type Nodes = Arc<[OnceLock<Groups>; 3]>;
 
 #[derive(Debug)]
@@ -45,9 +45,9 @@ impl Transport for Direct {
 }
 
 #[derive(Debug)]
-struct Silent;
+struct NoopObserver;
 
-impl Observer for Silent {
+impl Observer for NoopObserver {
     fn applied(&self, _: GroupId, _: u64, _: &Batch) {}
     fn installed(&self, _: GroupId, _: u64) {}
     fn fatal(&self, group: Option<GroupId>, reason: &str) {
@@ -77,7 +77,7 @@ async fn start(me: NodeId, dir: &Path, nodes: &Nodes) -> Groups {
         transport: Arc::new(Direct { me, nodes: nodes.clone() }),
         tasks,
         entropy: Arc::new(Random),
-        observer: Arc::new(Silent),
+        observer: Arc::new(NoopObserver),
         config: RaftConfig { staging_dir: dir.join("snapshots"), ..RaftConfig::default() },
     };
     let groups = Groups::new(env).expect("settings");
@@ -98,8 +98,8 @@ async fn leader(nodes: &Nodes) -> Group {
     }
 }
 
-/// Processor time of this process so far, in clock ticks of 10 ms.
-fn processor_ticks() -> u64 {
+/// Returns the CPU time that this process has used, in clock ticks of 10 ms.
+fn cpu_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("proc");
     let after = stat.rsplit(')').next().expect("a name");
     after.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().expect("a number")).sum()
@@ -123,7 +123,7 @@ fn main() {
         let group = leader(&nodes).await;
         let epoch = group.begin().await.expect("an epoch");
         let mut took = Vec::with_capacity(count as usize);
-        let (began, ticks) = (Instant::now(), processor_ticks());
+        let (began, ticks) = (Instant::now(), cpu_ticks());
         for number in 1..=count {
             let mut batch = BatchBuilder::new();
             batch.put(&[0, 1, 1, (number % 251) as u8], &vec![number as u8; bytes as usize]);
@@ -134,11 +134,11 @@ fn main() {
             group.propose(&epoch, decision).await.expect("a decision");
             took.push(since.elapsed());
         }
-        let (wall, ticks) = (began.elapsed(), processor_ticks() - ticks);
+        let (wall, ticks) = (began.elapsed(), cpu_ticks() - ticks);
         took.sort_unstable();
         let at = |per_mille: usize| took[took.len() * per_mille / 1000];
         println!(
-            "{count} decisions of {bytes} bytes: {:.0} a second, p50 {:?}, p99 {:?}, {} µs of processor each",
+            "{count} decisions of {bytes} bytes: {:.0} per second, p50 {:?}, p99 {:?}, {} µs of CPU each",
             count as f64 / wall.as_secs_f64(),
             at(500),
             at(990),

@@ -1,4 +1,4 @@
-//! What can be set for the groups of a node, and how it reaches openraft.
+//! Raft settings, and their translation to openraft's configuration.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,45 +9,51 @@ use openraft::{Config, SnapshotPolicy};
 
 use crate::error::Error;
 
-/// Settings of all groups of a node. The defaults suit a LAN.
+/// Settings shared by all groups of a node. The defaults suit a LAN.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
-    /// How often a leader confirms its leadership. Milliseconds precision.
+    /// Interval between a leader's heartbeats. Rounded down to milliseconds.
     pub heartbeat: Duration,
-    /// A follower that hears nothing for lease + U(min, max) starts an election; `max` is the lease.
+    /// Lower bound of the election timeout. A follower without contact to its leader starts an election after the
+    /// lease plus a random time between `election_min` and `election_max`.
     pub election_min: Duration,
+    /// Upper bound of the election timeout. It is also the leader lease.
     pub election_max: Duration,
-    /// Appends in flight per follower and group.
+    /// Maximum number of append requests in flight per follower and group.
     pub append_window: usize,
-    /// No further append is sent to a follower while so many bytes are in flight to it.
+    /// No further append request is sent to a follower while this many bytes are in flight to it.
     pub append_window_bytes: usize,
-    /// Entries of one append, and their bytes (one larger entry still goes, alone).
+    /// Maximum number of entries in one append request.
     pub append_entries_max: u64,
+    /// Maximum size of the entries in one append request. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// How long an append waits for its answer, with a second more for each 8 MiB in flight before it.
+    /// Timeout of an append request. It is extended by one second for each 8 MiB in flight.
     pub append_timeout: Duration,
-    /// A commit without new entries waits this long for entries to ride with, before it is sent alone.
+    /// How long a commit notification waits for new entries to carry it before it is sent alone.
     pub commit_delay: Duration,
-    /// Messages that wait for one group's core; callers beyond wait.
+    /// Capacity of each group's openraft channels. Senders wait when a channel is full.
     pub channel_size: u64,
-    /// Entries, and bytes of entries, that one write to the state store carries.
+    /// Maximum number of entries applied in one write to the state store.
     pub apply_entries_max: usize,
+    /// Entry bytes at which a write to the state store takes no further entries.
     pub apply_bytes_max: usize,
-    /// The state store is flushed when the log has grown by so many bytes since the last flush …
+    /// The state store is flushed when the log has grown by this many bytes since the last flush.
     pub flush_log_bytes: u64,
-    /// … or when this time has passed and something was applied.
+    /// The state store is also flushed at this interval, if anything was applied.
     pub flush_interval: Duration,
-    /// Log kept behind the flushed state, so that a replica that was away for a moment needs no snapshot.
+    /// Log bytes retained behind the flushed state, so that a replica needs no snapshot after a short outage.
     pub keep_log_bytes: u64,
-    /// Log kept at most for a live replica that is slow.
+    /// Maximum log bytes retained for a replica that is alive but slow.
     pub keep_log_for_slow_bytes: u64,
-    /// Bytes of one snapshot chunk, and how long its acknowledgement and the final install may take.
+    /// Size of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
+    /// How long the sender waits for a snapshot chunk to be acknowledged.
     pub snapshot_chunk_timeout: Duration,
+    /// How long the sender waits for a snapshot to be installed. It is extended by one second for each 8 MiB.
     pub snapshot_install_timeout: Duration,
-    /// Snapshots sent, and snapshots received, at one time by this node.
+    /// Maximum number of snapshots that this node sends concurrently. The same limit applies to receiving.
     pub snapshots_max: usize,
-    /// Directory (of the node's Vfs) for files of snapshots that come and go; emptied at every start.
+    /// Directory in the node's `Vfs` for the files of snapshots in transfer. Leftovers are removed at startup.
     pub staging_dir: PathBuf,
 }
 
@@ -80,8 +86,8 @@ impl Default for RaftConfig {
 }
 
 impl RaftConfig {
-    /// For how long a leader that hears nothing from a quorum may still believe in itself; twice this
-    /// is when a proposal without an answer is given up.
+    /// Returns the leader lease: how long a leader may act without contact to a quorum. A proposal times out after
+    /// twice this time.
     pub fn lease(&self) -> Duration {
         self.election_max
     }
@@ -95,16 +101,16 @@ impl RaftConfig {
             install_snapshot_timeout: millis(self.snapshot_install_timeout),
             max_payload_entries: self.append_entries_max,
             max_append_entries: Some(self.append_entries_max),
-            // Snapshots and purges are triggered by `purge.rs` alone: the first setting stops the ones
-            // by policy, the second stops the purge that would follow each data-less snapshot.
+            // Only `purge.rs` triggers snapshots and purges. The first setting disables automatic snapshots, and the
+            // second disables the purge that would follow each metadata-only snapshot.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(self.channel_size),
             notification_channel_size: Some(self.channel_size),
             state_machine_channel_size: Some(self.channel_size),
             enable_pre_vote: Some(true),
-            // A leader that died before its own sync must not resume its term: it would give one log id
-            // to two payloads.
+            // A leader that crashed before syncing its own log must not resume its term, or it could assign the same
+            // log id to two different payloads.
             enable_leader_restore: Some(planted::has(Bug::TermResumed)),
             allow_log_reversion: Some(false),
             ..Config::default()

@@ -1,21 +1,17 @@
-//! Which decision was applied last, and which may come next.
+//! The cursor: the position of the last applied decision, which determines the entries that may follow it.
 //!
 //! # Contract
-//! Every replica takes and refuses the same entries, because the verdict depends on the cursor and the
-//! entry alone:
+//! All replicas accept and reject the same entries, because the result depends only on the cursor and the entry:
 //!
-//! | entry | taken iff | cursor afterwards |
+//! | entry | accepted iff | cursor afterwards |
 //! | --- | --- | --- |
 //! | `Begin` of epoch e | e > cursor's epoch | (e, 0, same time, next hash) |
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
 //!
-//! The cursor also keeps the highest meta index of all entries that were taken.
+//! The cursor also records the highest meta index of all accepted entries.
 //!
-//! A decision made on memory that was lost belongs to an older epoch or leaves a gap, so it is never
-//! taken, whatever the log did with it.
-//!
-//! # Used by
-//! `state_machine.rs`; [`Epoch`] by shard actors.
+//! A decision that was based on stale in-memory state either belongs to an older epoch or leaves a gap in the
+//! sequence. It is therefore never applied, even if Raft commits it.
 
 use std::fmt;
 
@@ -25,10 +21,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::entry::{Envelope, Kind};
 
-/// The life of one shard actor's memory: a Raft term and a count of begins within it.
+/// Identifies an epoch: a period in which one shard actor's in-memory state is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EpochId {
+    /// The Raft term in which the epoch began.
     pub term: u64,
+    /// Counts the epochs within the term, starting at 1.
     pub restart: u64,
 }
 
@@ -38,33 +36,33 @@ impl fmt::Display for EpochId {
     }
 }
 
-/// Why an entry changed nothing but the applied index.
+/// Why a committed entry was applied as a no-op that only advanced the applied index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// It belongs to another epoch than the current one.
+pub enum RejectReason {
+    /// The entry's epoch is not valid at the cursor.
     Epoch,
-    /// It is not the next in its epoch.
+    /// The entry's sequence number is not the next one in its epoch.
     Number,
-    /// Its time lies before the shard's.
+    /// The entry's time is earlier than the shard time.
     Time,
-    /// It writes outside the group's extent.
+    /// The entry writes outside the group's extent.
     Extent,
-    /// Its mutations cannot be decoded.
+    /// The entry's mutations cannot be decoded.
     Malformed,
 }
 
-/// The epoch that a cursor stands in.
+/// Returns the cursor's epoch.
 pub(crate) fn epoch_of(cursor: &record::Cursor) -> EpochId {
     EpochId { term: cursor.term, restart: cursor.restart }
 }
 
-/// The cursor after `entry`, if the entry may be taken. `raw` is the entry's whole envelope.
-pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> Result<record::Cursor, Refusal> {
+/// Returns the cursor after `entry`, or the reason for rejecting the entry. `raw` is the entry's encoded envelope.
+pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> Result<record::Cursor, RejectReason> {
     let current = epoch_of(cursor);
     let (number, time) = match entry.kind {
         Kind::Begin => {
             if entry.epoch <= current {
-                return Err(Refusal::Epoch);
+                return Err(RejectReason::Epoch);
             }
             (0, cursor.time)
         }
@@ -74,14 +72,14 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
                 return Ok(record::Cursor { number: entry.number, time: entry.time, hash_chain, ..*cursor });
             }
             if entry.epoch != current {
-                return Err(Refusal::Epoch);
+                return Err(RejectReason::Epoch);
             }
             let follows = planted::has(Bug::HoleApplied) && entry.number > cursor.number;
             if entry.number != cursor.number.wrapping_add(1) && !follows {
-                return Err(Refusal::Number);
+                return Err(RejectReason::Number);
             }
             if entry.time < cursor.time {
-                return Err(Refusal::Time);
+                return Err(RejectReason::Time);
             }
             (entry.number, entry.time)
         }
@@ -117,7 +115,7 @@ mod tests {
     fn begin_needs_a_greater_epoch() {
         let cursor = at(3, 2, 9, 50);
         for (term, restart) in [(2, 9), (3, 1), (3, 2)] {
-            assert_eq!(advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b""), Err(Refusal::Epoch));
+            assert_eq!(advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b""), Err(RejectReason::Epoch));
         }
         for (term, restart) in [(3, 3), (4, 1)] {
             let next = advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b"").expect("greater");
@@ -127,13 +125,13 @@ mod tests {
     }
 
     #[test]
-    fn decision_must_be_the_next() {
+    fn decision_must_follow_the_cursor() {
         let cursor = at(3, 2, 9, 50);
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 1, 10, 60), b""), Err(Refusal::Epoch));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 4, 1, 10, 60), b""), Err(Refusal::Epoch));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 9, 60), b""), Err(Refusal::Number));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 11, 60), b""), Err(Refusal::Number));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""), Err(Refusal::Time));
+        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 1, 10, 60), b""), Err(RejectReason::Epoch));
+        assert_eq!(advance(&cursor, &entry(Kind::Decision, 4, 1, 10, 60), b""), Err(RejectReason::Epoch));
+        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 9, 60), b""), Err(RejectReason::Number));
+        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 11, 60), b""), Err(RejectReason::Number));
+        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""), Err(RejectReason::Time));
         let next = advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"x").expect("the next one");
         assert_eq!((next.number, next.time), (10, 50));
         assert_ne!(

@@ -1,28 +1,24 @@
-//! A log entry: what it carries, and its bytes, which are encoded once and then stored and sent as
-//! they are.
+//! Log entries and their encoding. An entry is encoded once, and the same bytes are then stored and sent.
 //!
 //! # Contract
-//! An entry is a `record.v1.Entry`. Of a normal one, field `normal` holds an *envelope*: a header of
-//! 52 bytes, all numbers little endian, followed by the mutations (an encoded `storage` batch).
+//! An entry is a `raft.v1.Entry`. In a normal entry, the field `normal` holds an *envelope*: a 52-byte header with
+//! little-endian numbers, followed by the mutations (an encoded `storage` batch).
 //!
-//! | offset | bytes | |
+//! | offset | bytes | content |
 //! | --- | --- | --- |
 //! | 0 | 1 | format, 1 |
 //! | 1 | 1 | kind: 1 begin, 2 decision |
-//! | 2 | 2 | feature level that the decider spoke |
-//! | 4 | 4 | key id of the encryption of the mutations, 0 none |
+//! | 2 | 2 | feature level of the proposer |
+//! | 4 | 4 | id of the key that encrypts the mutations, 0 for none |
 //! | 8 | 8 | epoch: Raft term |
 //! | 16 | 8 | epoch: restart |
-//! | 24 | 8 | number of the decision in its epoch, 0 for a begin |
+//! | 24 | 8 | sequence number of the decision in its epoch, 0 for a begin |
 //! | 32 | 8 | shard time, Unix nanoseconds |
-//! | 40 | 8 | index of the meta group that it was decided with |
+//! | 40 | 8 | log index of the meta group that the decision depends on |
 //! | 48 | 4 | CRC32C over bytes 0..48 and the mutations |
 //!
-//! In the encoded entry the envelope comes first and the log id last: the proposer encodes everything
-//! but the log id, which is appended when the leader's log gives it one.
-//!
-//! # Used by
-//! `log_store.rs`, `state_machine.rs`, `frame.rs`.
+//! In the encoded entry, the envelope comes first and the log id last. This lets the proposer encode everything else
+//! in advance; the log id is appended when the leader assigns it.
 
 use std::fmt;
 
@@ -37,23 +33,25 @@ use crate::types::{self, CommittedLeaderId, LogId, Member, Membership};
 
 const FORMAT: u8 = 1;
 const HEADER: usize = 52;
-const CRC_AT: usize = 48;
-/// Field numbers of `record.v1.Entry`.
+const CRC_OFFSET: usize = 48;
+/// Field numbers of `raft.v1.Entry`.
 const LOG_ID_FIELD: u32 = 1;
 const NORMAL_FIELD: u32 = 4;
-/// Bytes that an entry has at most beyond its mutations.
-pub(crate) const ENTRY_OVERHEAD: usize = HEADER + LOG_ID_ROOM + 8;
-/// Bytes that key, length and log id can take after the payload.
-const LOG_ID_ROOM: usize = 40;
+/// Maximum size of an entry in addition to its mutations, in bytes.
+pub(crate) const ENTRY_OVERHEAD: usize = HEADER + LOG_ID_RESERVE + 8;
+/// Bytes reserved after the payload for the log id, including its protobuf key and length.
+const LOG_ID_RESERVE: usize = 40;
 
-/// What a normal entry is.
+/// The kind of a normal entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// Opens an epoch.
     Begin,
+    /// Carries a batch of mutations.
     Decision,
 }
 
-/// A decoded envelope.
+/// A decoded envelope. The module documentation describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     pub kind: Kind,
@@ -65,43 +63,44 @@ pub struct Envelope {
     pub mutations: Bytes,
 }
 
-/// Why bytes are not an entry.
+/// Why an entry could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    #[error("entry is cut short or not an entry")]
+    #[error("entry is truncated or malformed")]
     Malformed,
-    #[error("checksum of an entry does not fit")]
+    #[error("entry checksum mismatch")]
     Corrupt,
-    /// Written by a newer version; this one must not guess.
-    #[error("entry of an unknown format or kind")]
+    /// The entry was written by a newer version.
+    #[error("entry has an unknown format or kind")]
     Unknown,
 }
 
-/// An entry on its way into the log: all but its log id, encoded.
+/// An encoded entry that has no log id yet.
 pub struct Proposal {
     encoded: BytesMut,
-    /// Where the envelope ends in `encoded`, which begins with the field's key and length.
+    /// Offset of the envelope in `encoded`, after the protobuf field's key and length.
     start: usize,
 }
 
-/// An entry of the log.
+/// A log entry.
 #[derive(Clone)]
 pub struct Entry {
     pub log_id: LogId,
     pub payload: Payload,
-    /// The encoded `record.v1.Entry`, log id included.
+    /// The encoded `raft.v1.Entry`, including the log id.
     pub encoded: Bytes,
 }
 
+/// The payload of a log entry.
 #[derive(Clone)]
 pub enum Payload {
     Blank,
-    /// An envelope.
+    /// An encoded envelope.
     Normal(Bytes),
     Membership(Membership),
 }
 
-/// What a log entry is made from.
+/// The payload of an entry that has not been appended yet.
 pub enum NewPayload {
     Blank,
     Normal(Proposal),
@@ -109,10 +108,13 @@ pub enum NewPayload {
 }
 
 impl Envelope {
-    /// Decodes and verifies an envelope; the mutations share its memory.
+    /// Decodes and verifies an envelope. The mutations share the memory of `raw`.
+    ///
+    /// # Errors
+    /// Fails if the envelope is truncated, has a wrong checksum, or uses an unknown format.
     pub fn decode(raw: &Bytes) -> Result<Self, EntryError> {
         let (header, mutations) = raw.split_at_checked(HEADER).ok_or(EntryError::Malformed)?;
-        let (checked, mut crc) = header.split_at(CRC_AT);
+        let (checked, mut crc) = header.split_at(CRC_OFFSET);
         let mut rest = checked;
         if rest.get_u8() != FORMAT {
             return Err(EntryError::Unknown);
@@ -156,7 +158,7 @@ impl Envelope {
         to.put_u64_le(self.number);
         to.put_i64_le(self.time);
         to.put_u64_le(self.meta_index);
-        let (checked, crc) = header.split_at_mut(CRC_AT);
+        let (checked, crc) = header.split_at_mut(CRC_OFFSET);
         let sum = crc32c::crc32c_append(crc32c::crc32c(checked), &self.mutations);
         crc.copy_from_slice(&sum.to_le_bytes());
         header
@@ -164,9 +166,10 @@ impl Envelope {
 }
 
 impl Proposal {
+    /// Encodes `envelope`, leaving spare capacity for the log id.
     pub fn new(envelope: &Envelope) -> Self {
         let len = HEADER + envelope.mutations.len();
-        let mut encoded = BytesMut::with_capacity(len + LOG_ID_ROOM + 8);
+        let mut encoded = BytesMut::with_capacity(len + LOG_ID_RESERVE + 8);
         encode_key(NORMAL_FIELD, WireType::LengthDelimited, &mut encoded);
         encode_varint(len as u64, &mut encoded);
         let start = encoded.len();
@@ -185,7 +188,10 @@ impl Proposal {
 }
 
 impl Entry {
-    /// Decodes an entry that was stored or received; the payload shares its memory.
+    /// Decodes a stored or received entry. The payload shares the memory of `encoded`.
+    ///
+    /// # Errors
+    /// [`EntryError::Malformed`] if the bytes are not a complete entry. The envelope is not verified here.
     pub fn decode(encoded: Bytes) -> Result<Self, EntryError> {
         let record = record::Entry::decode(encoded.clone()).map_err(|_| EntryError::Malformed)?;
         let log_id = types::log_id_from(&record.log_id.ok_or(EntryError::Malformed)?);
@@ -209,7 +215,7 @@ fn put_log_id(log_id: &LogId, to: &mut BytesMut) {
 
 fn encode_without_log_id(payload: record::entry::Payload) -> BytesMut {
     let record = record::Entry { log_id: None, payload: Some(payload) };
-    let mut encoded = BytesMut::with_capacity(record.encoded_len() + LOG_ID_ROOM);
+    let mut encoded = BytesMut::with_capacity(record.encoded_len() + LOG_ID_RESERVE);
     record.encode_raw(&mut encoded);
     encoded
 }

@@ -1,66 +1,83 @@
-//! What can go wrong, by what the caller can do about it.
+//! Errors, grouped by what the caller can do about them.
 
 use crate::{GroupId, NodeId};
 
-/// Failures of opening, creating, removing and managing groups.
+/// An error from opening, creating, removing or managing a group.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The settings contradict each other: a mistake of the operator.
+    /// The settings are inconsistent. The operator must correct them.
     #[error("configuration: {0}")]
     Config(String),
+    /// This node has no replica of the group.
     #[error("group {0} is not on this node")]
     NoSuchGroup(GroupId),
+    /// This node already has a replica of the group.
     #[error("group {0} is already on this node")]
     AlreadyExists(GroupId),
-    /// Another local group holds a part of the extent.
+    /// Another group on this node owns part of the extent.
     #[error("extent overlaps group {0}")]
     ExtentTaken(GroupId),
-    /// Ask the leader, when it is known.
+    /// This node is not the leader. Retry on the leader.
     #[error("not the leader")]
-    NotLeader { hint: Option<NodeId> },
-    /// Not now: another change is under way, or the node is shutting down. Retry later.
-    #[error("not possible now: {0}")]
+    NotLeader {
+        /// The current leader, if known.
+        hint: Option<NodeId>,
+    },
+    /// A temporary condition, such as another change in progress or a shutdown. Retry later.
+    #[error("temporarily unavailable: {0}")]
     Busy(String),
-    /// The request cannot be fulfilled as it is.
-    #[error("refused: {0}")]
-    Refused(String),
-    /// The wanted state was not reached in time; it may still come.
-    #[error("timed out: {0}")]
+    /// The request is not valid in the group's current state.
+    #[error("rejected: {0}")]
+    Rejected(String),
+    /// The operation did not finish in time. It may still take effect.
+    #[error("timed out waiting for {0}")]
     Timeout(&'static str),
-    /// Storage failed: the node has to stop.
+    /// Storage failed. The node must stop.
     #[error("storage: {0}")]
     Storage(String),
-    /// The group's core has stopped, by a shutdown or a failure that `Observer::fatal` reported.
+    /// The group has stopped, because of a shutdown or a failure that was reported to [`crate::Observer::fatal`].
     #[error("the group has stopped")]
     Stopped,
 }
 
-/// Why a proposal was not applied, as far as is known.
+/// Why a proposal was not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Surely not in the log. The epoch is over; route the input again.
+    /// The entry was not appended. The epoch has ended; retry on the leader.
     #[error("not the leader")]
-    NotLeader { hint: Option<NodeId> },
-    /// Larger than an entry of the log may be; surely not in the log. The epoch lasts, and the number is
-    /// still the next.
-    #[error("a decision of {bytes} bytes: an entry may have {max}")]
-    TooLarge { bytes: usize, max: usize },
-    /// Applied as a no-op on every replica: the epoch is over or the number was out of sequence.
-    #[error("refused")]
-    Refused,
-    /// It may or may not be applied, now or later. The epoch is over.
+    NotLeader {
+        /// The current leader, if known.
+        hint: Option<NodeId>,
+    },
+    /// The entry is too large and was not appended. The epoch is still valid and the sequence number is still unused.
+    #[error("a decision of {bytes} bytes exceeds the entry limit of {max} bytes")]
+    TooLarge {
+        /// Size of the mutations in bytes.
+        bytes: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// The entry was committed as a no-op, for example because of a stale epoch or a wrong sequence number.
+    #[error("the decision was rejected")]
+    Rejected,
+    /// The entry may have been applied, or may be applied later. The epoch has ended.
     #[error("the outcome is unknown")]
     Unknown,
 }
 
-/// Why a read must not be answered.
+/// Why a read barrier failed. The read must not be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
+    /// This node is not the leader, or the caller's epoch has ended.
     #[error("not the leader")]
-    NotLeader { hint: Option<NodeId> },
+    NotLeader {
+        /// The current leader, if known.
+        hint: Option<NodeId>,
+    },
     /// No quorum confirmed the leadership in time.
-    #[error("no quorum answered")]
+    #[error("no quorum responded")]
     NoQuorum,
+    /// The group has stopped.
     #[error("the group has stopped")]
     Stopped,
 }

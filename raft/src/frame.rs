@@ -1,26 +1,23 @@
-//! What groups say to each other, as bytes.
+//! The wire format of the messages between replicas.
 //!
 //! # Contract
-//! A request is a version byte (1), a kind byte, the group's id (8 bytes, little endian), and a body; an
-//! answer is a version byte, a status byte, and a body. Bodies are protobuf messages, except that in an
-//! append the entries follow the message, each as a length (4 bytes, little endian) and its encoded
-//! `record.v1.Entry`, and in a chunk the bytes of the file follow it; the message stands there after its
-//! length (4 bytes, little endian).
+//! A request consists of a version byte (1), a kind byte, the group id (8 bytes) and a body. A response consists of a
+//! version byte, a status byte and a body. Numbers are little endian. A body is a protobuf message, with two
+//! exceptions in which the message is prefixed with its length (4 bytes) and followed by more data:
+//! - An append is followed by its entries, each as a length (4 bytes) and an encoded `raft.v1.Entry`.
+//! - A snapshot chunk is followed by the file's bytes.
 //!
-//! | kind | request | answer |
+//! | kind | request | response |
 //! | --- | --- | --- |
-//! | 1 append | [`AppendHead`], entries | [`AppendAnswer`] |
-//! | 2 vote, 3 pre-vote | [`VoteAsk`] | [`VoteAnswer`] |
-//! | 4 transfer leader | [`TransferAsk`] | [`TransferAnswer`] |
-//! | 5 snapshot open | [`SnapshotOpen`] | [`SnapshotAnswer`] |
-//! | 6 snapshot chunk | [`SnapshotChunk`], bytes | [`SnapshotAnswer`] |
-//! | 7 snapshot done | [`SnapshotDone`] | [`SnapshotAnswer`] |
+//! | 1 append | [`AppendHead`], entries | [`AppendResponse`] |
+//! | 2 vote, 3 pre-vote | [`VoteRequest`] | [`VoteResponse`] |
+//! | 4 transfer leader | [`TransferRequest`] | [`TransferResponse`] |
+//! | 5 snapshot open | [`SnapshotOpen`] | [`SnapshotResponse`] |
+//! | 6 snapshot chunk | [`SnapshotChunk`], bytes | [`SnapshotResponse`] |
+//! | 7 snapshot done | [`SnapshotDone`] | [`SnapshotResponse`] |
 //! | 8 quarantine | [`Quarantine`] | [`Quarantine`] |
 //!
-//! A field number is never reused; a kind that is not known is answered with `Status::Unknown`.
-//!
-//! # Used by
-//! `network.rs` (the calling side), `inbound.rs` (the answering side).
+//! Field numbers are never reused. A request of an unknown kind gets `Status::Unknown`.
 
 use bristlecone_raft_proto::record;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -44,19 +41,19 @@ pub(crate) enum Kind {
     Quarantine,
 }
 
-/// First byte of an answer after the version.
+/// The status byte of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     Ok,
-    /// The group is not on the called node, or not yet.
+    /// The callee has no replica of the group, at least not yet.
     NoSuchGroup,
-    /// The group is there and its core has stopped.
+    /// The callee's replica has stopped.
     Stopped,
     /// The request could not be decoded.
     Malformed,
-    /// The kind or the version is not known to the called node.
+    /// The callee does not support the kind or the version.
     Unknown,
-    /// The replica lost entries, and takes part in nothing until it is replaced.
+    /// The replica lost entries and does not participate until it is replaced.
     Quarantined,
 }
 
@@ -71,9 +68,9 @@ pub(crate) struct AppendHead {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct AppendAnswer {
-    /// 0 all accepted, 1 accepted up to `matched`, 2 the entry before the first one differs, 3 a
-    /// higher vote is known.
+pub(crate) struct AppendResponse {
+    /// 0: all entries accepted. 1: accepted up to `matched`. 2: the previous entry conflicts. 3: the replica has a
+    /// higher vote.
     #[prost(uint32, tag = "1")]
     pub outcome: u32,
     #[prost(message, optional, tag = "2")]
@@ -82,26 +79,26 @@ pub(crate) struct AppendAnswer {
     pub vote: Option<record::Vote>,
 }
 
-impl AppendAnswer {
+impl AppendResponse {
     pub const ACCEPTED: u32 = 0;
-    pub const PARTLY: u32 = 1;
+    pub const PARTIAL: u32 = 1;
     pub const CONFLICT: u32 = 2;
     pub const HIGHER_VOTE: u32 = 3;
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct VoteAsk {
+pub(crate) struct VoteRequest {
     #[prost(message, optional, tag = "1")]
     pub vote: Option<record::Vote>,
     #[prost(message, optional, tag = "2")]
     pub last: Option<record::LogId>,
-    /// The current leader asked for this election.
+    /// The election is part of a leadership transfer.
     #[prost(bool, tag = "3")]
     pub transfer: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct VoteAnswer {
+pub(crate) struct VoteResponse {
     #[prost(message, optional, tag = "1")]
     pub vote: Option<record::Vote>,
     #[prost(message, optional, tag = "2")]
@@ -111,7 +108,7 @@ pub(crate) struct VoteAnswer {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct TransferAsk {
+pub(crate) struct TransferRequest {
     #[prost(message, optional, tag = "1")]
     pub from: Option<record::Vote>,
     #[prost(uint64, tag = "2")]
@@ -121,20 +118,20 @@ pub(crate) struct TransferAsk {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct TransferAnswer {
-    /// Empty when accepted, else why not, for people.
+pub(crate) struct TransferResponse {
+    /// The human-readable reason for a rejection. Empty on success.
     #[prost(string, tag = "1")]
-    pub refused: String,
+    pub rejection: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SnapshotOpen {
-    /// Drawn by the sender; names the transfer.
+    /// The transfer id, chosen at random by the sender.
     #[prost(uint64, tag = "1")]
     pub transfer: u64,
     #[prost(message, optional, tag = "2")]
     pub vote: Option<record::Vote>,
-    /// Of the moment at which the snapshot was cut; its applied id is the snapshot's id.
+    /// The group's state when the snapshot was taken. Its applied log id identifies the snapshot.
     #[prost(message, optional, tag = "3")]
     pub state: Option<record::GroupState>,
     #[prost(message, optional, tag = "4")]
@@ -172,21 +169,21 @@ pub(crate) struct SnapshotDone {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct SnapshotAnswer {
-    /// Empty when all is well, else why not, for people; the sender begins anew later.
+pub(crate) struct SnapshotResponse {
+    /// The human-readable reason for a rejection. Empty on success. After a rejection, the sender starts over.
     #[prost(string, tag = "1")]
-    pub refused: String,
-    /// After the last step: the vote that the receiver knows.
+    pub rejection: String,
+    /// The receiver's vote. Set only in the response to `SnapshotDone`.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<record::Vote>,
 }
 
-/// Tells a replica that its leader saw it lose entries that it had acknowledged; and the same in answer.
+/// Tells a replica that it has lost entries it had acknowledged. The response uses the same message.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Quarantine {
     #[prost(message, optional, tag = "1")]
     pub vote: Option<record::Vote>,
-    /// What the replica had acknowledged.
+    /// The last log id that the replica had acknowledged.
     #[prost(message, optional, tag = "2")]
     pub acknowledged: Option<record::LogId>,
 }
@@ -205,7 +202,7 @@ pub(crate) fn request(kind: Kind, group: GroupId, message: &impl Message) -> Byt
     to.freeze()
 }
 
-/// A request whose message is followed by raw bytes.
+/// Encodes a request whose message is followed by raw bytes.
 pub(crate) fn request_with(kind: Kind, group: GroupId, message: &impl Message, tail: &[u8]) -> Bytes {
     let mut to = BytesMut::with_capacity(REQUEST_HEAD + 4 + message.encoded_len() + tail.len());
     put_request_head(kind, group, &mut to);
@@ -226,7 +223,7 @@ pub(crate) fn append_request(group: GroupId, head: &AppendHead, entries: &[Entry
     to.freeze()
 }
 
-/// The message and the entries of an append; entries share the request's memory.
+/// Decodes the body of an append request. The entries share the memory of `body`.
 pub(crate) fn decode_append(body: Bytes) -> Option<(AppendHead, Vec<Entry>)> {
     let (head, mut rest) = decode_sized::<AppendHead>(body)?;
     let mut entries = Vec::new();
@@ -237,13 +234,13 @@ pub(crate) fn decode_append(body: Bytes) -> Option<(AppendHead, Vec<Entry>)> {
     Some((head, entries))
 }
 
-/// A message and the bytes after it.
+/// Decodes a length-prefixed message and returns it with the remaining bytes.
 pub(crate) fn decode_sized<M: Message + Default>(mut body: Bytes) -> Option<(M, Bytes)> {
     let raw = take_sized(&mut body)?;
     Some((M::decode(raw).ok()?, body))
 }
 
-/// `Err` is what to answer.
+/// Decodes a request header. The error is the status to respond with.
 pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
     if raw.len() < REQUEST_HEAD {
         return Err(Status::Malformed);
@@ -266,7 +263,7 @@ pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
     Ok(Request { kind, group, body: raw })
 }
 
-pub(crate) fn answer(message: &impl Message) -> Bytes {
+pub(crate) fn response(message: &impl Message) -> Bytes {
     let mut to = BytesMut::with_capacity(2 + message.encoded_len());
     to.put_u8(VERSION);
     to.put_u8(status_byte(Status::Ok));
@@ -274,11 +271,11 @@ pub(crate) fn answer(message: &impl Message) -> Bytes {
     to.freeze()
 }
 
-pub(crate) fn refusal(status: Status) -> Bytes {
+pub(crate) fn error_response(status: Status) -> Bytes {
     Bytes::copy_from_slice(&[VERSION, status_byte(status)])
 }
 
-pub(crate) fn decode_answer<M: Message + Default>(mut raw: Bytes) -> Result<M, Status> {
+pub(crate) fn decode_response<M: Message + Default>(mut raw: Bytes) -> Result<M, Status> {
     if raw.len() < 2 {
         return Err(Status::Malformed);
     }

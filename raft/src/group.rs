@@ -1,15 +1,12 @@
-//! One Raft group on this node: epochs, proposals, read barriers, and what is known of it.
+//! This node's replica of one Raft group: epochs, proposals, read barriers and status.
+//!
+//! Membership changes and leadership transfers are in `membership.rs`.
 //!
 //! # Contract
-//! - [`Group::begin`] opens an epoch; when it answers, everything that was ever acknowledged is applied
-//!   here. [`Group::propose`] is for one caller with one proposal in flight; the first error ends the
-//!   epoch.
-//! - What `propose` acknowledged is in the log of a quorum, synced, and applied on this node.
-//! - A state that was read after [`Group::read_barrier`] returned reflects everything that was
-//!   acknowledged by anyone before it was called.
-//!
-//! # Used by
-//! Shard actors and the meta service of `src`; `membership.rs` has the rest of the methods.
+//! - [`Group::begin`] opens an epoch. When it returns, every entry that was ever acknowledged is applied on this node.
+//! - [`Group::propose`] supports one caller with one proposal in flight. Any error except `TooLarge` ends the epoch.
+//! - An acknowledged proposal is synced to the logs of a quorum and applied on this node.
+//! - A read after [`Group::read_barrier`] sees every write that any node acknowledged before the barrier was called.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::beat::Pulse;
+use crate::heartbeat::LeaderContact;
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::entry::{ENTRY_OVERHEAD, Envelope, Kind, Proposal};
@@ -40,12 +37,12 @@ use crate::state_machine::StateMachine;
 use crate::types::{self, CommittedLeaderId, Outcome, TypeConfig};
 use crate::{GroupId, NodeId, PAYLOAD_MAX};
 
-/// Bytes of an entry that fits into one call of the transport with what stands around it.
+/// Maximum entry size that still fits into one transport call together with the request header.
 const ENTRY_BYTES_MAX: usize = PAYLOAD_MAX - (1 << 10);
 
 pub(crate) type Core = Raft<TypeConfig, StateMachine>;
 
-/// A handle of a group; clones are cheap.
+/// A handle to this node's replica of a Raft group. It is cheap to clone.
 #[derive(Clone)]
 pub struct Group {
     pub(crate) inner: Arc<Inner>,
@@ -59,98 +56,102 @@ pub(crate) struct Inner {
     pub log: Log,
     pub config: RaftConfig,
     pub leadership: watch::Receiver<Leadership>,
-    /// The greatest epoch that this node tried to open.
-    pub tried: Mutex<EpochId>,
-    pub pulse: Pulse,
-    /// A leader saw this replica lose entries that it had acknowledged: it must not vote.
+    /// The highest epoch that this node has tried to open.
+    pub last_attempted_epoch: Mutex<EpochId>,
+    pub leader_contact: LeaderContact,
+    /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
     pub quarantined: AtomicBool,
-    /// Closed once the state machine writes no more rows.
+    /// Closed once the state machine has stopped writing rows.
     pub machine_ended: watch::Receiver<()>,
 }
 
-/// Who leads, as far as this node knows.
+/// This node's view of a group's leadership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
+    /// The current Raft term.
     pub term: u64,
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// This node leads. It may not know yet that it was deposed: proposals and barriers tell.
+    /// Whether this node is the leader. This can be stale; only a proposal or a read barrier confirms it.
     pub is_local: bool,
 }
 
-/// An epoch that this node opened as leader, and that lasts until the first proposal that fails.
+/// An epoch that this node opened as leader. It ends when a proposal fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
     id: EpochId,
     leader: CommittedLeaderId,
-    /// Applied index of the entry that opened it; rows read from now on are at least as new.
+    /// Log index of the entry that opened the epoch. Later reads see at least this state.
     pub index: u64,
-    /// Shard time, Unix nanoseconds: the first decision's must not be below.
+    /// Shard time in Unix nanoseconds. The time of the first decision must not be earlier.
     pub time: i64,
 }
 
 impl Epoch {
+    /// Returns the epoch's id.
     pub fn id(&self) -> EpochId {
         self.id
     }
 }
 
-/// What a shard decided in one go.
+/// A batch of writes that a shard proposes as one log entry.
 #[derive(Debug, Clone)]
 pub struct Decision {
-    /// 1 for the first in its epoch, then one more each time.
+    /// Sequence number within the epoch, starting at 1.
     pub number: u64,
-    /// Shard time in Unix nanoseconds; never below the previous decision's.
+    /// Shard time in Unix nanoseconds. It must not be earlier than that of the previous decision.
     pub time: i64,
-    /// Entry of the meta group that later leaders must have applied; 0 for no new requirement.
+    /// Log index of the meta group that later leaders must have applied, or 0 for no new requirement.
     pub meta_index: u64,
-    /// Feature level that its rows are written in.
+    /// The feature level of the rows' format.
     pub feature_level: u16,
-    /// Keys within the group's extent only.
+    /// The writes. All keys must be within the group's extent.
     pub mutations: Batch,
 }
 
-/// A decision that is durable and applied.
+/// Confirms that a decision is durable and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Applied {
-    /// Its index in the group's log.
+    /// The decision's index in the group's log.
     pub index: u64,
 }
 
 impl Group {
+    /// Returns the group's id.
     pub fn id(&self) -> GroupId {
         self.inner.shared.group
     }
 
-    /// The slots that this replica holds; `None` before its first snapshot.
+    /// Returns the slots that this replica holds, or `None` if it is waiting for its first snapshot.
     pub fn extent(&self) -> Option<record::Extent> {
         self.inner.shared.with_applied(|applied| applied.extent)
     }
 
-    /// Follows who leads. Closed when the group stops.
+    /// Returns a receiver of leadership changes. The channel closes when the group stops.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// Index of the last applied entry, 0 when there is none.
+    /// Returns the index of the last applied entry, or 0 if there is none.
     pub fn applied(&self) -> u64 {
         self.inner.shared.with_applied(super::shared::AppliedState::index)
     }
 
-    /// Follows [`Group::applied`].
+    /// Returns a receiver that tracks [`Group::applied`].
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.inner.shared.watch_index()
     }
 
-    /// Which decision was applied last, on this replica.
+    /// Returns the position of the last decision that this replica applied.
     pub fn cursor(&self) -> record::Cursor {
         self.inner.shared.with_applied(|applied| applied.cursor)
     }
 
-    /// Opens an epoch: waits for the lease if need be, for as long as this node leads.
+    /// Opens a new epoch. Retries for as long as this node is the leader, for example while it has no lease yet.
     ///
     /// # Errors
-    /// [`ProposeError::NotLeader`] as soon as this node doesn't lead, [`ProposeError::Unknown`] when the
-    /// group has stopped.
+    /// - [`ProposeError::NotLeader`]: this node is not, or is no longer, the leader.
+    /// - [`ProposeError::Unknown`]: the group has stopped.
     pub async fn begin(&self) -> Result<Epoch, ProposeError> {
         loop {
             let leader = self.local_leader_id()?;
@@ -172,15 +173,22 @@ impl Group {
                 Err(ProposeError::Unknown) if self.inner.leadership.has_changed().is_err() => {
                     return Err(ProposeError::Unknown);
                 }
-                // Another begin was greater, or the lease is not there yet, or the answer got lost.
-                Ok((Outcome::Nothing | Outcome::Refused(_), _)) | Err(_) => {
+                // A higher epoch was opened first, the leader has no lease yet, or the response was lost.
+                Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => {
                     tokio::time::sleep(self.inner.config.heartbeat / 10).await;
                 }
             }
         }
     }
 
-    /// Has a decision replicated and applied. Waits at most twice the lease.
+    /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most twice the
+    /// leader lease.
+    ///
+    /// # Errors
+    /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
+    /// - [`ProposeError::TooLarge`]: not appended. The epoch is still valid.
+    /// - [`ProposeError::Rejected`]: committed as a no-op, for example because of a stale epoch.
+    /// - [`ProposeError::Unknown`]: may still commit. Drop cached state and open a new epoch.
     pub async fn propose(&self, epoch: &Epoch, decision: Decision) -> Result<Applied, ProposeError> {
         let envelope = Envelope {
             kind: Kind::Decision,
@@ -193,12 +201,17 @@ impl Group {
         };
         match self.write(&envelope, epoch.leader).await? {
             (Outcome::Applied, index) => Ok(Applied { index }),
-            (Outcome::Nothing | Outcome::Refused(_), _) => Err(ProposeError::Refused),
+            (Outcome::Nothing | Outcome::Rejected(_), _) => Err(ProposeError::Rejected),
         }
     }
 
-    /// Confirms with a quorum that this node still leads, and waits until all that was committed by then
-    /// is applied here.
+    /// Confirms with a quorum that this node is still the leader, then waits until it has applied every entry that was
+    /// committed at that point.
+    ///
+    /// # Errors
+    /// - [`ReadError::NotLeader`]: this node is not the leader.
+    /// - [`ReadError::NoQuorum`]: no quorum responded, or the barrier took more than twice the lease.
+    /// - [`ReadError::Stopped`]: the group has stopped.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         let wait = self.inner.config.lease() * 2;
         let confirmed = timeout(wait, self.inner.core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
@@ -213,11 +226,12 @@ impl Group {
         }
     }
 
-    /// [`Group::read_barrier`], and the epoch still lasts: what its owner has in memory is what a reader may
-    /// see. A leadership that was lost and won again in between has another epoch.
+    /// Runs a read barrier and checks that `epoch` is still current, so that its owner may serve reads from memory.
+    ///
+    /// A barrier alone is not enough, because this node may have lost and regained leadership since the epoch began.
     ///
     /// # Errors
-    /// [`ReadError::NotLeader`] when the epoch is over; else as `read_barrier`.
+    /// [`ReadError::NotLeader`] if the epoch has ended, or any error of [`Group::read_barrier`].
     pub async fn confirm(&self, epoch: &Epoch) -> Result<(), ReadError> {
         if !planted::has(Bug::ReadWithoutBarrier) {
             self.read_barrier().await?;
@@ -225,7 +239,10 @@ impl Group {
         if self.inner.shared.epoch() == epoch.id { Ok(()) } else { Err(ReadError::NotLeader { hint: None }) }
     }
 
-    /// Waits until an entry is applied on this replica, at most `wait`.
+    /// Waits until this replica has applied the entry at `index`.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] after `wait`, or [`Error::Stopped`] if the group has stopped.
     pub async fn wait_applied(&self, index: u64, wait: Duration) -> Result<(), Error> {
         let mut applied = self.watch_applied();
         match timeout(wait, applied.wait_for(|at| *at >= index)).await {
@@ -235,7 +252,7 @@ impl Group {
         }
     }
 
-    /// What is known of the group here; on its leader, also how far each replica has come.
+    /// Returns this replica's view of the group. On the leader, it includes each replica's progress.
     pub fn status(&self) -> record::GroupStatus {
         let metrics = self.inner.core.metrics().borrow_watched().clone();
         let applied = self.inner.shared.applied();
@@ -247,7 +264,7 @@ impl Group {
             .map(|(node, id)| (node, id.map_or(0, |id| id.index)))
             .collect();
         let extent = applied.extent.unwrap_or_default();
-        // The link also remembers those that were taken out since.
+        // The link also remembers replicas that have since been removed.
         let mut quarantined = self.inner.link.quarantined();
         quarantined.retain(|node| membership.get_node(node).is_some());
         let is_joint = membership.get_joint_config().len() > 1;
@@ -272,8 +289,8 @@ impl Group {
         }
     }
 
-    /// Whether a leader found that this replica lost entries that it had acknowledged. It doesn't vote,
-    /// and it has to be replaced under a new node id.
+    /// Returns whether a leader found that this replica lost entries it had acknowledged. Such a replica does not vote
+    /// and must be replaced under a new node id.
     pub fn is_quarantined(&self) -> bool {
         self.inner.quarantined.load(Ordering::Acquire)
     }
@@ -295,7 +312,7 @@ impl Group {
         role.to_string()
     }
 
-    /// The leader id to bind proposals to.
+    /// Returns this node's leader id, to which proposals are bound.
     fn local_leader_id(&self) -> Result<CommittedLeaderId, ProposeError> {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -308,30 +325,30 @@ impl Group {
 
     fn next_epoch(&self, term: u64) -> EpochId {
         let current = self.inner.shared.epoch();
-        let mut tried = self.inner.tried.lock();
-        let restart = [current, *tried].iter().filter(|epoch| epoch.term == term).map(|epoch| epoch.restart).max();
-        *tried = EpochId { term, restart: restart.unwrap_or(0) + 1 };
-        *tried
+        let mut last_attempted_epoch = self.inner.last_attempted_epoch.lock();
+        let restart = [current, *last_attempted_epoch].iter().filter(|epoch| epoch.term == term).map(|epoch| epoch.restart).max();
+        *last_attempted_epoch = EpochId { term, restart: restart.unwrap_or(0) + 1 };
+        *last_attempted_epoch
     }
 
-    /// Bytes of mutations that one entry takes; a decision with more is refused as [`ProposeError::TooLarge`].
+    /// Returns the maximum size of a decision's mutations. A larger one fails with [`ProposeError::TooLarge`].
     pub fn mutation_bytes_max(&self) -> usize {
         self.inner.log.entry_bytes_max().min(ENTRY_BYTES_MAX) - ENTRY_OVERHEAD
     }
 
-    /// Writes an entry under one leader and returns what it came to, and its index.
+    /// Appends an entry if `leader` is still the leader, and returns the entry's outcome and index.
     async fn write(&self, envelope: &Envelope, leader: CommittedLeaderId) -> Result<(Outcome, u64), ProposeError> {
         let (bytes, max) = (envelope.mutations.len(), self.mutation_bytes_max());
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
         let proposal = Proposal::new(envelope);
-        let (responder, answer) = OneshotResponder::new_pair();
+        let (responder, response) = OneshotResponder::new_pair();
         let written = async {
-            // Within the time limit: a disk that hangs must not hold an epoch.
+            // This wait is inside the timeout, so that a hung disk cannot keep an epoch open.
             self.inner.log.wait_for_capacity().await;
             self.inner.core.write(proposal).with_leader(leader).responder(responder).await.ok()?;
-            answer.await.ok()
+            response.await.ok()
         };
         match timeout(self.inner.config.lease() * 2, written).await {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
@@ -346,11 +363,12 @@ impl Group {
         forward.leader_id.filter(|node| *node != self.inner.me)
     }
 
-    /// Ends the group's tasks; the log and the rows stay.
+    /// Stops the group's tasks. Its log and rows are kept.
     pub(crate) async fn shutdown(&self) {
-        // An error means that the core ended by itself, which `Observer::fatal` reported.
+        // An error means that the core had already failed, which was reported to `Observer::fatal`.
         drop(self.inner.core.shutdown().await);
-        // It may still install a snapshot, or have entries to apply: whoever removes the rows comes after that.
+        // The state machine may still be applying entries or installing a snapshot. Wait for it, because the caller may
+        // delete the rows next.
         drop(self.inner.machine_ended.clone().changed().await);
     }
 }
@@ -361,10 +379,10 @@ impl fmt::Debug for Group {
     }
 }
 
-/// Why a core ended, when it was not told to.
+/// Returns why a core has ended, or `None` if it was shut down on request.
 pub(crate) fn fatal_reason(core: &Core) -> Option<String> {
     match &core.metrics().borrow_watched().running_state {
-        Ok(()) => Some("its task ended".to_string()),
+        Ok(()) => Some("the Raft core task exited".to_string()),
         Err(Fatal::Stopped) => None,
         Err(fatal) => Some(fatal.to_string()),
     }

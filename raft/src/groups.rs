@@ -1,19 +1,16 @@
-//! All Raft groups of a node: opened at the start, created, removed, flushed and purged.
+//! Manages all Raft groups of a node: opens, creates and removes them, flushes their rows and purges their logs.
 //!
 //! # Contract
-//! A group exists on this node iff the state store has its `State` row. Crash table:
+//! A group exists on this node iff the state store has its `State` row.
 //!
-//! | dies after … | what is left | what recovers it |
+//! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
-//! | create: rows written | nothing, or the rows | create again, or the group opens |
-//! | create: rows flushed | rows, and the log of an earlier replica | the group opens with what it can use |
+//! | create: rows written | nothing, or the rows | the group is created again, or opens normally |
+//! | create: rows flushed | the rows, and the log of an earlier replica | the group opens with the usable part |
 //! | remove: log emptied | the rows, the vote and a tombstone | the group opens and is removed again |
-//! | remove: rows deleted | the vote and a tombstone | nothing: they stay |
+//! | remove: rows deleted | the vote and a tombstone | none needed: both are kept |
 //!
-//! A vote is never dropped: a replica that is added again votes by it and by its tombstone (`tombstone.rs`).
-//!
-//! # Used by
-//! The node in `src`, which owns one, and its transport, which feeds it.
+//! A vote is never deleted. A replica that is added again honours its old vote and its tombstone (`tombstone.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +32,7 @@ use prost::Message;
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
-use crate::beat::{Pulse, beat};
+use crate::heartbeat::{LeaderContact, run_ticker};
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::error::Error;
@@ -43,7 +40,7 @@ use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
-use crate::purge::{Growth, Purger};
+use crate::purge::{LogGrowth, Purger};
 use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
 use crate::snapshot::Snapshots;
@@ -53,22 +50,30 @@ use crate::transport::Transport;
 use crate::types::{self, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::{GroupId, NodeId};
 
-/// What a node's groups run on.
+/// The dependencies of a node's groups.
 #[derive(Debug, Clone)]
 pub struct Env {
+    /// This node's id.
     pub node_id: NodeId,
+    /// The segment log that all groups share.
     pub log: Log,
+    /// The state store that all groups share.
     pub state: Arc<dyn StateStore>,
-    /// Where files of snapshots are staged; the file system that the state store exports to.
+    /// The file system for staged snapshots. It must be the one that the state store exports to.
     pub vfs: Arc<dyn Vfs>,
+    /// Sends requests to other nodes.
     pub transport: Arc<dyn Transport>,
+    /// Runs background and blocking work.
     pub tasks: Tasks,
+    /// The source of randomness.
     pub entropy: Arc<dyn Entropy>,
+    /// Receives applied entries and fatal errors.
     pub observer: Arc<dyn Observer>,
+    /// Raft settings.
     pub config: RaftConfig,
 }
 
-/// All groups of this node; clones are handles of the same.
+/// A handle to all groups of this node. It is cheap to clone.
 #[derive(Clone)]
 pub struct Groups {
     pub(crate) node: Arc<Node>,
@@ -79,27 +84,30 @@ pub(crate) struct Node {
     context: NodeContext,
     settings: Arc<Config>,
     pub snapshots: Arc<Snapshots>,
-    growth: Arc<Growth>,
+    growth: Arc<LogGrowth>,
     groups: RwLock<BTreeMap<GroupId, Group>>,
     /// Held while a group is created, opened or removed.
     changing: tokio::sync::Mutex<()>,
-    /// What runs beside the groups until they are shut down.
-    upkeep: Mutex<Vec<AbortHandle>>,
+    /// Background tasks, which are aborted at shutdown.
+    background_tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// The id before every group's first entry: where a replica stands that has nothing yet.
-const BEFORE_ALL: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
+/// The log id of an empty replica. It precedes the first entry of every group.
+const EMPTY_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
 
-/// Members of a new group: node id and internal address.
+/// The members of a new group: internal addresses by node id.
 pub type Members = BTreeMap<NodeId, String>;
 
 impl Groups {
-    /// Prepares a node's groups; none is open yet. Blocks on the disk for a moment.
+    /// Creates the manager without opening any group. Blocks briefly on disk I/O.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the settings are invalid, or [`Error::Storage`] if the staging directory is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
         let settings = env.config.to_openraft("bristlecone")?;
         let snapshots = Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?;
         let context = NodeContext { tasks: env.tasks.clone(), entropy: env.entropy.clone() };
-        let growth = Growth::new(env.config.flush_log_bytes);
+        let growth = LogGrowth::new(env.config.flush_log_bytes);
         let node = Node {
             env,
             context,
@@ -108,13 +116,16 @@ impl Groups {
             growth,
             groups: RwLock::new(BTreeMap::new()),
             changing: tokio::sync::Mutex::new(()),
-            upkeep: Mutex::default(),
+            background_tasks: Mutex::default(),
         };
         Ok(Self { node: Arc::new(node) })
     }
 
-    /// Opens every group that the state store names, replaying its log, and starts flushing and purging.
-    /// Call it once. [`Error::Storage`] when the log has entries of a group that the state store does not know.
+    /// Opens every group in the state store, replays its log, and starts the background tasks. Call it once.
+    ///
+    /// # Errors
+    /// - [`Error::Storage`]: storage failed, or the log and the state store are inconsistent.
+    /// - [`Error::ExtentTaken`]: two stored groups own the same slot.
     pub async fn open_existing(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
         let stored = self.node.stored_groups()?;
@@ -123,13 +134,19 @@ impl Groups {
             self.node.open(id).await?;
         }
         let Env { tasks, config, .. } = &self.node.env;
-        let upkeep = [tasks.spawn(keep_up(self.clone())), tasks.spawn(beat(self.clone(), config.heartbeat))];
-        self.node.upkeep.lock().extend(upkeep);
+        let background_tasks = [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
+        self.node.background_tasks.lock().extend(background_tasks);
         Ok(())
     }
 
-    /// Creates a replica of a new group that begins with these members, on each of them with the same
-    /// arguments. A quorum of the voters has to do so before it can elect a leader; a lone voter does at once.
+    /// Creates this node's replica of a new group. Every member must call this with the same arguments.
+    ///
+    /// The group can elect a leader once a quorum of the voters has created it. A single voter leads immediately.
+    ///
+    /// # Errors
+    /// - [`Error::Rejected`]: the membership is invalid.
+    /// - [`Error::AlreadyExists`], [`Error::ExtentTaken`]: this node already has the group or some of its slots.
+    /// - [`Error::Storage`]: storage failed.
     pub async fn create(
         &self,
         id: GroupId,
@@ -142,35 +159,42 @@ impl Groups {
         let members: BTreeMap<NodeId, Member> =
             members.map(|(node, address)| (*node, Member { address: address.clone() })).collect();
         let membership = Membership::new(vec![voters.into_keys().collect()], members)
-            .map_err(|error| Error::Refused(error.to_string()))?;
+            .map_err(|error| Error::Rejected(error.to_string()))?;
         let membership = StoredMembership::new(Some(first), membership);
         let extent = record::Extent { group_id: id, ..extent };
-        self.found(id, AppliedState::new(Some(first), membership, record::Cursor::default(), Some(extent))).await
+        self.create_replica(id, AppliedState::new(Some(first), membership, record::Cursor::default(), Some(extent))).await
     }
 
-    /// Creates a replica-to-be of a group that exists elsewhere: it waits until the leader, which adds it
-    /// as a learner, sends it a snapshot.
+    /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
+    ///
+    /// # Errors
+    /// [`Error::AlreadyExists`] if this node already has the group, or [`Error::Storage`] if storage failed.
     pub async fn create_empty(&self, id: GroupId) -> Result<Group, Error> {
-        let nothing = AppliedState::new(Some(BEFORE_ALL), StoredMembership::default(), Default::default(), None);
-        self.found(id, nothing).await
+        let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
+        self.create_replica(id, nothing).await
     }
 
-    /// The log that all of them write to.
+    /// Returns the log that all groups share.
     pub fn log(&self) -> &Log {
         &self.node.env.log
     }
 
+    /// Returns the open group with this id, if there is one.
     pub fn group(&self, id: GroupId) -> Option<Group> {
         self.node.groups.read().get(&id).cloned()
     }
 
-    /// All open groups, by id.
+    /// Returns all open groups, ordered by id.
     pub fn list(&self) -> Vec<Group> {
         self.node.groups.read().values().cloned().collect()
     }
 
-    /// Removes this node's replica with its rows and its entries; its vote and last log id stay. The group's members
-    /// have to be changed before.
+    /// Deletes this node's replica, including its rows and log entries. Its vote and last log id are kept.
+    ///
+    /// Remove this node from the group's membership first.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchGroup`] if the group is not open on this node, or [`Error::Storage`] if storage failed.
     pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
         let removed = self.node.groups.write().remove(&id);
@@ -182,8 +206,8 @@ impl Groups {
             batch.delete_range(&slots(extent));
         }
         batch.delete_range(&keys::group_rows(id));
-        let batch = batch.finish().map_err(|error| Error::Refused(error.to_string()))?;
-        // While the rows go, the log is not that of a replica whose rows were lost.
+        let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
+        // Empty the log first. After a crash, a log with entries but no rows would look like data loss.
         self.node.empty_log(id).await?;
         let store = self.node.env.state.clone();
         let remove = move || {
@@ -199,11 +223,14 @@ impl Groups {
         Ok(())
     }
 
-    /// Stops all groups and makes their rows durable. The log stays open; it is its owner's to close.
+    /// Stops all groups and flushes their rows. The caller remains responsible for closing the log.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if the flush fails.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
-        for upkeep in self.node.upkeep.lock().drain(..) {
-            upkeep.abort();
+        for background_tasks in self.node.background_tasks.lock().drain(..) {
+            background_tasks.abort();
         }
         let groups = std::mem::take(&mut *self.node.groups.write());
         futures::future::join_all(groups.values().map(Group::shutdown)).await;
@@ -211,7 +238,7 @@ impl Groups {
         self.node.env.tasks.blocking(move || store.flush()).await.map_err(storage)
     }
 
-    async fn found(&self, id: GroupId, applied: AppliedState) -> Result<Group, Error> {
+    async fn create_replica(&self, id: GroupId, applied: AppliedState) -> Result<Group, Error> {
         let _changing = self.node.changing.lock().await;
         let node = &self.node;
         if AppliedState::read(id, &*node.env.state)?.is_some() {
@@ -219,7 +246,7 @@ impl Groups {
         }
         node.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
         if let Some(first) = &applied.log_id {
-            // Entries that an earlier replica of this group left are not of this one; its vote is.
+            // Discard any entries left by an earlier replica of this group, but keep its vote.
             let first = types::log_id_to(first);
             wait_for(|done| node.env.log.reset(id, first, done)).await?;
         }
@@ -247,18 +274,18 @@ impl Node {
         Ok(ids)
     }
 
-    /// A replica whose rows are gone would answer as if it had never acknowledged what its log holds, and elect leaders
-    /// that lack it.
+    /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
+    /// acknowledged, and could elect a leader that lacks them.
     fn require_rows(&self, stored: &[GroupId]) -> Result<(), Error> {
         let log = &self.env.log;
-        let held = |id: &GroupId| log.state(*id).last.is_some_and(|last| last.index > BEFORE_ALL.index);
+        let held = |id: &GroupId| log.state(*id).last.is_some_and(|last| last.index > EMPTY_LOG_ID.index);
         let lost: Vec<GroupId> = log.groups().into_iter().filter(|id| !stored.contains(id) && held(id)).collect();
         if lost.is_empty() {
             return Ok(());
         }
         Err(Error::Storage(format!(
-            "the log has entries of the groups {lost:?}, whose rows are gone: the data directory is damaged. Remove \
-             this node and join with an empty one"
+            "the log has entries of groups {lost:?}, but their rows are missing: the data directory is corrupt. \
+             Remove this node and join with an empty data directory"
         )))
     }
 
@@ -284,7 +311,7 @@ impl Node {
         };
         let core = self.context.enter(core).await.map_err(|error| Error::Storage(error.to_string()))?;
         let (leads, leadership) = watch::channel(Leadership::default());
-        env.tasks.spawn(follow(core.clone(), env.node_id, leads, Arc::clone(&shared)));
+        env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared)));
         let inner = Inner {
             me: env.node_id,
             core,
@@ -293,8 +320,8 @@ impl Node {
             log: env.log.clone(),
             config: env.config.clone(),
             leadership,
-            tried: Mutex::new(EpochId { term: 0, restart: 0 }),
-            pulse: Pulse::new(),
+            last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
+            leader_contact: LeaderContact::new(),
             quarantined: AtomicBool::new(false),
             machine_ended,
         };
@@ -303,9 +330,11 @@ impl Node {
         Ok(group)
     }
 
-    /// openraft applies what is accepted, synced here or not, so after a crash the rows may be ahead of
-    /// the log; then the log begins anew after them. Its vote stays, or is at least the term of the rows. Rows that are
-    /// older than the log's first entry cannot come from a crash.
+    /// Reconciles a group's log with its rows after a restart.
+    ///
+    /// openraft applies committed entries even if this node has not synced them yet, so after a crash the rows may be
+    /// ahead of the log. The log is then reset to start after the rows. An existing vote is kept; a missing one is set
+    /// from the last applied entry. A crash cannot leave the rows older than the start of the log, so that is an error.
     async fn align_log(&self, id: GroupId, applied: &AppliedState) -> Result<(), Error> {
         let Some(applied) = applied.log_id else {
             return Ok(());
@@ -314,12 +343,12 @@ impl Node {
         let state = log.state(id);
         if let Some(purged) = state.purged.filter(|purged| purged.index > applied.index) {
             return Err(Error::Storage(format!(
-                "the rows of group {id} are those of entry {}, and its log begins after entry {}: the data directory is \
-                 damaged. Remove this node and join with an empty one",
+                "the rows of group {id} are at entry {}, but its log begins after entry {}: the data directory is \
+                 corrupt. Remove this node and join with an empty data directory",
                 applied.index, purged.index
             )));
         }
-        if state.vote.is_none() && applied != BEFORE_ALL {
+        if state.vote.is_none() && applied != EMPTY_LOG_ID {
             let vote = Vote { leader_id: applied.leader_id, committed: false };
             let bytes = Bytes::from(types::vote_to(&vote).encode_to_vec());
             wait_for(|done| log.save_vote(id, bytes, done)).await?;
@@ -331,23 +360,23 @@ impl Node {
         Ok(())
     }
 
-    /// Drops the entries of a replica that has stopped, and leaves a tombstone in their place.
+    /// Replaces the entries of a stopped replica with a tombstone.
     async fn empty_log(&self, id: GroupId) -> Result<(), Error> {
         let log = &self.env.log;
         let state = log.state(id);
         wait_for(|done| tombstone::raise(log, id, state.last, done)).await?;
         if let Some(vote) = state.vote.and_then(|bytes| decode_vote(bytes).ok()) {
-            // The same promise, but a later replica must not take that node for the present leader.
+            // Keep the vote but mark it uncommitted, so that a future replica does not treat that node as the leader.
             let vote = types::vote_to(&Vote { committed: false, ..vote });
             wait_for(|done| log.save_vote(id, Bytes::from(vote.encode_to_vec()), done)).await?;
         }
-        let nothing = types::log_id_to(&BEFORE_ALL);
+        let nothing = types::log_id_to(&EMPTY_LOG_ID);
         log.save_committed(id, Bytes::from(nothing.encode_to_vec()));
         wait_for(|done| log.reset(id, nothing, done)).await
     }
 }
 
-/// Starts an operation of the log and waits until it is durable.
+/// Starts a log operation and waits until it is durable.
 async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done)) -> Result<(), Error> {
     let (done, waited) = oneshot::channel();
     start(Box::new(move |result| drop(done.send(result))));
@@ -355,8 +384,8 @@ async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done)) -> Result<
     result.map_err(|error| Error::Storage(error.to_string()))
 }
 
-/// Tells who leads, until the core ends, and why it ended if nobody asked it to.
-async fn follow(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>) {
+/// Publishes leadership changes until the core ends. Reports an unexpected end to the observer.
+async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>) {
     let mut metrics = core.server_metrics();
     loop {
         let now = {
@@ -377,8 +406,8 @@ async fn follow(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared
     }
 }
 
-/// Flushes rows and purges logs when it is time.
-async fn keep_up(groups: Groups) {
+/// Flushes the state store and purges the logs whenever a flush is due.
+async fn flush_and_purge(groups: Groups) {
     let env = &groups.node.env;
     let mut purger = Purger::default();
     let mut flushed: BTreeMap<GroupId, u64> = BTreeMap::new();
@@ -396,9 +425,9 @@ async fn keep_up(groups: Groups) {
             flushed = applied;
         }
         for group in &open {
-            // A group that stops or is busy is purged another time.
+            // If the group is stopping or busy, the next round tries again.
             if let Err(error) = purger.purge(group, &env.config).await {
-                tracing::debug!(group = group.id(), %error, "log not purged");
+                tracing::debug!(group = group.id(), %error, "failed to purge the log");
             }
         }
     }

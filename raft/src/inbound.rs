@@ -1,7 +1,4 @@
-//! Answers what other nodes' replicas ask of this node's.
-//!
-//! # Used by
-//! The node's transport, through [`Groups::handle`].
+//! Handles requests from replicas on other nodes.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -12,8 +9,8 @@ use prost::Message;
 
 use crate::NodeId;
 use crate::frame::{
-    self, AppendAnswer, Kind, Quarantine, Request, SnapshotAnswer, SnapshotChunk, SnapshotDone, SnapshotOpen, Status,
-    TransferAnswer, TransferAsk, VoteAnswer, VoteAsk,
+    self, AppendResponse, Kind, Quarantine, Request, SnapshotResponse, SnapshotChunk, SnapshotDone, SnapshotOpen, Status,
+    TransferResponse, TransferRequest,
 };
 use crate::group::Group;
 use crate::groups::{Groups, Node};
@@ -23,26 +20,26 @@ use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
 
 impl Groups {
-    /// Takes a request that `from` sent with [`crate::Transport::call`] and gives the answer to return.
+    /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response.
     ///
-    /// Requests of one lane are taken in the order in which this function is called; the futures may be
-    /// polled in any order. Dropping a future abandons the answer.
+    /// Requests on one lane are processed in the order of the calls to this function, regardless of the order in
+    /// which the futures are polled. Dropping a future discards the response.
     pub fn handle(&self, from: NodeId, _lane: Lane, request: Bytes) -> BoxFuture<'static, Bytes> {
         let node = self.node.clone();
-        let mut answer = match frame::decode_request(request) {
-            Err(status) => return std::future::ready(frame::refusal(status)).boxed(),
+        let mut response = match frame::decode_request(request) {
+            Err(status) => return std::future::ready(frame::error_response(status)).boxed(),
             Ok(request) => tokio::task::unconstrained(async move {
                 match serve(&node, from, request).await {
-                    Ok(answer) => answer,
-                    Err(status) => frame::refusal(status),
+                    Ok(response) => response,
+                    Err(status) => frame::error_response(status),
                 }
             })
             .boxed(),
         };
-        // The first poll hands the request to the group's core, in order.
-        match (&mut answer).now_or_never() {
+        // Poll once now: the first poll passes the request to the group's core, which preserves the order.
+        match (&mut response).now_or_never() {
             Some(ready) => std::future::ready(ready).boxed(),
-            None => answer,
+            None => response,
         }
     }
 }
@@ -59,11 +56,11 @@ async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Sta
             if group.is_quarantined() {
                 return Err(Status::Quarantined);
             }
-            Ok(snapshot_answer(node.snapshots.open(request.group, &open)))
+            Ok(snapshot_response(node.snapshots.open(request.group, &open)))
         }
         Kind::SnapshotChunk => {
             let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(request.body).ok_or(Status::Malformed)?;
-            Ok(snapshot_answer(node.snapshots.chunk(request.group, chunk, bytes).await))
+            Ok(snapshot_response(node.snapshots.chunk(request.group, chunk, bytes).await))
         }
         Kind::SnapshotDone => snapshot_done(node, &group, request.body).await,
         Kind::Quarantine => quarantine(&group, from, request.body),
@@ -88,42 +85,42 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     };
     let response = group.inner.core.append_entries(request).await.map_err(|_| Status::Stopped)?;
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-        group.inner.pulse.hear();
+        group.inner.leader_contact.record();
     }
     let (outcome, matched, vote) = match response {
-        AppendEntriesResponse::Success => (AppendAnswer::ACCEPTED, None, None),
-        AppendEntriesResponse::PartialSuccess(matched) => (AppendAnswer::PARTLY, matched, None),
-        AppendEntriesResponse::Conflict => (AppendAnswer::CONFLICT, None, None),
-        AppendEntriesResponse::HigherVote(vote) => (AppendAnswer::HIGHER_VOTE, None, Some(vote)),
+        AppendEntriesResponse::Success => (AppendResponse::ACCEPTED, None, None),
+        AppendEntriesResponse::PartialSuccess(matched) => (AppendResponse::PARTIAL, matched, None),
+        AppendEntriesResponse::Conflict => (AppendResponse::CONFLICT, None, None),
+        AppendEntriesResponse::HigherVote(vote) => (AppendResponse::HIGHER_VOTE, None, Some(vote)),
     };
-    Ok(frame::answer(&AppendAnswer {
+    Ok(frame::response(&AppendResponse {
         outcome,
         matched: matched.as_ref().map(types::log_id_to),
         vote: vote.as_ref().map(types::vote_to),
     }))
 }
 
-/// openraft takes it for granted.
+/// Returns whether `entries` follow `previous` without gaps. openraft assumes this without checking.
 fn consecutive(previous: Option<LogId>, entries: &[crate::entry::Entry]) -> bool {
     let first = previous.map_or(0, |id| id.index + 1);
     entries.iter().zip(first..).all(|(entry, index)| entry.log_id.index == index)
 }
 
 async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
-    let ask: VoteAsk = decode(body)?;
-    let candidate = ask.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    let last_log_id = ask.last.as_ref().map(types::log_id_from);
-    // A quarantined replica no longer knows what it promised, so it promises nothing.
+    let rpc: frame::VoteRequest = decode(body)?;
+    let candidate = rpc.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
+    let last_log_id = rpc.last.as_ref().map(types::log_id_from);
+    // A quarantined replica has lost track of what it acknowledged, so it must not grant votes.
     if group.is_quarantined() || tombstone::forbids(&group.inner.log, group.id(), last_log_id) {
         let (vote, last) = local_vote(group);
-        let answer = VoteAnswer { vote: vote.as_ref().map(types::vote_to), last, granted: false };
-        return Ok(frame::answer(&answer));
+        let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, granted: false };
+        return Ok(frame::response(&response));
     }
-    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer: ask.transfer };
+    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer: rpc.transfer };
     let core = &group.inner.core;
     let response = if pre { core.pre_vote(request).await } else { core.vote(request).await };
     let response = response.map_err(|_| Status::Stopped)?;
-    Ok(frame::answer(&VoteAnswer {
+    Ok(frame::response(&frame::VoteResponse {
         vote: Some(types::vote_to(&response.vote)),
         last: response.last_log_id.as_ref().map(types::log_id_to),
         granted: response.vote_granted,
@@ -131,43 +128,43 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
 }
 
 async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
-    let ask: TransferAsk = decode(body)?;
-    let from = ask.from.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    let refused = if group.is_quarantined() {
+    let rpc: TransferRequest = decode(body)?;
+    let from = rpc.from.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
+    let rejection = if group.is_quarantined() {
         "quarantined".to_string()
     } else {
-        let request = TransferLeaderRequest::new(from, ask.to, ask.last.as_ref().map(types::log_id_from));
+        let request = TransferLeaderRequest::new(from, rpc.to, rpc.last.as_ref().map(types::log_id_from));
         let response = group.inner.core.handle_transfer_leader(request).await.map_err(|_| Status::Stopped)?;
         response.err().map(|error| error.to_string()).unwrap_or_default()
     };
-    Ok(frame::answer(&TransferAnswer { refused }))
+    Ok(frame::response(&TransferResponse { rejection }))
 }
 
 async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let done: SnapshotDone = decode(body)?;
     let (vote, meta, snapshot) = match node.snapshots.done(group.id(), done.transfer).await {
         Ok(complete) => complete,
-        Err(refused) => return Ok(snapshot_answer(Err(refused))),
+        Err(rejection) => return Ok(snapshot_response(Err(rejection))),
     };
     let installed = group.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
     let response = installed.map_err(|_| Status::Stopped)?;
-    Ok(frame::answer(&SnapshotAnswer { refused: String::new(), vote: Some(types::vote_to(&response.vote)) }))
+    Ok(frame::response(&SnapshotResponse { rejection: String::new(), vote: Some(types::vote_to(&response.vote)) }))
 }
 
 fn quarantine(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
-    let news: Quarantine = decode(body)?;
-    let vote = news.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    // Only the leader of the present can know.
+    let notice: Quarantine = decode(body)?;
+    let vote = notice.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
+    // Only the current leader may quarantine a replica.
     let (known, last) = local_vote(group);
     if vote.leader_id.node_id == from && vote.committed && known.is_none_or(|known| known.leader_id <= vote.leader_id) {
         if !group.is_quarantined() {
-            tracing::error!(group = group.id(), leader = from, "this replica lost entries: it is quarantined");
-            // The quarantine ends with the process; what the replica lost must not be forgotten with it.
-            tombstone::raise(&group.inner.log, group.id(), news.acknowledged, Box::new(drop));
+            tracing::error!(group = group.id(), leader = from, "this replica lost entries and is now quarantined");
+            // The quarantine flag is lost on restart, so persist a tombstone for the lost entries.
+            tombstone::raise(&group.inner.log, group.id(), notice.acknowledged, Box::new(drop));
         }
         group.quarantine();
     }
-    Ok(frame::answer(&Quarantine { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
+    Ok(frame::response(&Quarantine { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
 }
 
 fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::record::LogId>) {
@@ -175,8 +172,8 @@ fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::re
     (state.vote.and_then(|bytes| decode_vote(bytes).ok()), state.last)
 }
 
-fn snapshot_answer(result: Result<(), String>) -> Bytes {
-    frame::answer(&SnapshotAnswer { refused: result.err().unwrap_or_default(), vote: None })
+fn snapshot_response(result: Result<(), String>) -> Bytes {
+    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None })
 }
 
 fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {

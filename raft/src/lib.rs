@@ -1,21 +1,18 @@
-//! What is agreed: Raft groups over the storage of a node. A group replicates mutation batches, which are
-//! opaque here, in one order to all its members, and applies them to the rows of its slots.
+//! Multi-group Raft replication of write batches, built on openraft.
+//!
+//! A group replicates opaque batches of mutations to all its members in the same order, and applies them to the rows
+//! of its slots. [`Groups`] manages the groups of a node, and a [`Group`] is used to propose writes and confirm reads.
+//! The node supplies a [`Transport`] and an [`Observer`].
 //!
 //! # Contract
-//! - openraft is named in this crate alone, and none of its types is stored or sent.
-//! - What [`Group::propose`] acknowledged survives the loss of any minority of the group's nodes; nothing
-//!   that was decided on lost memory is ever applied (`cursor.rs`).
-//! - An error of storage stops the group and is reported to [`Observer::fatal`]; the node must exit.
-//!
-//! # Depends on
-//! `proto` (records), `storage` (log, rows, runtime), openraft.
-//!
-//! # Used by
-//! `src`: shard actors propose and read, the node opens and places groups, `src/transport` is the transport.
+//! - Only this crate depends on openraft, and none of openraft's types is stored or sent.
+//! - A write that [`Group::propose`] acknowledged survives the loss of any minority of the group's nodes.
+//! - A decision that was based on stale in-memory state is never applied (`cursor.rs`).
+//! - A storage error stops the group and is reported to [`Observer::fatal`]. The node must then exit.
 
 #![forbid(unsafe_code)]
 
-mod beat;
+mod heartbeat;
 mod config;
 mod cursor;
 mod entry;
@@ -43,7 +40,7 @@ mod types;
 mod tests;
 
 pub use config::RaftConfig;
-pub use cursor::{EpochId, Refusal};
+pub use cursor::{EpochId, RejectReason};
 pub use error::{Error, ProposeError, ReadError};
 pub use group::{Applied, Decision, Epoch, Group, Leadership};
 pub use groups::{Env, Groups, Members};

@@ -1,12 +1,9 @@
-//! One group's part of the node's segment log, as openraft reads and writes it.
+//! Implements openraft's log storage for one group on top of the node's segment log.
 //!
 //! # Contract
-//! Everything takes effect at once and becomes durable in call order, so only votes are waited for: an
-//! append answers through its callback, and a truncation, a purge or a committed mark stands in the log
-//! before whatever follows it. The committed mark stands after the entries that it covers.
-//!
-//! # Used by
-//! openraft's core, its replication tasks and its state machine worker.
+//! Operations are visible immediately and become durable in call order, so only `save_vote` waits for the disk. An
+//! append reports completion through its callback. A truncation, purge or commit marker is durable no later than any
+//! operation that follows it. The commit marker is written after the entries that it covers.
 
 use std::fmt::Debug;
 use std::io;
@@ -24,25 +21,25 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::entry::Entry;
-use crate::purge::Growth;
+use crate::purge::LogGrowth;
 use crate::shared::Shared;
 use crate::types::{self, LogId, TypeConfig, Vote};
 
-/// Bytes of entries that are read at a time for applying.
+/// Maximum size of one read of entries to apply.
 const APPLY_READ_BYTES: usize = 4 << 20;
 
-/// The log of one group; a clone is a reader.
+/// The log of one group. Clones serve as readers.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
     shared: Arc<Shared>,
     log: Log,
-    growth: Arc<Growth>,
-    /// Bytes that a read for replication may return.
+    growth: Arc<LogGrowth>,
+    /// Maximum size of one read for replication.
     read_bytes_max: usize,
 }
 
 impl LogStore {
-    pub fn new(shared: Arc<Shared>, log: Log, growth: Arc<Growth>, read_bytes_max: usize) -> Self {
+    pub fn new(shared: Arc<Shared>, log: Log, growth: Arc<LogGrowth>, read_bytes_max: usize) -> Self {
         Self { shared, log, growth, read_bytes_max }
     }
 
@@ -50,7 +47,7 @@ impl LogStore {
         self.log.state(self.shared.group)
     }
 
-    /// The part of a range that the log holds.
+    /// Restricts `range` to the indexes that the log holds.
     fn clip(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let state = self.state();
         let start = match range.start_bound() {
@@ -155,8 +152,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let Some(bytes) = state.committed else {
             return Ok(None);
         };
-        let record = record::LogId::decode(bytes).map_err(|_| unreadable("committed mark"))?;
-        // A log that was reset keeps its mark, which then is about entries that are gone.
+        let record = record::LogId::decode(bytes).map_err(|_| unreadable("commit marker"))?;
+        // A reset keeps the commit marker, so it may refer to entries that no longer exist.
         Ok(Some(types::log_id_from(&record)).min(state.last.as_ref().map(types::log_id_from)))
     }
 

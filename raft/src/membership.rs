@@ -1,12 +1,9 @@
-//! Changes of a group's members and of its leader.
+//! Membership changes and leadership transfers.
 //!
 //! # Contract
-//! One change at a time; a member becomes a learner before it becomes a voter. A change of voters goes
-//! through a joint configuration, and one that was left half-way by a leader that died is finished by
-//! asking for it again.
-//!
-//! # Used by
-//! Placement in `src/routing`, operators' commands.
+//! - Only one change runs at a time.
+//! - A member must be a learner before it becomes a voter.
+//! - Voters change through joint consensus. If a leader dies partway through, repeating the request completes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,11 +18,11 @@ use crate::error::Error;
 use crate::group::Group;
 use crate::types::{CommittedLeaderId, LogId, Member, TypeConfig};
 
-/// How long a membership entry may take to be committed and applied.
-const CHANGE_MAX: Duration = Duration::from_secs(10);
+/// How long to wait for a membership change to be committed and applied.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Group {
-    /// Voters and learners with their addresses, as last proposed.
+    /// Returns the addresses of the voters and learners in the latest membership, which may not be committed yet.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -33,33 +30,53 @@ impl Group {
         members.map(|(node, member)| (*node, member.address.clone())).collect()
     }
 
-    /// Adds a replica that gets all entries but has no vote. The node must have created the group empty.
-    /// Adding a member again changes nothing.
+    /// Adds a learner, which receives all entries but does not vote. This is idempotent.
+    ///
+    /// The node must first create its replica with [`crate::Groups::create_empty`].
+    ///
+    /// # Errors
+    /// The same as [`Group::change_voters`].
     pub async fn add_learner(&self, node: NodeId, address: String) -> Result<(), Error> {
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node, Member { address })]));
         self.change(change, true).await
     }
 
-    /// Waits until a member has all but the last `lag` entries.
+    /// Waits until `node` is at most `lag` entries behind the leader.
+    ///
+    /// # Errors
+    /// - [`Error::NotLeader`], [`Error::Stopped`]: this node is not the leader, or the group has stopped.
+    /// - [`Error::Rejected`]: `node` is not a member.
+    /// - [`Error::Timeout`]: `node` did not catch up within `wait`.
     pub async fn wait_caught_up(&self, node: NodeId, lag: u64, wait: Duration) -> Result<(), Error> {
         let near = |matched: Option<LogId>, last: u64| matched.map_or(0, |id| id.index) + lag >= last;
         self.wait_matched(node, wait, near).await
     }
 
-    /// Waits until a member has the entries that there are now, for a lease at most: what is sent does reach it.
+    /// Waits for at most one lease until `node` has all current entries, which shows that replication to it works.
+    ///
+    /// # Errors
+    /// The same as [`Group::wait_caught_up`].
     pub async fn wait_following(&self, node: NodeId) -> Result<(), Error> {
         let last = self.status().last_index;
         self.wait_matched(node, self.inner.config.lease(), |matched, _| matched.is_some_and(|id| id.index >= last))
             .await
     }
 
-    /// Makes exactly these members the voters; the others become learners.
+    /// Replaces the set of voters. Former voters become learners.
+    ///
+    /// # Errors
+    /// - [`Error::NotLeader`], [`Error::Stopped`]: this node is not the leader, or the group has stopped.
+    /// - [`Error::Busy`]: another change is in progress, or the leader has not committed an entry yet.
+    /// - [`Error::Rejected`]: the change is invalid, for example because a new voter is not a learner yet.
+    /// - [`Error::Timeout`]: the change was not applied within 10 seconds. It may still take effect.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
         self.change(ChangeMembers::ReplaceAllVoters(voters), true).await
     }
 
-    /// The voters that a change was to lead to which its leader left half-way: until it is asked for again, majorities
-    /// of the old and of the new voters are needed for everything.
+    /// Returns the target voters if the group is in a joint configuration.
+    ///
+    /// If a leader died during the change, the group needs majorities of both the old and the new voters until
+    /// [`Group::change_voters`] is called again.
     pub fn unfinished_voters(&self) -> Option<BTreeSet<NodeId>> {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -67,7 +84,10 @@ impl Group {
         configs.last().filter(|_| configs.len() > 1).cloned()
     }
 
-    /// Takes a member out, voter or learner. The last voter can't go.
+    /// Removes a voter or a learner.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if `node` is the last voter, or any error of [`Group::change_voters`].
     pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
         let voters: BTreeSet<NodeId> = {
             let metrics = self.inner.core.server_metrics();
@@ -77,18 +97,25 @@ impl Group {
         if voters.contains(&node) {
             let left: BTreeSet<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
             if left.is_empty() {
-                return Err(Error::Refused("it is the last voter".to_string()));
+                return Err(Error::Rejected("it is the last voter".to_string()));
             }
             return self.change(ChangeMembers::ReplaceAllVoters(left), false).await;
         }
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), true).await
     }
 
-    /// Hands leadership to a voter: waits until it has the last entry, then has it elected. The caller
-    /// proposes nothing meanwhile. Whatever comes of it, epochs of this node end here.
+    /// Transfers leadership to the voter `to`: waits until it has the last entry, then asks it to start an election.
+    ///
+    /// The caller must not propose during the transfer, and must treat its epoch as ended whatever the result.
+    ///
+    /// # Errors
+    /// - [`Error::Rejected`]: `to` is this node, or is not a member.
+    /// - [`Error::NotLeader`]: this node is not the leader, or a node other than `to` was elected.
+    /// - [`Error::Timeout`]: `to` did not catch up within one lease, or no leader was elected within three.
+    /// - [`Error::Stopped`]: the group has stopped.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), Error> {
         if to == self.inner.me {
-            return Err(Error::Refused("it leads already, or asks itself".to_string()));
+            return Err(Error::Rejected("a node cannot transfer leadership to itself".to_string()));
         }
         let wait = self.inner.config.lease();
         let all = |matched: Option<LogId>, last: u64| matched.is_some_and(|id| id.index >= last);
@@ -99,22 +126,25 @@ impl Group {
             Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
             Ok(Ok(now)) => Err(Error::NotLeader { hint: now.leader }),
             Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::Timeout("a transfer of leadership")),
+            Err(_) => Err(Error::Timeout("a leadership transfer")),
         }
     }
 
-    /// Starts an election now, for instance of a group whose replicas were just created everywhere.
+    /// Starts an election immediately, for example after all replicas of a new group have been created.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if this replica is quarantined, or [`Error::Stopped`] if the group has stopped.
     pub async fn elect(&self) -> Result<(), Error> {
         if self.is_quarantined() {
-            return Err(Error::Refused("it is quarantined".to_string()));
+            return Err(Error::Rejected("the replica is quarantined".to_string()));
         }
         self.inner.core.trigger().elect(true).await.map_err(|_| Error::Stopped)
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, Member>, retain: bool) -> Result<(), Error> {
-        let changed = timeout(CHANGE_MAX, self.inner.core.change_membership(change, retain)).await;
+        let changed = timeout(CHANGE_TIMEOUT, self.inner.core.change_membership(change, retain)).await;
         match changed {
-            Err(_) => Err(Error::Timeout("a change of members")),
+            Err(_) => Err(Error::Timeout("a membership change")),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(_))) => Err(Error::Stopped),
             Ok(Err(RaftError::APIError(error))) => Err(self.change_error(error)),
@@ -146,7 +176,7 @@ impl Group {
                     match &now.replication {
                         None => Err(Error::NotLeader { hint: None }),
                         Some(replicas) => match replicas.get(&node) {
-                            None => Err(Error::Refused(format!("node {node} is no member"))),
+                            None => Err(Error::Rejected(format!("node {node} is not a member"))),
                             Some(matched) => Ok(enough(*matched, last)),
                         },
                     }
@@ -169,6 +199,6 @@ fn membership_error(error: &ChangeMembershipError<CommittedLeaderId, NodeId>) ->
         ChangeMembershipError::EmptyMembership(_)
         | ChangeMembershipError::LearnerNotFound(_)
         | ChangeMembershipError::UnsupportedMembershipTransition(_)
-        | ChangeMembershipError::NodeMetadataChanged(_) => Error::Refused(error.to_string()),
+        | ChangeMembershipError::NodeMetadataChanged(_) => Error::Rejected(error.to_string()),
     }
 }

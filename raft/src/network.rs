@@ -1,14 +1,11 @@
-//! What one group says to its other replicas: openraft's network over the [`Transport`].
+//! Implements openraft's network on top of the [`Transport`]: the requests that a group sends to its other replicas.
 //!
 //! # Contract
-//! - Appends to a replica are pipelined: several are in flight, answers are taken in order.
-//! - A commit without entries waits for a moment for entries to ride with.
-//! - A replica that answers as if it had lost entries which it acknowledged is *quarantined*: nothing is
-//!   sent to it any more but that news, and openraft never hears of the conflict, which it would take
-//!   for impossible. It stays so until it is taken out of the membership.
-//!
-//! # Used by
-//! openraft's replication, heartbeat, election and snapshot tasks.
+//! - Appends to a replica are pipelined: several are in flight, and responses are processed in order.
+//! - A commit notification without entries is delayed briefly, so that the next append can carry it.
+//! - If a response shows that a replica lost entries it had acknowledged, the replica is *quarantined* until it is
+//!   removed from the membership. It then receives only quarantine notices. The conflict is hidden from openraft,
+//!   which assumes that it cannot happen.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +31,7 @@ use prost::Message;
 use crate::NodeId;
 use crate::config::RaftConfig;
 use crate::frame::{
-    self, AppendAnswer, AppendHead, Kind, Quarantine, Status, TransferAnswer, TransferAsk, VoteAnswer, VoteAsk,
+    self, AppendResponse, AppendHead, Kind, Quarantine, Status, TransferResponse, TransferRequest,
 };
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
@@ -45,7 +42,7 @@ use crate::types::{self, LogId, Member, TypeConfig, Vote};
 
 pub(crate) type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// One group's connections; openraft makes its clients from it.
+/// The network state that all openraft clients of one group share.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub me: NodeId,
@@ -57,15 +54,15 @@ pub(crate) struct Link {
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
 }
 
-/// What the leader remembers of a replica, for as long as one replication task serves it.
+/// The leader's state for one replica. It is replaced when a new replication task starts.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
-    /// The greatest id that it acknowledged.
+    /// The highest log id that the replica has acknowledged.
     acknowledged: Mutex<Option<LogId>>,
     quarantined: AtomicBool,
 }
 
-/// openraft's clients for one replica: each serves one task.
+/// An openraft client for one replica. Each openraft task has its own.
 #[derive(Debug)]
 pub(crate) struct Client {
     link: Arc<Link>,
@@ -83,7 +80,7 @@ enum Role {
     Snapshot,
 }
 
-/// Makes the clients of one group.
+/// Creates the clients of one group.
 #[derive(Debug)]
 pub(crate) struct Factory(pub Arc<Link>);
 
@@ -115,7 +112,7 @@ impl Link {
         Self { me, shared, transport, snapshots, config, log, peers: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Replicas that lost entries which they had acknowledged to this node.
+    /// Returns the replicas that lost entries they had acknowledged to this node.
     pub fn quarantined(&self) -> Vec<NodeId> {
         let peers = self.peers.lock();
         peers.iter().filter(|(_, peer)| peer.is_quarantined()).map(|(node, _)| *node).collect()
@@ -125,16 +122,16 @@ impl Link {
         self.peers.lock().entry(to).or_default().clone()
     }
 
-    /// A replication task begins: what was known of the replica may be of an earlier membership.
+    /// Resets a replica's state for a new replication task. The old state may belong to an earlier membership.
     fn new_peer(&self, to: NodeId) -> Arc<Peer> {
         let peer = Arc::new(Peer::default());
         self.peers.lock().insert(to, peer.clone());
         peer
     }
 
-    async fn ask<A: Message + Default>(&self, to: NodeId, lane: Lane, request: Bytes, timeout: Duration) -> Rpc<A> {
+    async fn call<A: Message + Default>(&self, to: NodeId, lane: Lane, request: Bytes, timeout: Duration) -> Rpc<A> {
         match self.transport.call(to, lane, request, timeout).await {
-            Ok(answer) => frame::decode_answer(answer).map_err(|status| refused(to, status)),
+            Ok(response) => frame::decode_response(response).map_err(|status| status_error(to, status)),
             Err(error) => Err(self.failed(to, error, timeout)),
         }
     }
@@ -169,16 +166,16 @@ impl Peer {
 }
 
 impl Client {
-    /// Keeps a quarantined replica from electing or being elected, as far as it listens.
-    async fn tell_quarantined(&self, peer: &Peer, vote: &Vote) {
-        let news = Quarantine {
+    /// Tells a replica that it is quarantined, so that it stops voting and campaigning. This is best effort.
+    async fn notify_quarantined(&self, peer: &Peer, vote: &Vote) {
+        let notice = Quarantine {
             vote: Some(types::vote_to(vote)),
             acknowledged: peer.acknowledged().as_ref().map(types::log_id_to),
         };
-        let request = frame::request(Kind::Quarantine, self.link.shared.group, &news);
-        let told: Rpc<Quarantine> = self.link.ask(self.to, Lane::Control, request, self.link.config.heartbeat).await;
-        if let Err(error) = told {
-            tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "quarantine not told");
+        let request = frame::request(Kind::Quarantine, self.link.shared.group, &notice);
+        let sent: Rpc<Quarantine> = self.link.call(self.to, Lane::Control, request, self.link.config.heartbeat).await;
+        if let Err(error) = sent {
+            tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "failed to send quarantine notice");
         }
     }
 }
@@ -193,8 +190,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
     ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
         let lane = Lane::Append { group: self.link.shared.group };
         let bytes = encode_append(self.link.shared.group, &request);
-        let answer = self.link.ask(self.to, lane, bytes, option.hard_ttl()).await?;
-        decode_append_answer(&answer).ok_or_else(|| refused(self.to, Status::Malformed))
+        let response = self.link.call(self.to, lane, bytes, option.hard_ttl()).await?;
+        decode_append_response(&response).ok_or_else(|| status_error(self.to, Status::Malformed))
     }
 
     fn stream_append<'s, S>(
@@ -211,11 +208,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         Box::pin(async move {
             if peer.is_quarantined() {
-                // Taking the request is what makes openraft wait before it tries again.
+                // openraft backs off before retrying only if the request has been consumed.
                 let request = input.next().await;
-                // It gets this in place of heartbeats, again and again, as it forgets it when it restarts.
+                // Send a notice in place of every heartbeat, because the replica forgets its quarantine on restart.
                 if let (Role::Heartbeat, Some(request)) = (self.role, request) {
-                    self.tell_quarantined(&peer, &request.vote).await;
+                    self.notify_quarantined(&peer, &request.vote).await;
                 }
                 return Err(quarantine_error());
             }
@@ -227,12 +224,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
         })
     }
 
-    async fn vote(&mut self, ask: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask_vote(Kind::Vote, ask, option).await
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+        self.request_vote(Kind::Vote, rpc, option).await
     }
 
-    async fn pre_vote(&mut self, ask: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask_vote(Kind::PreVote, ask, option).await
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+        self.request_vote(Kind::PreVote, rpc, option).await
     }
 
     async fn full_snapshot(
@@ -243,10 +240,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let SnapshotData::Rows(shared) = snapshot.snapshot else {
-            let error = "only rows of this node are sent";
+            let error = "only a snapshot of local rows can be sent";
             return Err(StreamingError::Unreachable(Unreachable::from_string(error)));
         };
-        // The leader goes on after the id that it announced, however long the rows wait to be cut.
+        // Replication resumes after the announced log id, so keep those entries however long the export takes.
         let _kept = shared.keep_log_after(snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let sent = tokio::select! {
             biased;
@@ -260,44 +257,44 @@ impl RaftNetworkV2<TypeConfig> for Client {
 
     async fn transfer_leader(
         &mut self,
-        ask: TransferLeaderRequest<TypeConfig>,
+        rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let message = TransferAsk {
-            from: Some(types::vote_to(ask.from_leader())),
-            to: *ask.to_node_id(),
-            last: ask.last_log_id().map(types::log_id_to),
+        let message = TransferRequest {
+            from: Some(types::vote_to(rpc.from_leader())),
+            to: *rpc.to_node_id(),
+            last: rpc.last_log_id().map(types::log_id_to),
         };
         let request = frame::request(Kind::Transfer, self.link.shared.group, &message);
-        let answer: TransferAnswer = self.link.ask(self.to, Lane::Control, request, option.hard_ttl()).await?;
-        if answer.refused.is_empty() {
+        let response: TransferResponse = self.link.call(self.to, Lane::Control, request, option.hard_ttl()).await?;
+        if response.rejection.is_empty() {
             return Ok(Ok(()));
         }
-        Err(RPCError::Unreachable(Unreachable::from_string(answer.refused)))
+        Err(RPCError::Unreachable(Unreachable::from_string(response.rejection)))
     }
 }
 
 impl Client {
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         kind: Kind,
-        ask: VoteRequest<TypeConfig>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
         // A candidate votes for itself, so the tombstone applies to its own log as well.
-        if tombstone::forbids(&self.link.log, self.link.shared.group, ask.last_log_id) {
+        if tombstone::forbids(&self.link.log, self.link.shared.group, rpc.last_log_id) {
             let error = "this replica lacks entries that it once acknowledged, so it does not campaign";
             return Err(RPCError::Unreachable(Unreachable::from_string(error)));
         }
-        let message = VoteAsk {
-            vote: Some(types::vote_to(&ask.vote)),
-            last: ask.last_log_id.as_ref().map(types::log_id_to),
-            transfer: ask.leadership_transfer,
+        let message = frame::VoteRequest {
+            vote: Some(types::vote_to(&rpc.vote)),
+            last: rpc.last_log_id.as_ref().map(types::log_id_to),
+            transfer: rpc.leadership_transfer,
         };
         let request = frame::request(kind, self.link.shared.group, &message);
-        let answer: VoteAnswer = self.link.ask(self.to, Lane::Control, request, option.hard_ttl()).await?;
-        let vote = answer.vote.as_ref().ok_or_else(|| refused(self.to, Status::Malformed))?;
-        Ok(VoteResponse::new(types::vote_from(vote), answer.last.as_ref().map(types::log_id_from), answer.granted))
+        let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request, option.hard_ttl()).await?;
+        let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
+        Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
     }
 }
 
@@ -310,20 +307,20 @@ pub(crate) fn encode_append(group: crate::GroupId, request: &AppendEntriesReques
     frame::append_request(group, &head, &request.entries)
 }
 
-pub(crate) fn decode_append_answer(answer: &AppendAnswer) -> Option<AppendEntriesResponse<TypeConfig>> {
+pub(crate) fn decode_append_response(response: &AppendResponse) -> Option<AppendEntriesResponse<TypeConfig>> {
     let matched = |id: &Option<record::LogId>| id.as_ref().map(types::log_id_from);
-    match answer.outcome {
-        AppendAnswer::ACCEPTED => Some(AppendEntriesResponse::Success),
-        AppendAnswer::PARTLY => Some(AppendEntriesResponse::PartialSuccess(matched(&answer.matched))),
-        AppendAnswer::CONFLICT => Some(AppendEntriesResponse::Conflict),
-        AppendAnswer::HIGHER_VOTE => Some(AppendEntriesResponse::HigherVote(types::vote_from(answer.vote.as_ref()?))),
+    match response.outcome {
+        AppendResponse::ACCEPTED => Some(AppendEntriesResponse::Success),
+        AppendResponse::PARTIAL => Some(AppendEntriesResponse::PartialSuccess(matched(&response.matched))),
+        AppendResponse::CONFLICT => Some(AppendEntriesResponse::Conflict),
+        AppendResponse::HIGHER_VOTE => Some(AppendEntriesResponse::HigherVote(types::vote_from(response.vote.as_ref()?))),
         _ => None,
     }
 }
 
-/// The called node answered that it cannot serve the group: calling again at once is pointless.
-pub(crate) fn refused(to: NodeId, status: Status) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string(format!("node {to} answered {status:?}")))
+/// Converts an error status from the callee to `Unreachable`, because an immediate retry would fail too.
+pub(crate) fn status_error(to: NodeId, status: Status) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(format!("node {to} responded with {status:?}")))
 }
 
 pub(crate) fn quarantine_error() -> RPCError<TypeConfig> {

@@ -1,7 +1,4 @@
-//! How a node hears what its groups apply.
-//!
-//! # Used by
-//! Caches of rows, history readers that wait, and the node's own life (`fatal`).
+//! Callbacks that notify the node of applied entries, installed snapshots and fatal errors.
 
 use std::fmt::Debug;
 
@@ -9,18 +6,18 @@ use bristlecone_storage::state::Batch;
 
 use crate::GroupId;
 
-/// Called by the groups of a node, on any replica, leader or not.
+/// Receives events from all replicas on a node, whether they are leaders or not.
 ///
-/// Calls for one group come in the order of its log, from the task that applies: what they do must be
-/// short and must not block.
+/// The calls for one group are made in log order, on the task that applies entries. They must be fast and must not
+/// block.
 pub trait Observer: Debug + Send + Sync + 'static {
-    /// The mutations of the entry at `index` are in the state store. Refused entries are not reported.
+    /// Called after the mutations of the entry at `index` were written to the state store, unless it was rejected.
     fn applied(&self, group: GroupId, index: u64, mutations: &Batch);
 
-    /// All rows of the group were replaced by a snapshot that ends with the entry at `index`.
+    /// Called after a snapshot that ends at `index` has replaced all rows of the group.
     fn installed(&self, group: GroupId, index: u64);
 
-    /// A group, or the node (`None`), failed for good: storage did, or its bytes are damaged. The process
-    /// has to stop.
+    /// Called when a group, or the whole node (`None`), has failed permanently because of a storage error or corrupt
+    /// data. The process must stop.
     fn fatal(&self, group: Option<GroupId>, reason: &str);
 }

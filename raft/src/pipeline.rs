@@ -1,7 +1,4 @@
-//! Appends to one replica, several in flight, answers in order.
-//!
-//! # Used by
-//! `network.rs`.
+//! Pipelines append requests to one replica: several are in flight, and responses are processed in order.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -16,37 +13,38 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::time::{Instant, Sleep};
 
 use crate::NodeId;
-use crate::frame::{self, AppendAnswer, Status};
-use crate::network::{Link, Peer, Rpc, decode_append_answer, encode_append, quarantine_error, refused};
+use crate::frame::{self, AppendResponse, Status};
+use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, quarantine_error, status_error};
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
 
-/// Bytes in flight lengthen the time that an answer may take: a second for each 8 MiB.
+/// Assumed minimum throughput. It extends an append's timeout by about one second for each 8 MiB in flight.
 const BYTES_PER_MICROSECOND: u64 = 8;
 
+/// A stream that sends openraft's append requests and yields their results.
 pub(crate) struct Pipeline<S> {
     link: Arc<Link>,
     to: NodeId,
     peer: Arc<Peer>,
     input: S,
     lane: Lane,
-    /// Requests in flight.
+    /// Maximum number of requests in flight.
     window: usize,
     timeout: Duration,
     heartbeat: bool,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: usize,
-    /// A request without entries that waits for one with entries, which would carry its commit too.
+    /// A delayed request without entries. It is dropped if a request with entries follows, which carries the commit.
     held: Option<AppendEntriesRequest<TypeConfig>>,
     hold: Duration,
     hold_timer: Option<Pin<Box<Sleep>>>,
     input_ended: bool,
-    /// After the first error nothing more comes out.
+    /// Set after the first error, which ends the stream.
     ended: bool,
 }
 
 struct InFlight {
-    answer: BoxFuture<'static, Result<Bytes, TransportError>>,
+    response: BoxFuture<'static, Result<Bytes, TransportError>>,
     previous: Option<LogId>,
     last: Option<LogId>,
     /// The replica had acknowledged `previous` when the request was sent.
@@ -65,14 +63,14 @@ where
         Self::new(link, to, peer, input, lane, window, timeout, hold)
     }
 
-    /// Heartbeats overtake appends, so nothing is held and one is in flight.
+    /// Creates a pipeline for heartbeats. They bypass appends on the control lane, one at a time and without delay.
     pub fn heartbeat(link: Arc<Link>, to: NodeId, peer: Arc<Peer>, input: S, timeout: Duration) -> Self {
         let mut pipeline = Self::new(link, to, peer, input, Lane::Control, 1, timeout, Duration::ZERO);
         pipeline.heartbeat = true;
         pipeline
     }
 
-    #[expect(clippy::too_many_arguments, reason = "private, and each is told apart by its type or name")]
+    #[expect(clippy::too_many_arguments, reason = "a private constructor with two callers")]
     fn new(
         link: Arc<Link>,
         to: NodeId,
@@ -146,7 +144,7 @@ where
         let timeout = self.timeout + extra;
         let previous = request.prev_log_id;
         self.in_flight.push_back(InFlight {
-            answer: self.link.transport.call(self.to, self.lane, frame, timeout),
+            response: self.link.transport.call(self.to, self.lane, frame, timeout),
             previous,
             last: request.entries.last().map(|entry| entry.log_id).or(previous),
             previous_acknowledged: previous.is_some() && previous <= self.peer.acknowledged(),
@@ -155,22 +153,22 @@ where
         });
     }
 
-    fn settle(
+    fn handle_response(
         &mut self,
         sent: &InFlight,
-        answer: Result<Bytes, TransportError>,
+        response: Result<Bytes, TransportError>,
     ) -> Rpc<StreamAppendResult<TypeConfig>> {
-        let raw = answer.map_err(|error| self.link.failed(self.to, error, sent.timeout))?;
-        let answer: AppendAnswer = frame::decode_answer(raw).map_err(|status| {
+        let raw = response.map_err(|error| self.link.failed(self.to, error, sent.timeout))?;
+        let response: AppendResponse = frame::decode_response(raw).map_err(|status| {
             if status == Status::Quarantined {
-                // An earlier leader found out, and the replica remembers.
+                // An earlier leader quarantined the replica.
                 self.peer.quarantine();
             }
-            refused(self.to, status)
+            status_error(self.to, status)
         })?;
-        let response = decode_append_answer(&answer).ok_or_else(|| refused(self.to, Status::Malformed))?;
+        let response = decode_append_response(&response).ok_or_else(|| status_error(self.to, Status::Malformed))?;
         if response.is_conflict() && sent.previous.is_none() {
-            return Err(refused(self.to, Status::Malformed));
+            return Err(status_error(self.to, Status::Malformed));
         }
         let result = response.into_stream_result(sent.previous, sent.last);
         match &result {
@@ -178,9 +176,9 @@ where
             Err(StreamAppendError::Conflict(at)) if sent.previous_acknowledged || self.heartbeat => {
                 tracing::error!(
                     group = self.link.shared.group,
-                    node = self.to,
+                    peer = self.to,
                     entry = %at,
-                    "replica lost entries that it had acknowledged: quarantined"
+                    "quarantining a replica that lost entries it had acknowledged"
                 );
                 self.peer.quarantine();
                 return Err(quarantine_error());
@@ -211,12 +209,12 @@ where
             let idle = this.input_ended && this.held.is_none();
             return if idle { Poll::Ready(None) } else { Poll::Pending };
         };
-        let Poll::Ready(answer) = first.answer.poll_unpin(cx) else {
+        let Poll::Ready(response) = first.response.poll_unpin(cx) else {
             return Poll::Pending;
         };
         let sent = this.in_flight.pop_front().expect("the front was just polled");
         this.bytes_in_flight -= sent.bytes;
-        let result = this.settle(&sent, answer);
+        let result = this.handle_response(&sent, response);
         this.ended = !matches!(result, Ok(Ok(_)));
         Poll::Ready(Some(result))
     }

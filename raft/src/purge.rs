@@ -1,13 +1,11 @@
-//! Makes rows durable in time, and lets go of the log that they make superfluous.
+//! Decides when to flush the state store and how far each group's log can be purged.
 //!
 //! # Contract
-//! The log of a group is purged up to the least of: what the store has made durable (read back from it,
-//! not assumed); the start of any snapshot that is being sent; what the slowest live replica has (on the
-//! leader, up to a limit in bytes); and what a replica that was away for a moment may ask for (some
-//! bytes, or some flushes, back).
-//!
-//! # Used by
-//! `groups.rs` runs one for all groups of the node.
+//! A group's log is purged up to the lowest of these indexes:
+//! - The durable applied index. It is read back from the store, not assumed.
+//! - The last index of any snapshot that is being sent.
+//! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind.
+//! - A margin for replicas with a short outage, which is limited by size and by age.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,39 +23,40 @@ use crate::config::RaftConfig;
 use crate::error::Error;
 use crate::group::Group;
 
-/// Marks kept per group; the oldest goes first.
+/// Maximum number of marks per group. The oldest is dropped first.
 const MARKS_MAX: usize = 256;
-/// A mark that many flushes old may be purged up to, however few bytes came since.
+/// After this many flush intervals, the log may be purged up to a mark however little it has grown since.
 const MARK_AGE_MAX: u32 = 5;
-/// A replica that acknowledged nothing for so long is not waited for.
-const LIVE: Duration = Duration::from_secs(10);
-/// How long openraft may take to note a snapshot's mark.
-const NOTE_MAX: Duration = Duration::from_secs(5);
+/// The log is not retained for a replica that has not responded for this long.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for openraft to register a metadata-only snapshot.
+const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Counts what was appended to the logs of all groups since the last flush.
+/// Counts the bytes appended to the logs of all groups since the last flush.
 #[derive(Debug)]
-pub(crate) struct Growth {
+pub(crate) struct LogGrowth {
     bytes: AtomicU64,
     limit: u64,
     reached: Notify,
 }
 
-/// What was durable when, by group.
+/// Purges logs, based on each group's history of flushes.
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
     marks: BTreeMap<GroupId, VecDeque<Mark>>,
 }
 
+/// The state of a group at one flush.
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     /// Durable applied index.
     index: u64,
-    /// Bytes appended to the group's log by then.
+    /// Total bytes appended to the group's log at that time.
     bytes: u64,
     at: Instant,
 }
 
-impl Growth {
+impl LogGrowth {
     pub fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self { bytes: AtomicU64::new(0), limit, reached: Notify::new() })
     }
@@ -70,7 +69,7 @@ impl Growth {
         }
     }
 
-    /// Waits until a flush is due, by bytes or by time, and counts anew.
+    /// Waits until the byte limit is reached or `interval` has passed, then resets the count.
     pub async fn due(&self, interval: Duration) {
         drop(timeout(interval, self.reached.notified()).await);
         self.bytes.store(0, Ordering::Relaxed);
@@ -78,12 +77,12 @@ impl Growth {
 }
 
 impl Purger {
-    /// Forgets groups that are gone.
+    /// Drops the marks of all groups that are not in `groups`.
     pub fn retain(&mut self, groups: &[Group]) {
         self.marks.retain(|id, _| groups.iter().any(|group| group.id() == *id));
     }
 
-    /// Purges one group's log as far as it may be.
+    /// Purges one group's log as far as is safe.
     pub async fn purge(&mut self, group: &Group, config: &RaftConfig) -> Result<(), Error> {
         let durable = match planted::has(Bug::PurgeAboveFlushed) {
             true => group.applied(),
@@ -91,7 +90,7 @@ impl Purger {
         };
         let marks = self.marks.entry(group.id()).or_default();
         let now = Mark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
-        note(marks, now);
+        record_mark(marks, now);
         let Some(upto) = target(group, marks, now, config) else {
             return Ok(());
         };
@@ -105,9 +104,8 @@ impl Purger {
     }
 }
 
-/// Takes down what is durable now. A replica that was removed and came back counts its bytes anew: what was noted of
-/// the one before says nothing of this one.
-fn note(marks: &mut VecDeque<Mark>, now: Mark) {
+/// Records a mark. If a counter went backwards, the replica was removed and added again, so older marks are dropped.
+fn record_mark(marks: &mut VecDeque<Mark>, now: Mark) {
     if marks.back().is_some_and(|last| last.bytes > now.bytes || last.index > now.index) {
         marks.clear();
     }
@@ -119,11 +117,11 @@ fn note(marks: &mut VecDeque<Mark>, now: Mark) {
     }
 }
 
-/// The index up to which nobody needs the log.
+/// Returns the index up to which the log is no longer needed.
 fn target(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig) -> Option<u64> {
     let old = config.flush_interval * MARK_AGE_MAX;
-    let superfluous = |mark: &&Mark| now.bytes - mark.bytes >= config.keep_log_bytes || now.at - mark.at >= old;
-    let mut upto = marks.iter().rev().find(superfluous)?.index;
+    let is_purgeable = |mark: &&Mark| now.bytes - mark.bytes >= config.keep_log_bytes || now.at - mark.at >= old;
+    let mut upto = marks.iter().rev().find(is_purgeable)?.index;
     if let Some(index) = group.inner.shared.kept_after() {
         upto = upto.min(index);
     }
@@ -133,31 +131,31 @@ fn target(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig)
     Some(upto)
 }
 
-/// On the leader: what the slowest replica has that is live and not hopelessly behind.
+/// Returns the matched index of the slowest live replica that is not too far behind. Returns `None` on a follower.
 fn slowest_live_replica(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig) -> Option<u64> {
     let metrics = group.inner.core.data_metrics();
     let metrics = metrics.borrow_watched();
-    let (replicas, heard) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
-    let live = |node| heard.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVE);
+    let (replicas, acks) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+    let live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
     let near = |index: u64| {
-        // Who is before all marks lacks at least what came since the oldest.
+        // A replica that is behind all marks lacks at least the bytes appended since the oldest mark.
         let mark = marks.iter().rev().find(|mark| mark.index <= index).or(marks.front());
         let behind = mark.map_or(0, |mark| now.bytes - mark.bytes);
         behind <= config.keep_log_for_slow_bytes
     };
     let indexes = replicas.iter().filter(|(node, _)| live(*node)).map(|(_, id)| id.map_or(0, |id| id.index));
-    // A replica with nothing at all gets a snapshot in any case.
+    // An empty replica needs a snapshot in any case.
     indexes.filter(|index| *index > 0 && near(*index)).min()
 }
 
-/// openraft purges up to a snapshot only, so it is shown one without data first.
+/// Purges the log up to `upto`. openraft only purges up to a snapshot, so this first builds a metadata-only one.
 async fn purge_up_to(group: &Group, upto: u64) -> Result<(), Error> {
     let core = &group.inner.core;
     core.trigger().snapshot().await.map_err(|_| Error::Stopped)?;
     let mut snapshot = core.watch_snapshot_progress();
-    let noted = timeout(NOTE_MAX, snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto))).await;
-    if noted.is_err() {
-        return Err(Error::Timeout("a snapshot's mark to be noted"));
+    let registered = timeout(SNAPSHOT_BUILD_TIMEOUT, snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto))).await;
+    if registered.is_err() {
+        return Err(Error::Timeout("a snapshot to be registered"));
     }
     core.trigger().purge_log(upto).await.map_err(|_| Error::Stopped)
 }
@@ -167,16 +165,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_came_back_is_not_measured_by_the_one_before() {
+    async fn drops_old_marks_when_a_replica_is_added_again() {
         let mark = |index, bytes| Mark { index, bytes, at: Instant::now() };
         let mut marks = VecDeque::new();
         for (index, bytes) in [(5, 100), (5, 120), (9, 400)] {
-            note(&mut marks, mark(index, bytes));
+            record_mark(&mut marks, mark(index, bytes));
         }
         assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [5, 9]);
-        note(&mut marks, mark(12, 30));
+        record_mark(&mut marks, mark(12, 30));
         assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [12]);
-        note(&mut marks, mark(3, 40));
+        record_mark(&mut marks, mark(3, 40));
         assert_eq!(marks.iter().map(|mark| mark.index).collect::<Vec<_>>(), [3]);
     }
 }

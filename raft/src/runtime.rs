@@ -1,10 +1,10 @@
-//! The asynchronous runtime that openraft runs on: tokio's, with each task bound to its node.
+//! The async runtime for openraft: tokio, with every task bound to its node.
 //!
 //! # Contract
-//! openraft spawns tasks and draws random numbers through static functions. A task-local value carries
-//! the node from each task to those that it spawns, so that a node's tasks are spawned through its
-//! [`Tasks`] (a simulated crash drops them all) and its randomness comes from its [`Entropy`] (one seed
-//! gives one run). Whatever enters openraft first, does so inside [`NodeContext::enter`].
+//! openraft spawns tasks and draws random numbers through static functions, so the node is passed in a task-local
+//! value that spawned tasks inherit. A node's tasks therefore run on its [`Tasks`], where a simulated crash drops them
+//! all, and its randomness comes from its [`Entropy`], which makes a seeded run reproducible. An openraft instance must
+//! be created inside [`NodeContext::enter`].
 
 use std::fmt;
 use std::future::Future;
@@ -30,7 +30,7 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    /// Runs a future as a part of this node: what it spawns belongs to the node too.
+    /// Runs a future in this node's context. The openraft tasks that it spawns inherit the context.
     pub fn enter<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         NODE.scope(self.clone(), future)
     }
@@ -40,7 +40,7 @@ impl NodeContext {
     }
 }
 
-/// openraft's runtime; see the module. It is a `TokioRuntime` in everything but spawning and randomness.
+/// A `TokioRuntime` that takes its task spawner and its randomness from the current node.
 pub struct NodeRuntime(TokioRuntime);
 
 impl fmt::Debug for NodeRuntime {
@@ -72,7 +72,7 @@ impl AsyncRuntime for NodeRuntime {
                 let task = node.enter(future);
                 node.tasks.spawn_joined(task)
             }
-            // openraft's own conformance suite enters it without a node.
+            // openraft's conformance suite runs without a node.
             None => TokioRuntime::spawn(future),
         }
     }

@@ -1,7 +1,4 @@
-//! What the parts of one group have in common: its rows' place in the state store, and its applied state.
-//!
-//! # Used by
-//! `state_machine.rs` (writes it), `group.rs`, `snapshot.rs`, `purge.rs` (read it).
+//! The state that the components of one group share, mainly its applied state and the rows that store it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,42 +16,42 @@ use crate::error::Error;
 use crate::types::{self, LogId, SnapshotMeta, StoredMembership};
 use crate::{GroupId, Observer};
 
-/// See [`Shared::keep_log_after`].
+/// A guard that prevents log entries from being purged. See [`Shared::keep_log_after`].
 #[derive(Debug)]
-pub(crate) struct KeptLog {
+pub(crate) struct LogRetentionGuard {
     shared: Arc<Shared>,
     number: u64,
 }
 
-impl Drop for KeptLog {
+impl Drop for LogRetentionGuard {
     fn drop(&mut self) {
         self.shared.kept.lock().remove(&self.number);
     }
 }
 
-/// One group's applied state and where it is kept.
+/// One group's applied state and state store.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub group: GroupId,
     pub store: Arc<dyn StateStore>,
     pub observer: Arc<dyn Observer>,
-    /// Why the state machine ended. openraft may notice first that it is gone, and then says only that.
+    /// Why the state machine failed. openraft's own error may only say that the state machine is gone.
     pub failure: OnceLock<String>,
     applied: Mutex<AppliedState>,
-    /// Index of the last applied entry, for those who wait.
+    /// Publishes the index of the last applied entry.
     index: watch::Sender<u64>,
-    /// Snapshots that are being sent: entries after these indexes are needed. By a running number.
+    /// For each snapshot that is being sent, the index after which entries must be kept. Keyed by guard number.
     kept: Mutex<BTreeMap<u64, u64>>,
-    /// Encoded bytes of entries that were appended to the group's log by this process.
+    /// Total size of the entries that this process has appended to the group's log.
     appended_bytes: AtomicU64,
 }
 
-/// A group's state as of its last applied entry: the rows `State` and `Extent`, decoded.
+/// A group's state as of its last applied entry: its decoded `State` and `Extent` rows.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AppliedState {
     pub log_id: Option<LogId>,
     pub membership: Arc<StoredMembership>,
-    /// `membership` as a field of the `State` row, encoded once for the many rows that repeat it.
+    /// `membership`, encoded as a field of the `State` row. It is cached because the row is rewritten on every apply.
     membership_field: Bytes,
     pub cursor: record::Cursor,
     /// `None` while the replica waits for its first snapshot.
@@ -62,7 +59,7 @@ pub(crate) struct AppliedState {
 }
 
 impl Shared {
-    /// Reads the group's rows; `None` when the store has no such group.
+    /// Loads the group's state. Returns `None` if the store has no such group.
     pub fn load(
         group: GroupId,
         store: Arc<dyn StateStore>,
@@ -88,9 +85,9 @@ impl Shared {
         self.applied.lock().clone()
     }
 
-    /// Looks at the applied state without copying it.
-    pub fn with_applied<R>(&self, look: impl FnOnce(&AppliedState) -> R) -> R {
-        look(&self.applied.lock())
+    /// Calls `read` with the applied state, without copying it.
+    pub fn with_applied<R>(&self, read: impl FnOnce(&AppliedState) -> R) -> R {
+        read(&self.applied.lock())
     }
 
     pub fn set_applied(&self, applied: AppliedState) {
@@ -107,28 +104,28 @@ impl Shared {
         epoch_of(&self.applied.lock().cursor)
     }
 
-    /// What of the applied state would survive a crash now.
+    /// Returns the applied log id and membership that would survive a crash now.
     pub fn persisted(&self) -> Result<SnapshotMeta, Error> {
         let row = self.store.persisted(&keys::group_state(self.group)).map_err(storage)?;
         let Some(row) = row else {
             return Ok(SnapshotMeta::default());
         };
-        let state = record::GroupState::decode(row).map_err(|_| damaged(self.group))?;
+        let state = record::GroupState::decode(row).map_err(|_| corrupt(self.group))?;
         Ok(SnapshotMeta {
             last_log_id: state.applied.as_ref().map(types::log_id_from),
-            last_membership: membership_of(&state).ok_or_else(|| damaged(self.group))?,
+            last_membership: membership_of(&state).ok_or_else(|| corrupt(self.group))?,
         })
     }
 
-    /// Keeps the log after `index` for as long as the guard lives: a snapshot is on its way that ends there.
-    pub fn keep_log_after(self: &Arc<Self>, index: u64) -> KeptLog {
+    /// Prevents entries after `index` from being purged until the guard is dropped. Used while sending a snapshot.
+    pub fn keep_log_after(self: &Arc<Self>, index: u64) -> LogRetentionGuard {
         let mut kept = self.kept.lock();
         let number = kept.last_key_value().map_or(0, |(last, _)| last + 1);
         kept.insert(number, index);
-        KeptLog { shared: self.clone(), number }
+        LogRetentionGuard { shared: self.clone(), number }
     }
 
-    /// The log up to here is of no use to a snapshot that is on its way.
+    /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
         self.kept.lock().values().min().copied()
     }
@@ -147,12 +144,12 @@ impl AppliedState {
         let Some(state) = rows.get(&keys::group_state(group)).map_err(storage)? else {
             return Ok(None);
         };
-        let state = record::GroupState::decode(state).map_err(|_| damaged(group))?;
+        let state = record::GroupState::decode(state).map_err(|_| corrupt(group))?;
         let extent = match rows.get(&keys::group_extent(group)).map_err(storage)? {
-            Some(row) => Some(record::Extent::decode(row).map_err(|_| damaged(group))?),
+            Some(row) => Some(record::Extent::decode(row).map_err(|_| corrupt(group))?),
             None => None,
         };
-        Ok(Some(Self::from_records(&state, extent).ok_or_else(|| damaged(group))?))
+        Ok(Some(Self::from_records(&state, extent).ok_or_else(|| corrupt(group))?))
     }
 
     pub fn from_records(state: &record::GroupState, extent: Option<record::Extent>) -> Option<Self> {
@@ -190,7 +187,7 @@ impl AppliedState {
         SnapshotMeta { last_log_id: self.log_id, last_membership: (*self.membership).clone() }
     }
 
-    /// The `State` row, which is `to_record` encoded; fields of a message may come in any order.
+    /// Encodes the `State` row. It decodes to the same value as `to_record`, as protobuf allows any field order.
     pub fn to_row(&self) -> Vec<u8> {
         let rest = record::GroupState {
             applied: self.log_id.as_ref().map(types::log_id_to),
@@ -211,31 +208,31 @@ impl AppliedState {
         }
     }
 
-    /// The keys that the group's entries may write; `None` before the first snapshot.
+    /// Returns the keys that the group's entries may write, or `None` before the first snapshot.
     pub fn writable(&self) -> Option<KeyRange> {
         self.extent.as_ref().map(slots)
     }
 }
 
-/// The rows of an extent's slots.
+/// Returns the key range of an extent's slots.
 pub(crate) fn slots(extent: &record::Extent) -> KeyRange {
     let slot = |number: u32| keys::Slot::try_from(number).unwrap_or(keys::Slot::MAX);
     keys::slot_range(slot(extent.first_slot), slot(extent.end_slot))
 }
 
-/// Whether two extents have a slot in common.
+/// Returns whether two extents have a slot in common.
 pub(crate) fn overlap(a: &record::Extent, b: &record::Extent) -> bool {
     a.first_slot < b.end_slot && b.first_slot < a.end_slot
 }
 
-/// A batch that writes a group's own rows.
+/// Returns a batch that writes a group's `State` and `Extent` rows.
 pub(crate) fn group_rows(group: GroupId, applied: &AppliedState) -> Batch {
     let mut batch = BatchBuilder::new();
     batch.put(&keys::group_state(group), &applied.to_row());
     if let Some(extent) = &applied.extent {
         batch.put(&keys::group_extent(group), &extent.encode_to_vec());
     }
-    batch.finish().expect("two short rows break no limit")
+    batch.finish().expect("two short rows are within the batch limits")
 }
 
 fn membership_of(state: &record::GroupState) -> Option<StoredMembership> {
@@ -249,6 +246,6 @@ pub(crate) fn storage(error: bristlecone_storage::state::Error) -> Error {
     Error::Storage(error.to_string())
 }
 
-fn damaged(group: GroupId) -> Error {
+fn corrupt(group: GroupId) -> Error {
     Error::Storage(format!("the rows of group {group} cannot be decoded"))
 }

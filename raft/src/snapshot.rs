@@ -1,17 +1,14 @@
-//! Snapshots of groups on this node: cut from the rows, received in pieces, installed.
+//! Exports, receives and installs the snapshots of this node's groups.
 //!
 //! # Contract
-//! A snapshot is the rows of the group's slots and the group's own rows, as files; it is cut from one
-//! view of the store, so its applied id is the one among its rows. Files live in the staging directory,
-//! in a subdirectory per snapshot. Every start removes such subdirectories, and nothing else.
+//! A snapshot is a set of files with the rows of the group's slots and the group's own rows. It is exported from one
+//! consistent view of the store, so its rows match its applied log id. Each snapshot has its own subdirectory in the
+//! staging directory. Startup removes these subdirectories and nothing else.
 //!
-//! | dies after … | what is left | what recovers it |
+//! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
-//! | some files cut or received | files in staging | removed at the start; the leader sends anew |
-//! | `ingest` | all rows of the snapshot, durably | the log is reset to them when the group opens |
-//!
-//! # Used by
-//! `network.rs` (sends), `inbound.rs` (receives), `state_machine.rs` (installs).
+//! | some files exported or received | files in staging | they are removed at startup; the leader starts over |
+//! | `ingest` | all rows of the snapshot, durable | the log is reset to match when the group opens |
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,23 +34,24 @@ use crate::frame::{SnapshotChunk, SnapshotOpen};
 use crate::shared::{AppliedState, Shared, overlap, slots, storage};
 use crate::types::{self, SnapshotMeta, Vote};
 
-/// Files that one snapshot may have.
+/// Maximum number of files in one snapshot.
 const FILES_MAX: usize = 4096;
-/// A transfer without a chunk for so long gives way to another one.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Of the disk, what stays free beside a snapshot that is cut: a twentieth, or so many bytes.
-const FREE_MIN: u64 = 1 << 30;
+/// An incoming transfer that has been idle for this long may be evicted by another one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Disk space that must remain free after an export: this many bytes, or 5% of the disk if that is less.
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// What openraft passes on as a snapshot's content.
+/// The content of a snapshot, as passed through openraft.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "one exists per snapshot in transfer")]
 pub enum SnapshotData {
-    /// The rows of this node, to be cut when they are needed.
+    /// This node's live rows. They are exported only when needed.
     Rows(Arc<Shared>),
+    /// A snapshot that was received from the leader.
     Files(Files),
 }
 
-/// A snapshot in files.
+/// A snapshot that is stored in files. Dropping it deletes them.
 #[derive(Debug)]
 pub struct Files {
     pub(crate) applied: AppliedState,
@@ -61,7 +59,7 @@ pub struct Files {
     _staging: Staging,
 }
 
-/// All snapshots that a node cuts and receives.
+/// Manages the snapshots that a node exports and receives.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     vfs: Arc<dyn Vfs>,
@@ -69,30 +67,30 @@ pub(crate) struct Snapshots {
     staging: PathBuf,
     next: AtomicU64,
     entropy: Arc<dyn Entropy>,
-    /// One permit for each snapshot that may be sent at a time.
+    /// Limits the number of snapshots that are sent concurrently.
     pub sends: Semaphore,
     incoming_max: usize,
     incoming: Mutex<BTreeMap<GroupId, Incoming>>,
-    /// Which group of this node holds which slots.
+    /// The slots that each group on this node owns.
     extents: Mutex<BTreeMap<GroupId, record::Extent>>,
 }
 
-/// A snapshot on its way here.
+/// A snapshot that is being received.
 #[derive(Debug)]
 struct Incoming {
     transfer: u64,
     vote: Vote,
     applied: AppliedState,
     files: Vec<SnapshotFile>,
-    /// The file that is being filled, and its bytes so far.
+    /// The index of the current file and the number of bytes received for it.
     at: (usize, u64),
-    /// Checksum of what the file has so far.
+    /// Checksum of the bytes received for the current file.
     crc: u32,
     staging: Staging,
     touched: Instant,
 }
 
-/// A directory that goes when its owner does.
+/// A staging directory that is deleted on drop.
 #[derive(Debug)]
 struct Staging {
     vfs: Arc<dyn Vfs>,
@@ -101,7 +99,7 @@ struct Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // What cannot be removed now is removed at the next start.
+        // If this fails, the next startup removes the directory.
         drop(self.vfs.remove_dir_all(&self.path));
     }
 }
@@ -125,7 +123,7 @@ impl Snapshots {
         })
     }
 
-    /// Gives slots to a group, in place of those that it held. `Err` names another group that holds some.
+    /// Assigns `extent` to a group, replacing its previous one. Fails with the id of another group that overlaps it.
     pub fn claim(&self, group: GroupId, extent: Option<record::Extent>) -> Result<(), GroupId> {
         let mut extents = self.extents.lock();
         let Some(extent) = extent else {
@@ -140,18 +138,18 @@ impl Snapshots {
         }
     }
 
-    /// Writes the group's rows, as they are now, to files.
-    pub async fn cut(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
-        self.require_room(shared)?;
+    /// Exports the group's current rows to files.
+    pub async fn export(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
+        self.require_disk_space(shared)?;
         let staging = self.new_staging("cut", shared.group)?;
         let (store, group) = (shared.store.clone(), shared.group);
-        // The directory is the work's own: it goes on when nobody waits for it any more.
-        let cut = move || {
+        // The closure owns the directory, because it keeps running if this future is dropped.
+        let export = move || {
             let view = store.view();
             let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
             let mut ranges = vec![keys::group_rows(group)];
             if let Some(extent) = &applied.extent {
-                // The first slot always, or no cluster would ever form.
+                // The planted bug keeps at least the first slot, or the cluster could not bootstrap.
                 let half = (extent.first_slot + extent.end_slot).div_ceil(2);
                 let short = record::Extent { end_slot: half, ..*extent };
                 ranges.insert(0, slots(if planted::has(Bug::SnapshotCutShort) { &short } else { extent }));
@@ -159,31 +157,31 @@ impl Snapshots {
             let files = view.export(&ranges, &staging.path).map_err(storage)?;
             Ok::<_, Error>(Files { applied, files, _staging: staging })
         };
-        self.tasks.blocking(cut).await
+        self.tasks.blocking(export).await
     }
 
-    /// A copy of the rows that fills the disk would end this node, and after it whoever leads next.
-    fn require_room(&self, shared: &Shared) -> Result<(), Error> {
+    /// Fails if an export would fill the disk. That would stop this node, and then each following leader in turn.
+    fn require_disk_space(&self, shared: &Shared) -> Result<(), Error> {
         let slots = |extent: &record::Extent| u64::from(extent.end_slot.saturating_sub(extent.first_slot));
         let own = shared.with_applied(|applied| applied.extent.as_ref().map_or(0, slots));
         let all: u64 = self.extents.lock().values().map(slots).sum();
-        // Slots are hashes: there is about as much in each.
+        // Slots are hash buckets, so they are about equal in size.
         let rows = shared.store.usage().map_err(storage)?.disk.saturating_mul(own) / all.max(1);
         let space = self.vfs.space(&self.staging);
         let space = space.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
-        if space.free < rows.saturating_add(FREE_MIN.min(space.total / 20)) {
-            tracing::warn!(group = shared.group, mib = rows >> 20, "the disk has no room for a snapshot");
-            return Err(Error::Busy("the disk has no room for a snapshot".to_string()));
+        if space.free < rows.saturating_add(FREE_BYTES_MIN.min(space.total / 20)) {
+            tracing::warn!(group = shared.group, mib = rows >> 20, "not enough disk space to export a snapshot");
+            return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
         }
         Ok(())
     }
 
-    /// Reads a piece of a cut file. Blocks on the disk.
+    /// Opens an exported file for reading. Blocks on disk I/O.
     pub fn open_file(&self, file: &SnapshotFile) -> Result<Arc<dyn VfsFile>, Error> {
         self.vfs.open(&file.path, Open::Existing).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    /// Begins to receive; a transfer for the same group that was under way is given up.
+    /// Starts receiving a snapshot. Aborts any earlier transfer for the same group.
     pub fn open(&self, group: GroupId, open: &SnapshotOpen) -> Result<(), String> {
         let vote = open.vote.as_ref().map(types::vote_from).ok_or("no vote")?;
         let state = open.state.as_ref().ok_or("no state")?;
@@ -201,7 +199,7 @@ impl Snapshots {
         incoming.remove(&group);
         let now = Instant::now();
         if incoming.len() >= self.incoming_max {
-            incoming.retain(|_, transfer| now - transfer.touched < IDLE_MAX);
+            incoming.retain(|_, transfer| now - transfer.touched < IDLE_TIMEOUT);
         }
         if incoming.len() >= self.incoming_max {
             return Err("busy with other snapshots".to_string());
@@ -218,10 +216,10 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Takes the next piece; pieces come in order.
+    /// Writes the next chunk. Chunks must arrive in order.
     pub async fn chunk(&self, group: GroupId, chunk: SnapshotChunk, bytes: Bytes) -> Result<(), String> {
         if crc32c::crc32c(&bytes) != chunk.crc {
-            return Err("checksum of a chunk does not fit".to_string());
+            return Err("chunk checksum mismatch".to_string());
         }
         let (file, crc) = {
             let mut incoming = self.incoming.lock();
@@ -237,9 +235,9 @@ impl Snapshots {
                 return Err("a file is longer than announced".to_string());
             }
             let crc = crc32c::crc32c_append(transfer.crc, &bytes);
-            // Refused here: a failed install would end this node, and the damage is the other's.
+            // Reject a corrupt file now. A failed install would stop this node, although the sender is at fault.
             if chunk.offset + bytes.len() as u64 == file.bytes && crc != file.crc {
-                return Err("a file is not what was announced".to_string());
+                return Err("file checksum mismatch".to_string());
             }
             (file.clone(), crc)
         };
@@ -257,7 +255,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Ends a transfer: the snapshot is complete and ready to be installed.
+    /// Completes a transfer and returns the snapshot, ready to be installed.
     pub async fn done(&self, group: GroupId, transfer: u64) -> Result<(Vote, SnapshotMeta, SnapshotData), String> {
         let taken = {
             let mut incoming = self.incoming.lock();
@@ -275,14 +273,14 @@ impl Snapshots {
         Ok((taken.vote, meta, SnapshotData::Files(files)))
     }
 
-    /// Replaces the group's rows by the snapshot's, durably.
+    /// Durably replaces the group's rows with those of the snapshot.
     pub async fn install(&self, shared: &Arc<Shared>, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), Error> {
         let snapshot = match data {
             SnapshotData::Files(files) => files,
-            SnapshotData::Rows(source) => self.cut(&source).await?,
+            SnapshotData::Rows(source) => self.export(&source).await?,
         };
         if snapshot.applied.log_id != meta.last_log_id {
-            return Err(Error::Refused("the snapshot is not what it was announced as".to_string()));
+            return Err(Error::Rejected("the snapshot's log id differs from the announced one".to_string()));
         }
         self.claim(shared.group, snapshot.applied.extent).map_err(Error::ExtentTaken)?;
         let (store, files) = (shared.store.clone(), snapshot.files.clone());
@@ -293,14 +291,14 @@ impl Snapshots {
         Ok(())
     }
 
-    /// A group is gone: gives up what is being received for it, and its slots.
+    /// Aborts the incoming transfer of a removed group and releases its slots.
     pub fn forget(&self, group: GroupId) {
         self.incoming.lock().remove(&group);
         self.extents.lock().remove(&group);
     }
 
-    /// A number that no other transfer has.
-    pub fn draw_transfer(&self) -> u64 {
+    /// Returns a random transfer id.
+    pub fn new_transfer_id(&self) -> u64 {
         // Half of the bits are enough.
         self.entropy.next() as u64
     }
@@ -318,7 +316,7 @@ impl Snapshots {
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             let path = self.staging.join(format!("{what}-{group}-{number}"));
-            // A foreign directory may have the name, and would be removed with the snapshot.
+            // Skip names that are in use: a directory that is not ours must not be deleted with the snapshot.
             if self.vfs.file_type(&path).map_err(failed)?.is_none() {
                 self.vfs.create_dir_all(&path).map_err(failed)?;
                 return Ok(Staging { vfs: self.vfs.clone(), path });
@@ -340,7 +338,7 @@ fn remove_leftovers(vfs: &dyn Vfs, staging: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether [`Snapshots::new_staging`] gives this name to a directory.
+/// Returns whether [`Snapshots::new_staging`] could have generated this name.
 fn is_staging_name(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u64>().is_ok_and(|number| number.to_string() == text);
     let numbers = name.strip_prefix("cut-").or_else(|| name.strip_prefix("in-")).and_then(|rest| rest.split_once('-'));

@@ -1,7 +1,4 @@
-//! Sends a snapshot of a group to a replica: open, chunk after chunk, done.
-//!
-//! # Used by
-//! `network.rs`, on behalf of openraft's snapshot tasks.
+//! Sends a snapshot to a replica: an open request, then the chunks, then a done request.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,31 +11,32 @@ use tokio::time::timeout;
 
 use crate::NodeId;
 use crate::error::Error;
-use crate::frame::{self, Kind, SnapshotAnswer, SnapshotChunk, SnapshotDone, SnapshotFileHead, SnapshotOpen};
+use crate::frame::{self, Kind, SnapshotResponse, SnapshotChunk, SnapshotDone, SnapshotFileHead, SnapshotOpen};
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::snapshot::Files;
 use crate::transport::Lane;
 use crate::types::{self, Vote};
 
-/// Bytes that a receiver checks and installs in a second at the least.
-const INSTALLED_PER_SECOND: u64 = 8 << 20;
-/// How often a place is asked for again while the rows are cut: one that nobody touches for a minute goes to another.
-const KEEP_PLACE: Duration = Duration::from_secs(20);
-/// Pause after a transfer that failed.
-const RETRY: Duration = Duration::from_secs(1);
+/// Assumed minimum rate at which a receiver verifies and installs a snapshot, in bytes per second.
+const INSTALL_BYTES_PER_SECOND: u64 = 8 << 20;
+/// How often the reservation at the receiver is renewed during the export. It can be evicted after a minute of idling.
+const RESERVATION_RENEW_INTERVAL: Duration = Duration::from_secs(20);
+/// Delay after a failed transfer.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Sends the rows of the group as they are now and returns the vote that the receiver knows, once it has
-/// installed them. Dropping the future ends the transfer; what the receiver has of it is worth nothing.
+/// Sends the group's current rows, waits until the receiver has installed them, and returns the receiver's vote.
+///
+/// Dropping the future aborts the transfer. A partial transfer cannot be resumed.
 pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
     let sent = try_send(link, to, vote, shared).await;
-    if let Err(error @ (Error::Refused(_) | Error::Storage(_))) = &sent {
-        // Nothing else may tell of a disk that fails: a replica that waits for a snapshot writes no entries.
-        tracing::warn!(group = shared.group, peer = to, %error, "a snapshot did not get through");
+    if let Err(error @ (Error::Rejected(_) | Error::Storage(_))) = &sent {
+        // This may be the only sign of a failing disk, because a replica that waits for a snapshot writes no entries.
+        tracing::warn!(group = shared.group, peer = to, %error, "failed to send a snapshot");
     }
     if sent.is_err() {
-        // The next attempt begins anew, and cutting is work: not more often than this.
-        tokio::time::sleep(RETRY).await;
+        // Back off, because each attempt repeats the expensive export.
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     sent
 }
@@ -47,32 +45,32 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> 
     let busy = |_| Error::Busy("the node is stopping".to_string());
     let _permit = link.snapshots.sends.acquire().await.map_err(busy)?;
     let chunk_timeout = link.config.snapshot_chunk_timeout;
-    // A place first: without one all of it would be cut for nothing.
+    // Reserve capacity at the receiver first, so that the export is not wasted.
     let now = shared.applied();
     let (vote_now, state) = (Some(types::vote_to(&vote)), Some(now.to_record()));
-    let place = SnapshotOpen { vote: vote_now, state, extent: now.extent, ..SnapshotOpen::default() };
-    let place = frame::request(Kind::SnapshotOpen, shared.group, &place);
-    step(link, to, place.clone(), chunk_timeout).await?;
-    let mut cut = pin!(link.snapshots.cut(shared));
+    let reservation = SnapshotOpen { vote: vote_now, state, extent: now.extent, ..SnapshotOpen::default() };
+    let reservation = frame::request(Kind::SnapshotOpen, shared.group, &reservation);
+    step(link, to, reservation.clone(), chunk_timeout).await?;
+    let mut export = pin!(link.snapshots.export(shared));
     let snapshot = loop {
-        match timeout(KEEP_PLACE, cut.as_mut()).await {
-            Ok(cut) => break cut?,
-            // If it does not arrive, the next one may.
-            Err(_) => drop(step(link, to, place.clone(), chunk_timeout).await),
+        match timeout(RESERVATION_RENEW_INTERVAL, export.as_mut()).await {
+            Ok(export) => break export?,
+            // Ignore a failed renewal: the next one may succeed.
+            Err(_) => drop(step(link, to, reservation.clone(), chunk_timeout).await),
         }
     };
-    let transfer = link.snapshots.draw_transfer();
+    let transfer = link.snapshots.new_transfer_id();
     let open = open_message(transfer, &vote, &snapshot);
     step(link, to, frame::request(Kind::SnapshotOpen, shared.group, &open), chunk_timeout).await?;
     for (number, file) in (0u32..).zip(&snapshot.files) {
         send_file(link, to, shared.group, transfer, number, file).await?;
     }
     let done = frame::request(Kind::SnapshotDone, shared.group, &SnapshotDone { transfer });
-    // All files are read and checked before the answer: the more there is, the longer that takes.
+    // The receiver verifies all files before it responds, so the timeout grows with their size.
     let bytes: u64 = snapshot.files.iter().map(|file| file.bytes).sum();
-    let wait = link.config.snapshot_install_timeout + Duration::from_secs(bytes / INSTALLED_PER_SECOND);
-    let answer = step(link, to, done, wait).await?;
-    let vote = answer.vote.as_ref().ok_or_else(|| Error::Refused("an answer without a vote".to_string()))?;
+    let wait = link.config.snapshot_install_timeout + Duration::from_secs(bytes / INSTALL_BYTES_PER_SECOND);
+    let response = step(link, to, done, wait).await?;
+    let vote = response.vote.as_ref().ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
     Ok(types::vote_from(vote))
 }
 
@@ -113,10 +111,10 @@ fn open_message(transfer: u64, vote: &Vote, snapshot: &Files) -> SnapshotOpen {
     }
 }
 
-async fn step(link: &Link, to: NodeId, request: Bytes, timeout: Duration) -> Result<SnapshotAnswer, Error> {
-    let answer = link.transport.call(to, Lane::Snapshot, request, timeout).await;
-    let raw = answer.map_err(|error| Error::Busy(error.to_string()))?;
-    let answer: SnapshotAnswer =
-        frame::decode_answer(raw).map_err(|status| Error::Busy(format!("node {to} answered {status:?}")))?;
-    if answer.refused.is_empty() { Ok(answer) } else { Err(Error::Refused(answer.refused)) }
+async fn step(link: &Link, to: NodeId, request: Bytes, timeout: Duration) -> Result<SnapshotResponse, Error> {
+    let response = link.transport.call(to, Lane::Snapshot, request, timeout).await;
+    let raw = response.map_err(|error| Error::Busy(error.to_string()))?;
+    let response: SnapshotResponse =
+        frame::decode_response(raw).map_err(|status| Error::Busy(format!("node {to} responded with {status:?}")))?;
+    if response.rejection.is_empty() { Ok(response) } else { Err(Error::Rejected(response.rejection)) }
 }

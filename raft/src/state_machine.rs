@@ -1,17 +1,13 @@
-//! The replicated state of one group, as openraft drives it: apply, data-less and real snapshots, install.
+//! Implements openraft's state machine for one group: applies entries, and builds and installs snapshots.
 //!
 //! # Contract
-//! - Any number of committed entries go to the state store in one write, together with the group's own
-//!   row (applied id, membership, cursor): rows and applied id never disagree.
-//! - An entry that may not be taken (`cursor.rs`, or keys outside the extent) changes the applied id
-//!   alone and answers [`Outcome::Refused`]. An `Err` means that storage failed or that an entry is
-//!   damaged or of a newer format: openraft stops the group.
-//! - A snapshot that is *built* has no data: its meta is what the store has made durable, which is up to
-//!   where the log may be purged. A snapshot that is *got* stands for the rows as they are when it is
-//!   sent (`snapshot.rs` cuts them then).
-//!
-//! # Used by
-//! openraft's state machine worker, one per group, one call at a time.
+//! - Committed entries are written to the state store atomically with the group's `State` row (applied log id,
+//!   membership and cursor), so the rows always match the applied log id.
+//! - An entry that fails the checks in `cursor.rs`, or writes outside the extent, only advances the applied log id
+//!   and yields [`Outcome::Rejected`].
+//! - An `Err` means that storage failed, or that an entry is corrupt or has a newer format. openraft stops the group.
+//! - `build_snapshot` produces only metadata: the durable applied state, up to which the log may be purged.
+//! - `get_current_snapshot` refers to the live rows. `snapshot.rs` exports them when the snapshot is sent.
 
 use std::io;
 use std::sync::Arc;
@@ -27,7 +23,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
 use crate::config::RaftConfig;
-use crate::cursor::{Refusal, advance};
+use crate::cursor::{RejectReason, advance};
 use crate::entry::{Entry, Envelope, Payload};
 use crate::shared::{AppliedState, Shared};
 use crate::snapshot::{SnapshotData, Snapshots};
@@ -35,7 +31,7 @@ use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
 
-/// Rows that one write applies on the runtime's thread: a few milliseconds. A larger write would delay heartbeats.
+/// Maximum rows in a write on the runtime's thread, which takes a few milliseconds. More would delay heartbeats.
 const INLINE_ROWS_MAX: usize = 4_096;
 
 /// One group's state machine.
@@ -47,21 +43,21 @@ pub struct StateMachine {
     entries_max: usize,
     bytes_max: usize,
     state_key: Vec<u8>,
-    /// Keys that entries may write; follows the extent.
+    /// The keys that entries may write, derived from the extent.
     writable: Option<KeyRange>,
-    /// Goes with the state machine, which openraft ends some time after the core.
+    /// Dropped with the state machine, which openraft stops some time after the core.
     running: watch::Sender<()>,
 }
 
-/// Entries that go to the store together.
-struct Work {
+/// Entries that are applied in one write to the store.
+struct PendingWrite {
     next: AppliedState,
     batches: Vec<Batch>,
     bytes: usize,
     entries: usize,
-    answers: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
-    /// Index and mutations of each entry that was taken, for the observer.
-    taken: Vec<(u64, Batch)>,
+    responders: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
+    /// The index and mutations of each accepted entry, for the observer.
+    accepted: Vec<(u64, Batch)>,
 }
 
 impl StateMachine {
@@ -73,98 +69,100 @@ impl StateMachine {
         Self { shared, snapshots, tasks, entries_max, bytes_max, state_key, writable, running }
     }
 
-    /// Closed once it writes no more rows.
+    /// Returns a channel that closes once the state machine has stopped writing rows.
     pub(crate) fn ended(&self) -> watch::Receiver<()> {
         self.running.subscribe()
     }
 
-    /// Keeps the reason for the operator.
+    /// Records the first failure, so that it can be reported to the operator.
     fn failed(&self, error: impl ToString) -> io::Error {
         io::Error::other(self.shared.failure.get_or_init(|| error.to_string()).as_str())
     }
 
-    fn begin_work(&self) -> Work {
-        Work {
+    fn begin_write(&self) -> PendingWrite {
+        PendingWrite {
             next: self.shared.applied(),
             batches: Vec::new(),
             bytes: 0,
             entries: 0,
-            answers: Vec::new(),
-            taken: Vec::new(),
+            responders: Vec::new(),
+            accepted: Vec::new(),
         }
     }
 
-    fn take(&self, work: &mut Work, entry: Entry, answer: Option<ApplyResponder<TypeConfig>>) -> Result<(), io::Error> {
-        work.next.log_id = Some(entry.log_id);
-        work.entries += 1;
-        work.bytes += entry.encoded.len();
+    fn add_entry(&self, pending: &mut PendingWrite, entry: Entry, responder: Option<ApplyResponder<TypeConfig>>) -> Result<(), io::Error> {
+        pending.next.log_id = Some(entry.log_id);
+        pending.entries += 1;
+        pending.bytes += entry.encoded.len();
         let outcome = match entry.payload {
             Payload::Blank => Outcome::Nothing,
             Payload::Membership(membership) => {
-                work.next.set_membership(StoredMembership::new(Some(entry.log_id), membership));
+                pending.next.set_membership(StoredMembership::new(Some(entry.log_id), membership));
                 Outcome::Nothing
             }
-            Payload::Normal(raw) => match self.judge(&work.next.cursor, &raw).map_err(|e| damaged(&entry.log_id, e))? {
+            Payload::Normal(raw) => match self.validate(&pending.next.cursor, &raw).map_err(|e| corrupt(&entry.log_id, e))? {
                 Ok((cursor, mutations)) => {
-                    work.next.cursor = cursor;
+                    pending.next.cursor = cursor;
                     if !mutations.is_empty() {
-                        work.batches.push(mutations.clone());
+                        pending.batches.push(mutations.clone());
                     }
-                    work.taken.push((entry.log_id.index, mutations));
+                    pending.accepted.push((entry.log_id.index, mutations));
                     Outcome::Applied
                 }
-                Err(refusal) => Outcome::Refused(refusal),
+                Err(reason) => Outcome::Rejected(reason),
             },
         };
-        if let Some(answer) = answer {
-            work.answers.push((answer, outcome));
+        if let Some(responder) = responder {
+            pending.responders.push((responder, outcome));
         }
         Ok(())
     }
 
-    /// What a normal entry comes to: the cursor after it and its mutations, or why it is refused.
-    fn judge(
+    /// Validates a normal entry. Returns the next cursor and the mutations, or the reason for rejecting the entry.
+    fn validate(
         &self,
         cursor: &record::Cursor,
         raw: &Bytes,
-    ) -> Result<Result<(record::Cursor, Batch), Refusal>, crate::entry::EntryError> {
+    ) -> Result<Result<(record::Cursor, Batch), RejectReason>, crate::entry::EntryError> {
         let envelope = Envelope::decode(raw)?;
         let next = match advance(cursor, &envelope, raw) {
             Ok(next) => next,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let Ok(mutations) = Batch::decode(envelope.mutations) else {
-            return Ok(Err(Refusal::Malformed));
+            return Ok(Err(RejectReason::Malformed));
         };
         let within = match &self.writable {
             Some(range) => mutations.iter().all(|op| op.is_within(range)),
             None => mutations.is_empty(),
         };
-        Ok(if within { Ok((next, mutations)) } else { Err(Refusal::Extent) })
+        Ok(if within { Ok((next, mutations)) } else { Err(RejectReason::Extent) })
     }
 
-    /// Writes what was taken, then tells who waits. Runs on the caller's thread: without a log of its
-    /// own a write is a copy into memory, far cheaper than a change of threads. Unless the store stalls: a few groups
-    /// that wait for it would take all threads of the runtime, and the node would fall silent.
-    async fn commit(&self, mut work: Work) -> Result<(), io::Error> {
-        if work.entries == 0 {
+    /// Writes the pending entries, then notifies the observer and the proposers.
+    ///
+    /// The write normally runs on the current thread: the store has no write-ahead log, so a write is a memory copy and
+    /// much cheaper than a thread switch. A large or stalled write moves to a blocking thread. Otherwise a few groups
+    /// could block all runtime threads, and the node would stop responding.
+    async fn commit(&self, mut pending: PendingWrite) -> Result<(), io::Error> {
+        if pending.entries == 0 {
             return Ok(());
         }
         let mut own = BatchBuilder::new();
-        own.put(&self.state_key, &work.next.to_row());
-        work.batches.push(own.finish().map_err(io::Error::other)?);
-        let is_long = work.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
-        if is_long || !self.shared.store.try_write(&work.batches).map_err(|error| self.failed(error))? {
+        own.put(&self.state_key, &pending.next.to_row());
+        pending.batches.push(own.finish().map_err(io::Error::other)?);
+        let is_long = pending.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
+        if is_long || !self.shared.store.try_write(&pending.batches).map_err(|error| self.failed(error))? {
             let store = self.shared.store.clone();
-            self.tasks.blocking(move || store.write(&work.batches)).await.map_err(|error| self.failed(error))?;
+            self.tasks.blocking(move || store.write(&pending.batches)).await.map_err(|error| self.failed(error))?;
         }
-        // Observers first: whoever waits for an index finds what they made of it.
-        for (index, batch) in &work.taken {
+        // Notify the observer first, so that a task that waits for an index sees the observer's updates.
+        for (index, batch) in &pending.accepted {
             self.shared.observer.applied(self.shared.group, *index, batch);
         }
-        self.shared.set_applied(work.next);
-        for (answer, outcome) in work.answers {
-            answer.send(outcome);
+        self.shared.set_applied(pending.next);
+        for (responder, outcome) in pending.responders {
+            responder.send(outcome);
         }
         Ok(())
     }
@@ -172,7 +170,7 @@ impl StateMachine {
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = MarkBuilder;
+    type SnapshotBuilder = MetadataSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok(self.shared.with_applied(|applied| (applied.log_id, (*applied.membership).clone())))
@@ -182,24 +180,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut work = self.begin_work();
+        let mut pending = self.begin_write();
         while let Some(item) = entries.next().await {
-            let (entry, answer) = item.map_err(|error| self.failed(error))?;
-            self.take(&mut work, entry, answer).map_err(|error| self.failed(error))?;
-            if work.entries >= self.entries_max || work.bytes >= self.bytes_max {
-                self.commit(work).await?;
-                work = self.begin_work();
+            let (entry, responder) = item.map_err(|error| self.failed(error))?;
+            self.add_entry(&mut pending, entry, responder).map_err(|error| self.failed(error))?;
+            if pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
+                self.commit(pending).await?;
+                pending = self.begin_write();
             }
         }
-        self.commit(work).await
+        self.commit(pending).await
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MarkBuilder> {
-        Some(MarkBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: force })
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MetadataSnapshotBuilder> {
+        Some(MetadataSnapshotBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: force })
     }
 
-    async fn get_snapshot_builder(&mut self) -> MarkBuilder {
-        MarkBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: true }
+    async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
+        MetadataSnapshotBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: true }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
@@ -217,16 +215,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Builds a snapshot without data: a mark of how far the store is durable.
+/// Builds a metadata-only snapshot, which records how far the store is durable.
 #[derive(Debug)]
-pub struct MarkBuilder {
+pub struct MetadataSnapshotBuilder {
     shared: Arc<Shared>,
     tasks: Tasks,
-    /// Make durable what is applied first.
+    /// Whether to flush the store first.
     flush: bool,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for MarkBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -242,6 +240,6 @@ impl RaftSnapshotBuilder<TypeConfig> for MarkBuilder {
     }
 }
 
-fn damaged(log_id: &LogId, error: crate::entry::EntryError) -> io::Error {
+fn corrupt(log_id: &LogId, error: crate::entry::EntryError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("entry {log_id}: {error}"))
 }

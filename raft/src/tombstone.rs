@@ -1,7 +1,7 @@
-//! The last log id that a replica acknowledged and no longer holds, by which it goes on voting.
+//! Tombstones: the last log id that a replica acknowledged but no longer holds. It restricts the replica's votes.
 //!
 //! # Contract
-//! An entry is committed because a quorum holds it, and each member of that quorum must refuse candidates that lack
+//! An entry is committed because a quorum holds it, and each member of that quorum must reject candidates that lack
 //! it. A replica that was removed and added again is empty, but a lagging node with the old membership still counts
 //! its vote. So the replica neither grants a vote to a log that ends before its tombstone, nor campaigns with one.
 //! An empty replica without a tombstone votes normally. Once the replica has caught up, its own log is at least as
@@ -9,9 +9,6 @@
 //!
 //! The tombstone is stored in the node's log as the vote of a pseudo-group, which earlier versions carry along and
 //! ignore. There is at most one for each group.
-//!
-//! # Used by
-//! `groups.rs` (removal), `inbound.rs` (votes, quarantine), `network.rs` (campaigns).
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Done, Log};
@@ -24,13 +21,13 @@ use crate::types::{self, LogId};
 /// Set in the id of a pseudo-group. Real ids are counted up from 1.
 const PSEUDO_GROUP: GroupId = 1 << 63;
 
-/// The tombstone of a group, if it has one.
+/// Returns the group's tombstone, if it has one.
 pub(crate) fn read(log: &Log, group: GroupId) -> Option<LogId> {
     let record = record::LogId::decode(log.state(PSEUDO_GROUP | group).vote?).ok()?;
     Some(types::log_id_from(&record))
 }
 
-/// Raises the tombstone to `last`, at once; never lowers it. `done` is called when it is durable.
+/// Raises the tombstone to `last`, but never lowers it. It takes effect immediately; `done` runs once it is durable.
 pub(crate) fn raise(log: &Log, group: GroupId, last: Option<record::LogId>, done: Done) {
     match last.filter(|last| Some(types::log_id_from(last)) > read(log, group)) {
         Some(last) => log.save_vote(PSEUDO_GROUP | group, Bytes::from(last.encode_to_vec()), done),
@@ -38,7 +35,7 @@ pub(crate) fn raise(log: &Log, group: GroupId, last: Option<record::LogId>, done
     }
 }
 
-/// Whether a candidate whose log ends at `last` may lack an entry that this node once acknowledged.
+/// Returns whether a candidate whose log ends at `last` may lack an entry that this node once acknowledged.
 pub(crate) fn forbids(log: &Log, group: GroupId, last: Option<LogId>) -> bool {
     last < read(log, group)
 }

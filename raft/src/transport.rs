@@ -1,16 +1,12 @@
-//! The seam through which groups talk to the same groups on other nodes.
+//! The interface through which a group sends requests to its replicas on other nodes.
 //!
 //! # Contract
-//! - Payloads are opaque to the transport; [`crate::frame`] says what is in them. It delivers a payload
-//!   whole and unchanged, at most once per call, or not at all, and brings back the callee's answer.
-//! - For one (node, lane), requests leave in the order in which `call` was *called*, and the other side
-//!   calls [`crate::Groups::handle`] in the order of arrival. A breach costs speed (the follower asks
-//!   for a retry), never safety.
-//! - [`Lane::Control`] is small and urgent: it must not wait behind other lanes, and frames of many
-//!   groups may share one write.
-//!
-//! # Used by
-//! `network.rs`; implemented by `src/transport` and by the tests' model network.
+//! - Payloads are opaque to the transport; `frame.rs` defines their format. Each call delivers its payload at most
+//!   once, complete and unchanged, and returns the callee's response.
+//! - For each pair of node and lane, requests are sent in the order of the calls to `call`, and the receiver passes
+//!   them to [`crate::Groups::handle`] in order of arrival. Reordering causes retries but does not affect safety.
+//! - [`Lane::Control`] carries small, urgent frames and must not wait behind other lanes. Frames of several groups may
+//!   share one write.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -23,23 +19,29 @@ use crate::{GroupId, NodeId};
 /// Largest payload of one call in bytes: a replication batch with one oversized entry, or a snapshot chunk.
 pub const PAYLOAD_MAX: usize = 64 << 20;
 
-/// What a frame is about, so that urgent ones do not wait behind large ones.
+/// The traffic class of a request. Lanes keep urgent frames from waiting behind large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Votes, heartbeats, leadership transfers: at most a few hundred bytes each.
     Control,
     /// Log entries of one group. Frames of one group stay in order; groups are independent.
-    Append { group: GroupId },
+    Append {
+        /// The group that the entries belong to.
+        group: GroupId,
+    },
     /// Files of a snapshot, in chunks of at most [`crate::RaftConfig::snapshot_chunk_bytes`].
     Snapshot,
 }
 
-/// Calls to other nodes.
+/// Sends requests to other nodes.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Sends `payload` to `to` and waits at most `timeout` for the answer.
+    /// Sends `payload` to `to` and waits at most `timeout` for the response.
     ///
-    /// The request is queued when this function is called, not when the future is polled. Dropping the
-    /// future abandons the answer, not the request.
+    /// The request is queued when this function is called, not when the future is polled. Dropping the future
+    /// discards the response but does not cancel the request.
+    ///
+    /// # Errors
+    /// The future yields a [`TransportError`] if the node is unreachable or does not respond in time.
     fn call(
         &self,
         to: NodeId,
@@ -49,13 +51,13 @@ pub trait Transport: Debug + Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 }
 
-/// Why a call brought no answer. In both cases the callee may or may not have acted on it.
+/// Why a call got no response. In either case, the callee may or may not have processed the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// There is no connection, or it broke: calling again at once is pointless.
+    /// There is no connection, or it was lost. Back off before retrying.
     #[error("the node cannot be reached")]
     Unreachable,
-    /// No answer in time.
-    #[error("no answer in time")]
+    /// The callee did not respond within the timeout.
+    #[error("the request timed out")]
     Timeout,
 }

@@ -1,7 +1,7 @@
-//! openraft's types as this crate uses them, and their records.
+//! This crate's instances of openraft's types, and their conversions to and from protobuf records.
 //!
 //! # Contract
-//! None of openraft's types is stored or sent: what leaves memory is a message of `record.proto`.
+//! None of openraft's types is stored or sent. They are always converted to messages from `raft.proto` first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,13 +10,13 @@ use bristlecone_raft_proto::record;
 use openraft::vote::RaftLeaderId;
 use openraft::{OptionalSend, RaftTypeConfig};
 
-use crate::cursor::Refusal;
+use crate::cursor::RejectReason;
 use crate::entry::{Entry, NewPayload, Proposal};
 use crate::runtime::NodeRuntime;
 
-/// A Raft group. 1 is the meta group, by the convention of the node; this crate treats all alike.
+/// Identifies a Raft group. The node uses 1 for the meta group, but this crate treats all groups alike.
 pub type GroupId = u64;
-/// A node; never reused.
+/// Identifies a node. Ids are never reused.
 pub type NodeId = u64;
 
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
@@ -27,7 +27,7 @@ pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Member>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Member>;
 
-/// The choice of types for openraft.
+/// The type configuration for openraft.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -53,16 +53,18 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::AnyError;
 }
 
-/// What applying an entry came to.
+/// The result of applying an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// A blank or membership entry: it writes no rows.
     Nothing,
+    /// The entry's mutations were written.
     Applied,
-    Refused(Refusal),
+    /// The entry was applied as a no-op.
+    Rejected(RejectReason),
 }
 
-/// What a group knows of a member besides its id.
+/// The data that a group stores about each member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Member {
     /// Internal address, host:port.
@@ -106,7 +108,7 @@ pub(crate) fn membership_to(log_id: Option<&LogId>, membership: &Membership) -> 
     }
 }
 
-/// `None` when a voter is not among the members.
+/// Converts a membership record. Returns `None` if a voter is not among the members.
 pub(crate) fn membership_from(record: &record::Membership) -> Option<Membership> {
     if record.configs.is_empty() {
         return Some(Membership::default());

@@ -64,7 +64,7 @@ impl Frontend {
         let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
         let page = self.visibility().list(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
         // As in Temporal, a full page always has a next page, which may be empty.
-        let is_full = page.is_cut || page.rows.len() >= rows_max as usize;
+        let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
         let next_page_token = match rows.last() {
             Some(last) if is_full => self.tokens().seal(&ListPageToken {

@@ -58,7 +58,7 @@ pub struct Clocks {
 struct PeerReading {
     at: Instant,
     wall: i64,
-    leads_nothing: bool,
+    declines_leadership: bool,
     late: Duration,
 }
 
@@ -123,19 +123,19 @@ impl Clocks {
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
-        let ClockReading { wall, leads_nothing, late_us, .. } = reading;
+        let ClockReading { wall, declines_leadership, scheduling_delay_us, .. } = reading;
         // A jump back that network delay cannot explain means the peer's clock was reset. Drop its older readings.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
-        let late = Duration::from_micros(late_us.into());
-        readings.push_back(PeerReading { at: Instant::now(), wall, leads_nothing, late });
+        let late = Duration::from_micros(scheduling_delay_us.into());
+        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late });
     }
 
-    /// Returns the reading to broadcast. `leads_nothing` says whether this node declines leadership.
-    pub fn reading(&self, leads_nothing: bool) -> ClockReading {
+    /// Returns the reading to broadcast.
+    pub fn reading(&self, declines_leadership: bool) -> ClockReading {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
-        let late_us = u32::try_from(self.stall_detector.median_delay().as_micros()).unwrap_or(u32::MAX);
-        ClockReading { wall: self.clock.wall(), leads_nothing, late_us, ..ClockReading::default() }
+        let scheduling_delay_us = u32::try_from(self.stall_detector.median_delay().as_micros()).unwrap_or(u32::MAX);
+        ClockReading { wall: self.clock.wall(), declines_leadership, scheduling_delay_us, ..ClockReading::default() }
     }
 
     /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.
@@ -150,7 +150,7 @@ impl Clocks {
     /// Returns whether the peer declined leadership in its latest reading.
     pub fn declines_leadership(&self, node_id: u64) -> bool {
         let readings = self.readings.lock();
-        readings.get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.leads_nothing)
+        readings.get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.declines_leadership)
     }
 
     /// Returns when the peer's latest reading arrived, unless it has expired and been dropped.
@@ -399,9 +399,9 @@ mod tests {
     async fn peer_can_decline_and_accept_leadership() {
         let clocks = Clocks::new(Arc::new(Fixed(SECOND)));
         assert!(!clocks.declines_leadership(2));
-        for leads_nothing in [true, false] {
-            clocks.record_reading(2, ClockReading { wall: SECOND, leads_nothing, ..ClockReading::default() });
-            assert_eq!(clocks.declines_leadership(2), leads_nothing);
+        for declines_leadership in [true, false] {
+            clocks.record_reading(2, ClockReading { wall: SECOND, declines_leadership, ..ClockReading::default() });
+            assert_eq!(clocks.declines_leadership(2), declines_leadership);
         }
     }
 }

@@ -366,7 +366,7 @@ impl MetaActor {
                     drop(respond.send(Err(Refused::NotLeader)));
                     return;
                 }
-                Err(ProposeError::TooLarge { .. } | ProposeError::Refused | ProposeError::Unknown) => {
+                Err(ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown) => {
                     drop(respond.send(Err(Refused::Unknown)));
                     return;
                 }
@@ -386,7 +386,7 @@ impl MetaActor {
     }
 
     async fn propose(&self, epoch: &Epoch, number: u64, time: i64, rows: BatchBuilder) -> Result<u64, ProposeError> {
-        let mutations = rows.finish().map_err(|_| ProposeError::Refused)?;
+        let mutations = rows.finish().map_err(|_| ProposeError::Rejected)?;
         let decision = Decision { number, time, meta_index: 0, feature_level: 0, mutations };
         self.group.propose(epoch, decision).await.map(|applied| applied.index)
     }

@@ -81,7 +81,7 @@ fn failure(ctx: &ReadinessContext) -> Option<String> {
 
 fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
     // Every node has a metadata replica, so this detects both an isolated node and a lost majority.
-    if !ctx.meta.group().is_with_majority(QUORUM_SILENCE_MAX) {
+    if !ctx.meta.group().has_quorum_contact(QUORUM_SILENCE_MAX) {
         return Some("it is not in contact with a quorum of the metadata group".to_string());
     }
     // Only voters count: a replica that is being added or removed may know no leader while its shard is healthy.

@@ -103,9 +103,9 @@ async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
 
 /// Sends every member this node's clock, whether it declines leadership, and its shutdown phase.
 pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
-    let leads_nothing = ctx.health.is_stopping() || ineligibility(ctx, view).is_some();
+    let declines_leadership = ctx.health.is_stopping() || ineligibility(ctx, view).is_some();
     for member in view.present_members().filter(|member| member.node_id != ctx.me) {
-        let mut reading = ctx.clocks.reading(leads_nothing);
+        let mut reading = ctx.clocks.reading(declines_leadership);
         reading.set_stop_phase(ctx.health.stop_phase());
         let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
         // A failure needs no handling: missing readings are how a peer detects that this node is unreachable.

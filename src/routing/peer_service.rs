@@ -214,10 +214,10 @@ impl PeerService {
             request::Kind::DescribeQueue(describe) => {
                 response::Kind::Queue(self.queues.describe(&describe.queue.unwrap_or_default()))
             }
-            request::Kind::QueryAnswer(answer) => self.dispatcher.serve_query_result(answer).await,
+            request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
-            request::Kind::ShutWorker(shut) => {
-                self.workers.serve_shut_worker(&shut);
+            request::Kind::WorkerShutdown(shut) => {
+                self.workers.serve_worker_shutdown(&shut);
                 response::Kind::Done(Done {})
             }
             request::Kind::ShardControl(control) => {

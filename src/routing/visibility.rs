@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{ListPage, ListShards, Scan, list_page, request, response};
+use bristlecone_proto::node::{ListPage, VisibilityQuery, Scan, list_page, request, response};
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -53,7 +53,7 @@ impl VisibilityClient {
 
     /// Returns a page of matching executions. The default order is open executions first, then by descending close
     /// time, then by descending start time. `after` is the sort key of the previous page's last row. A page that would
-    /// be too large is truncated and marked `is_cut`.
+    /// be too large is truncated and marked `is_truncated`.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or its search times out, `RESOURCE_EXHAUSTED` if the memory budget is
@@ -73,7 +73,7 @@ impl VisibilityClient {
             memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
         }
         let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
-        Ok(ListPage { rows, is_cut: merged.end.is_some(), ..ListPage::default() })
+        Ok(ListPage { rows, is_truncated: merged.end.is_some(), ..ListPage::default() })
     }
 
     /// Counts the matching executions, also per status if the filter has a `GROUP BY`.
@@ -109,14 +109,14 @@ impl VisibilityClient {
         let group_id = self.router.meta().shard_of(slot).map(|shard| shard.group_id).ok_or_else(|| no_owner(slot))?;
         let query = filter.to_string();
         let _charge = self.charge_query(namespace_id, filter, &query, 1)?;
-        let list = ListShards {
+        let list = VisibilityQuery {
             namespace_id: namespace_id.to_owned(),
             query,
             search_bytes: filter.search_bytes() as u64,
             page_size,
             group_id,
             scan: Some(scan),
-            ..ListShards::default()
+            ..VisibilityQuery::default()
         };
         let page = self.query_shard(list, deadline).await?;
         // A node that runs an older version responds with an ordinary page.
@@ -143,7 +143,7 @@ impl VisibilityClient {
         let requests = stream::iter(groups).map(move |group_id| {
             // Moves the charge into the closure, so that it lasts as long as the stream.
             let _charge = &charge;
-            let list = ListShards {
+            let list = VisibilityQuery {
                 namespace_id: namespace_id.to_string(),
                 query: query.clone(),
                 page_size,
@@ -151,7 +151,7 @@ impl VisibilityClient {
                 count_only,
                 group_id,
                 search_bytes,
-                ..ListShards::default()
+                ..VisibilityQuery::default()
             };
             self.query_shard(list, deadline)
         });
@@ -164,7 +164,7 @@ impl VisibilityClient {
         Ok(self.memory.requests.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)
     }
 
-    async fn query_shard(&self, list: ListShards, deadline: Instant) -> Result<ListPage> {
+    async fn query_shard(&self, list: VisibilityQuery, deadline: Instant) -> Result<ListPage> {
         let (group_id, serve) = (list.group_id, |list| self.serve_list(list, deadline));
         match self.router.ask_leader(group_id, list, request::Kind::List, serve, deadline).await? {
             response::Kind::List(page) => Ok(page),
@@ -173,7 +173,7 @@ impl VisibilityClient {
     }
 
     /// Searches a shard that this node leads.
-    pub(super) async fn serve_list(&self, list: ListShards, deadline: Instant) -> response::Kind {
+    pub(super) async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
         let not_leader = self.router.not_leader(list.group_id);
         let Some(shard) = self.router.local_shards().get(list.group_id) else { return not_leader };
         if shard.group.read_barrier().await.is_err() {
@@ -229,7 +229,7 @@ struct Merged {
 
 impl Merged {
     fn add(&mut self, page: ListPage) {
-        let cut_at = page.rows.last().filter(|_| page.is_cut).map(|row| row.sort_key.clone());
+        let cut_at = page.rows.last().filter(|_| page.is_truncated).map(|row| row.sort_key.clone());
         self.end = self.end.take().into_iter().chain(cut_at).min();
         self.rows.extend(page.rows.into_iter().map(|row| {
             let bytes = row.visibility.as_ref().map_or(0, |run| page_bytes(&row.sort_key, &run.encode_to_vec()));

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, ShutWorker, TaskKind, request, response};
+use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, WorkerShutdown, TaskKind, request, response};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
@@ -133,7 +133,7 @@ impl WorkerRegistry {
         let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
         // `TaskKind` uses the API's enum values. An empty list means all types.
         kinds.retain(|kind| request.task_queue_types.is_empty() || request.task_queue_types.contains(kind));
-        let shut = ShutWorker {
+        let shut = WorkerShutdown {
             namespace_id: namespace_id.to_string(),
             sticky_queue: request.sticky_task_queue,
             worker_instance_key: request.worker_instance_key,
@@ -142,17 +142,17 @@ impl WorkerRegistry {
             kinds,
         };
         let others = self.other_members().into_iter().map(|node| {
-            let request = Request { timeout_ms: 0, kind: Some(request::Kind::ShutWorker(shut.clone())) };
+            let request = Request { timeout_ms: 0, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
             self.router.peers().call(node, request, PEER_TIMEOUT)
         });
         let others = futures::future::join_all(others);
-        self.serve_shut_worker(&shut);
+        self.serve_worker_shutdown(&shut);
         // On a node that does not respond, the polls simply expire.
         drop(others.await);
     }
 
     /// Applies a worker's shutdown to the polls and queues on this node.
-    pub(super) fn serve_shut_worker(&self, shut: &ShutWorker) {
+    pub(super) fn serve_worker_shutdown(&self, shut: &WorkerShutdown) {
         let instance = &shut.worker_instance_key;
         let queue =
             |name: &str, kind: i32| QueueKey { namespace_id: shut.namespace_id.clone(), name: name.to_owned(), kind };

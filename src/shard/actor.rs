@@ -462,7 +462,7 @@ impl Actor {
 async fn check_for_pollers(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
     let by = Instant::now() + queries::NO_POLLER_MARGIN;
     let described = ctx.cluster.describe_queue(queue, by).await;
-    if described.is_ok_and(|described| !described.polled_lately) {
+    if described.is_ok_and(|described| !described.polled_recently) {
         // If the mailbox is full, the query times out.
         drop(mailbox.push(ShardMessage {
             entity,

@@ -99,6 +99,6 @@ async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<(),
     outcome.map(|_| ()).map_err(|error| match error {
         ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
         // An oversized batch was not written. The next epoch decides its inputs in smaller batches.
-        ProposeError::TooLarge { .. } | ProposeError::Refused | ProposeError::Unknown => EpochEndReason::Unknown,
+        ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown => EpochEndReason::Unknown,
     })
 }

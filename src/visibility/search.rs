@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
-use bristlecone_proto::node::{ListPage, ListShards, list_page};
+use bristlecone_proto::node::{ListPage, VisibilityQuery, list_page};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
@@ -67,7 +67,7 @@ pub fn search(
     store: &dyn StateStore,
     slots: Range<Slot>,
     filter: &Filter,
-    list: &ListShards,
+    list: &VisibilityQuery,
     time_max: Duration,
 ) -> Result<ListPage, SearchError> {
     if let Some(scan) = &list.scan {
@@ -84,7 +84,7 @@ pub fn search(
     search.slots(slots.clone(), &slots, &plan)?;
     let row = |(key, (run, _))| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
     search.page.rows = search.best.into_iter().map(row).collect();
-    search.page.is_cut = search.cut.is_some();
+    search.page.is_truncated = search.cut.is_some();
     Ok(search.page)
 }
 
@@ -127,7 +127,7 @@ fn order(filter: &Filter) -> Order {
 struct Search<'a> {
     store: &'a dyn Read,
     filter: &'a Filter,
-    list: &'a ListShards,
+    list: &'a VisibilityQuery,
     order: Order,
     rows_max: usize,
     /// Where the previous page ended. In the default order, index rows before this position can be skipped.
@@ -157,7 +157,7 @@ struct Position {
 }
 
 impl<'a> Search<'a> {
-    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a ListShards, rows_max: usize, deadline: Instant) -> Self {
+    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a VisibilityQuery, rows_max: usize, deadline: Instant) -> Self {
         let order = order(filter);
         Self {
             store,
@@ -448,7 +448,7 @@ fn choose(
     store: &dyn Read,
     slots: &Range<Slot>,
     filter: &Filter,
-    list: &ListShards,
+    list: &VisibilityQuery,
     deadline: Instant,
 ) -> Result<Vec<Access>, SearchError> {
     let mut plans = filter.plans();

@@ -1,21 +1,18 @@
-//! Stands in for the library `base2histogram`, with the part of it that openraft uses for its statistics.
+//! A minimal replacement for the parts of `base2histogram` that openraft uses for its statistics.
 //!
-//! The library fills tables for all sixteen resolutions at the first histogram: 26 MiB in every node, of which
-//! openraft reads two kilobytes. This one computes what stands in those tables. `Cargo.toml` of the workspace puts it
-//! in the library's place; when a release of that fills its tables on demand, both can go.
-//!
-//! # Used by
-//! openraft alone.
+//! The real crate fills lookup tables for all sixteen resolutions when the first histogram is created. That costs
+//! 26 MiB per node, of which openraft reads two kilobytes. This crate computes the values instead. The workspace's
+//! `Cargo.toml` patches it in. Remove both once an upstream release fills its tables lazily.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Buckets to each power of two.
+/// Buckets per power of two.
 const GROUP: usize = 4;
-/// Values under 4 have a bucket each, and so has each quarter of the 62 powers of two from 4 on.
+/// One bucket for each value below 4, and four for each of the 62 powers of two from 4 upwards.
 const BUCKETS: usize = GROUP * 63;
 
-/// How often values came, to a quarter of their power of two: exact up to 7, within a fifth above.
+/// A histogram with four buckets per power of two. It is exact up to 7, and accurate to within 20% above that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     buckets: Box<[u64]>,
@@ -30,15 +27,17 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Records one sample.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Records a value that came `times` times.
+    /// Records `times` samples of the same value.
     pub fn record_n(&mut self, value: u64, times: u64) {
         if let Some(count) = self.buckets.get_mut(bucket(value)) {
             *count += times;
@@ -46,12 +45,12 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How many values were recorded.
+    /// Returns the number of samples.
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The least value of the bucket in which the share `p` (0 to 1) of all values is reached; 0 of none.
+    /// Returns the lower bound of the bucket that contains quantile `p` (0 to 1), or 0 if there are no samples.
     pub fn percentile(&self, p: f64) -> u64 {
         let wanted = (self.total as f64 * p).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -59,9 +58,10 @@ impl<T> Histogram<T> {
             seen += count;
             seen >= wanted
         });
-        reached.map_or(0, least)
+        reached.map_or(0, lower_bound)
     }
 
+    /// Returns the sample count and a fixed set of percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.total,
@@ -86,24 +86,33 @@ fn bucket(value: u64) -> usize {
     GROUP * (power - 1) + quarter
 }
 
-fn least(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     if bucket < GROUP {
         return bucket as u64;
     }
     ((GROUP + bucket % GROUP) as u64) << (bucket / GROUP - 1)
 }
 
-/// The value that each share of all values does not exceed by more than its bucket is wide.
+/// Percentiles of a histogram, each rounded down to the lower bound of its bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
+    /// Number of samples.
     pub samples: u64,
+    /// 0.1th percentile.
     pub p0_1: u64,
+    /// 1st percentile.
     pub p1: u64,
+    /// 5th percentile.
     pub p5: u64,
+    /// 10th percentile.
     pub p10: u64,
+    /// Median.
     pub p50: u64,
+    /// 90th percentile.
     pub p90: u64,
+    /// 99th percentile.
     pub p99: u64,
+    /// 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -118,20 +127,23 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Histograms by name, a line each.
+/// Displays named histograms, one per line.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart(Vec<(String, PercentileStats)>);
 
 impl AsciiChart {
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Adds a histogram to the chart.
     pub fn add(mut self, name: impl Into<String>, histogram: Histogram) -> Self {
         self.0.push((name.into(), histogram.percentile_stats()));
         self
     }
 
+    /// Returns the chart unchanged: this crate has only one display format.
     pub fn detailed(&self) -> &Self {
         self
     }
@@ -148,16 +160,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bucket_begins_where_the_last_ends() {
+    fn buckets_are_contiguous() {
         for at in 0..BUCKETS {
-            assert_eq!(bucket(least(at)), at);
-            assert!(at == 0 || bucket(least(at) - 1) == at - 1);
+            assert_eq!(bucket(lower_bound(at)), at);
+            assert!(at == 0 || bucket(lower_bound(at) - 1) == at - 1);
         }
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
-    fn shares_are_found() {
+    fn computes_percentiles() {
         let mut all = Histogram::<()>::new();
         assert_eq!(all.percentile(0.5), 0);
         (1..=7).for_each(|value| all.record(value));

@@ -1,4 +1,4 @@
-//! Nodes of a test cluster: model disks, real log, real groups; and a driver that proposes like a shard.
+//! A test cluster with real logs and groups on simulated disks, and a driver that proposes like a shard.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,14 +20,14 @@ use crate::{
     Applied, Decision, Env, Epoch, Error, Group, GroupId, Groups, Members, NodeId, Observer, ProposeError, RaftConfig,
 };
 
-/// Patience with a cluster that should do something, in simulated time.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to wait for a condition, in simulated time.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Cluster {
     pub network: Network,
     pub nodes: BTreeMap<NodeId, Node>,
     pub config: RaftConfig,
-    truth: Arc<Truth>,
+    recorder: Arc<Recorder>,
     seed: u64,
 }
 
@@ -36,25 +36,25 @@ pub(crate) struct Node {
     pub vfs: ModelVfs,
     pub store: Arc<ModelStore>,
     /// `None` while the node is down.
-    pub up: Option<Up>,
+    pub up: Option<Running>,
     pub starts: u64,
 }
 
-pub(crate) struct Up {
+pub(crate) struct Running {
     pub groups: Groups,
     pub log: Log,
     pub tasks: Tasks,
 }
 
-/// What was applied anywhere: one index of a group has one content, on all nodes and after any replay.
+/// An observer that checks that each log index has the same content on every node and in every replay.
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct Recorder {
     applied: Mutex<BTreeMap<(GroupId, u64), u64>>,
     fatal: Mutex<Vec<String>>,
     pub installs: Mutex<Vec<(GroupId, u64)>>,
 }
 
-impl Observer for Truth {
+impl Observer for Recorder {
     fn applied(&self, group: GroupId, index: u64, mutations: &Batch) {
         let content = xxh3_64(mutations.bytes());
         let known = *self.applied.lock().entry((group, index)).or_insert(content);
@@ -91,7 +91,7 @@ pub(crate) fn members(ids: &[NodeId]) -> Members {
 }
 
 impl Cluster {
-    /// Nodes 1 to `nodes`, all up, without groups.
+    /// Starts nodes 1 to `nodes`, without any groups.
     pub async fn new(seed: u64, nodes: NodeId) -> Self {
         let config = RaftConfig { staging_dir: PathBuf::from("/data/snapshots"), ..RaftConfig::default() };
         Self::with_config(seed, nodes, config).await
@@ -99,14 +99,14 @@ impl Cluster {
 
     pub async fn with_config(seed: u64, nodes: NodeId, config: RaftConfig) -> Self {
         let network = Network::new(seed);
-        let mut cluster = Self { network, nodes: BTreeMap::new(), config, truth: Arc::default(), seed };
+        let mut cluster = Self { network, nodes: BTreeMap::new(), config, recorder: Arc::default(), seed };
         for id in 1..=nodes {
             cluster.add_node(id).await;
         }
         cluster
     }
 
-    /// Three nodes and one group of them all, with a leader.
+    /// Starts three nodes and creates group 1 with all of them as voters.
     pub async fn of_three(seed: u64) -> Self {
         let cluster = Self::new(seed, 3).await;
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
@@ -147,23 +147,23 @@ impl Cluster {
             transport: self.network.transport(id),
             tasks: tasks.clone(),
             entropy,
-            observer: self.truth.clone(),
+            observer: self.recorder.clone(),
             config: self.config.clone(),
         })
         .expect("settings");
         groups.open_existing().await?;
         self.network.connect(id, groups.clone());
-        node.up = Some(Up { groups, log, tasks });
+        node.up = Some(Running { groups, log, tasks });
         Ok(())
     }
 
-    /// The rows of a node that is not up are gone.
+    /// Replaces the state store of a stopped node with an empty one.
     pub fn lose_rows(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         node.store = Arc::new(ModelStore::new(Arc::new(node.vfs.clone()), ModelOptions::default()));
     }
 
-    /// The node's process dies and the machine loses what was not synced.
+    /// Simulates a power loss: stops the node and discards its unsynced data.
     pub fn crash(&mut self, id: NodeId) {
         self.network.disconnect(id);
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
@@ -195,26 +195,26 @@ impl Cluster {
         &self.nodes[&id].up.as_ref().expect("the node is up").log
     }
 
-    /// Replicas of a group on nodes that are up.
+    /// Returns the group's replicas on running nodes.
     pub fn replicas(&self, group: GroupId) -> Vec<Group> {
         self.nodes.values().filter_map(|node| node.up.as_ref()?.groups.group(group)).collect()
     }
 
     pub fn installs(&self) -> Vec<(GroupId, u64)> {
-        self.truth.installs.lock().clone()
+        self.recorder.installs.lock().clone()
     }
 
-    /// What was reported as fatal.
+    /// Returns the fatal errors reported so far.
     pub fn fatal(&self) -> Vec<String> {
-        self.truth.fatal.lock().clone()
+        self.recorder.fatal.lock().clone()
     }
 
     pub fn assert_healthy(&self) {
-        let fatal = self.truth.fatal.lock();
+        let fatal = self.recorder.fatal.lock();
         assert!(fatal.is_empty(), "{fatal:?}");
     }
 
-    /// Waits until some node leads and has opened an epoch.
+    /// Waits until the group has a leader, and opens an epoch on it.
     pub async fn lead(&self, group: GroupId) -> Driver {
         let since = Instant::now();
         loop {
@@ -225,12 +225,12 @@ impl Cluster {
                     return Driver { group: replica, epoch, number: 0 };
                 }
             }
-            assert!(since.elapsed() < PATIENCE, "no leader of group {group}: {:?}", self.statuses(group));
+            assert!(since.elapsed() < WAIT_TIMEOUT, "no leader of group {group}: {:?}", self.statuses(group));
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits until all replicas that are up applied the same index and hold the same rows.
+    /// Waits until all running replicas have applied the whole log, and asserts that their rows are equal.
     pub async fn converge(&self, group: GroupId) -> u64 {
         let since = Instant::now();
         loop {
@@ -241,12 +241,12 @@ impl Cluster {
                 self.assert_equal(group);
                 return last;
             }
-            assert!(since.elapsed() < PATIENCE, "group {group} does not converge: {statuses:#?}");
+            assert!(since.elapsed() < WAIT_TIMEOUT, "group {group} does not converge: {statuses:#?}");
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Replicas at the same applied index have the same hash and the same rows.
+    /// Asserts that replicas with the same applied index have the same hash and the same rows.
     pub fn assert_equal(&self, group: GroupId) {
         let mut seen: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for node in self.nodes.values() {
@@ -284,7 +284,7 @@ impl Cluster {
     pub async fn until(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let since = Instant::now();
         while !holds(self) {
-            assert!(since.elapsed() < PATIENCE, "{what} does not come");
+            assert!(since.elapsed() < WAIT_TIMEOUT, "timed out waiting for {what}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -315,7 +315,7 @@ impl Driver {
     }
 }
 
-/// A key of the test's own in a slot.
+/// Builds a test key in `slot`.
 pub(crate) fn key(slot: u16, name: &str) -> Vec<u8> {
     let mut key = slot.to_be_bytes().to_vec();
     key.push(0x01);
@@ -329,7 +329,7 @@ pub(crate) fn put(slot: u16, name: &str, value: &[u8]) -> Batch {
     batch.finish().expect("a small batch")
 }
 
-/// The rows of a store that would survive a crash now.
+/// Returns the applied index that would survive a crash now.
 pub(crate) fn persisted_index(store: &dyn StateStore, group: GroupId) -> u64 {
     use prost::Message;
     let row = store.persisted(&bristlecone_storage::state::keys::group_state(group)).expect("read");

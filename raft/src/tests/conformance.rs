@@ -1,4 +1,4 @@
-//! openraft's own suite for log stores and state machines, over ours.
+//! Runs openraft's conformance suite against our log store and state machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::RaftConfig;
 use crate::log_store::LogStore;
-use crate::purge::Growth;
+use crate::purge::LogGrowth;
 use crate::shared::{AppliedState, Shared, group_rows};
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
@@ -24,9 +24,9 @@ use crate::{GroupId, Observer};
 const GROUP: GroupId = 7;
 
 #[derive(Debug)]
-struct Silent;
+struct NoopObserver;
 
-impl Observer for Silent {
+impl Observer for NoopObserver {
     fn applied(&self, _: GroupId, _: u64, _: &bristlecone_storage::state::Batch) {}
     fn installed(&self, _: GroupId, _: u64) {}
     fn fatal(&self, _: Option<GroupId>, reason: &str) {
@@ -50,14 +50,14 @@ async fn stores(vfs: Arc<dyn Vfs>, state: Arc<dyn StateStore>, dir: &Path, tasks
     let log = Log::open(vfs.clone(), dir.join("log"), options, &tasks, &*entropy).await.expect("log");
     let snapshots = Snapshots::new(vfs, tasks.clone(), entropy, &config).expect("staging");
     state.write(&[group_rows(GROUP, &AppliedState::default())]).expect("rows");
-    let shared = Shared::load(GROUP, state, Arc::new(Silent)).expect("rows").expect("just written");
+    let shared = Shared::load(GROUP, state, Arc::new(NoopObserver)).expect("rows").expect("just written");
     let shared = Arc::new(shared);
-    let log_store = LogStore::new(shared.clone(), log, Growth::new(u64::MAX), config.append_bytes_max);
+    let log_store = LogStore::new(shared.clone(), log, LogGrowth::new(u64::MAX), config.append_bytes_max);
     let machine = StateMachine::new(shared, Arc::new(snapshots), tasks, &config);
     (log_store, machine)
 }
 
-/// All stores share a disk, as a snapshot is passed from one to the other in files.
+/// Builds simulated stores. They share one disk, because the suite passes snapshot files between them.
 struct Model {
     vfs: ModelVfs,
     built: AtomicU64,
@@ -86,11 +86,11 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Real {
 }
 
 #[tokio::test(start_paused = true)]
-async fn over_models() {
+async fn passes_with_simulated_storage() {
     Suite::test_all(Model { vfs: ModelVfs::new(1), built: AtomicU64::new(0) }).await.expect("conformance");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn over_files() {
+async fn passes_with_real_storage() {
     Suite::test_all(Real).await.expect("conformance");
 }

@@ -1,4 +1,4 @@
-//! Crashes that lose what was not synced and not flushed.
+//! Crashes that lose unsynced log entries and unflushed rows.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::Cluster;
 use crate::ProposeError;
 
 #[tokio::test(start_paused = true)]
-async fn all_nodes_crash_at_once_and_nothing_acknowledged_is_lost() {
+async fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = Cluster::of_three(21).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..40u32 {
@@ -31,12 +31,12 @@ async fn all_nodes_crash_at_once_and_nothing_acknowledged_is_lost() {
             assert_eq!(cluster.value(node, 1, &format!("row-{number}")), Some(number.to_le_bytes().to_vec()));
         }
     }
-    assert_ne!(shard.group.cursor().hash_chain, hash, "the new epoch's begin is in the chain");
+    assert_ne!(shard.group.cursor().hash_chain, hash, "the new epoch's begin entry changes the hash");
     cluster.assert_healthy();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replay_ends_in_the_same_state() {
+async fn replay_restores_the_same_state() {
     let mut cluster = Cluster::of_three(22).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..30u32 {
@@ -46,12 +46,12 @@ async fn a_replay_ends_in_the_same_state() {
     let follower = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
     let before = cluster.group(follower, 1).status();
     cluster.crash(follower);
-    // Cut off, so that what it holds comes from its own disk alone.
+    // Isolate the follower, so that its state comes only from its own disk.
     let others: Vec<u64> = (1..=3).filter(|node| *node != follower).collect();
     cluster.network.isolate(follower, &others);
     cluster.start(follower).await;
     let replayed = cluster.group(follower, 1).status();
-    assert!(replayed.applied_index > 1, "the committed mark was kept: {replayed:?}");
+    assert!(replayed.applied_index > 1, "the commit marker was lost: {replayed:?}");
     if replayed.applied_index == before.applied_index {
         assert_eq!(replayed.state_hash, before.state_hash);
     }
@@ -61,7 +61,7 @@ async fn a_replay_ends_in_the_same_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_dies_before_its_own_sync_does_not_resume_its_term() {
+async fn leader_does_not_resume_its_term_after_losing_unsynced_entries() {
     for seed in 0..40 {
         let mut cluster = Cluster::of_three(2300 + seed).await;
         let mut shard = cluster.lead(1).await;
@@ -69,7 +69,7 @@ async fn a_leader_that_dies_before_its_own_sync_does_not_resume_its_term() {
         let leader = shard.group.status().leader;
         let term = shard.epoch.id().term;
         cluster.node(leader).vfs.set_sync_delay(Duration::from_secs(10));
-        // Committed by the followers, or on its way to them: the leader has not synced it.
+        // The followers may have committed this entry or may still be receiving it. The leader has not synced it.
         let outcome = tokio::time::timeout(Duration::from_millis(1 + seed % 5), shard.put(1, "b", b"first")).await;
         drop(shard);
         cluster.crash(leader);
@@ -87,13 +87,13 @@ async fn a_leader_that_dies_before_its_own_sync_does_not_resume_its_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rows_ahead_of_the_log_reset_it() {
+async fn resets_a_log_that_is_behind_the_rows() {
     let mut cluster = Cluster::of_three(24).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
     let follower = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
-    // Its log no longer reaches the disk, its rows do.
+    // From now on, the follower's rows can reach the disk but its log cannot.
     cluster.node(follower).vfs.set_sync_delay(Duration::from_secs(1000));
     for number in 0..10u32 {
         shard.put(1, "b", &number.to_le_bytes()).await.expect("a decision");
@@ -114,7 +114,7 @@ async fn rows_ahead_of_the_log_reset_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_loses_its_tail_is_quarantined_and_the_leader_goes_on() {
+async fn quarantines_a_replica_that_lost_acknowledged_entries() {
     let mut cluster = Cluster::of_three(25).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..5u32 {
@@ -123,7 +123,7 @@ async fn a_replica_that_loses_its_tail_is_quarantined_and_the_leader_goes_on() {
     cluster.converge(1).await;
     let leader = shard.group.status().leader;
     let victim = (1..=3).find(|node| *node != leader).expect("a follower");
-    // Its disk lies: what it acknowledged as synced is gone, with its rows.
+    // Simulate a disk that loses synced writes, by restoring this copy later.
     let old = cluster.node(victim).vfs.fork(1);
     old.crash();
     for number in 5..10u32 {
@@ -134,14 +134,14 @@ async fn a_replica_that_loses_its_tail_is_quarantined_and_the_leader_goes_on() {
     cluster.nodes.get_mut(&victim).expect("a node").vfs = old;
     cluster.start(victim).await;
     cluster.until("a quarantine", |cluster| cluster.group(leader, 1).status().quarantined == [victim]).await;
-    cluster.until("its own knowledge", |cluster| cluster.group(victim, 1).is_quarantined()).await;
+    cluster.until("the quarantine notice", |cluster| cluster.group(victim, 1).is_quarantined()).await;
     for number in 10..20u32 {
-        shard.put(1, "a", &number.to_le_bytes()).await.expect("the leader goes on");
+        shard.put(1, "a", &number.to_le_bytes()).await.expect("the leader still commits");
     }
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.group(leader, 1).status().role, "leader");
     assert_eq!(cluster.group(victim, 1).status().role, "quarantined");
-    // Replaced under a new id, the group is whole again.
+    // Replacing the replica under a new node id restores the group.
     cluster.add_node(4).await;
     cluster.groups(4).create_empty(1).await.expect("created");
     shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
@@ -164,11 +164,11 @@ async fn a_failed_sync_is_fatal_and_acknowledges_nothing() {
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.node(1).vfs.fail_next_sync();
     assert_eq!(shard.put(1, "b", b"2").await, Err(ProposeError::Unknown));
-    cluster.until("the report", |cluster| !cluster.fatal().is_empty()).await;
+    cluster.until("a fatal error", |cluster| !cluster.fatal().is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_stalled_store_did_not_take_at_once_is_written_before_it_is_acknowledged() {
+async fn stalled_write_completes_before_it_is_acknowledged() {
     let cluster = Cluster::of_three(26).await;
     let mut shard = cluster.lead(1).await;
     let leader = shard.group.status().leader;
@@ -179,7 +179,7 @@ async fn what_a_stalled_store_did_not_take_at_once_is_written_before_it_is_ackno
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_rows_are_gone_does_not_begin_anew_with_its_old_votes() {
+async fn node_with_a_log_but_no_rows_fails_to_start() {
     let mut cluster = Cluster::of_three(26).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
@@ -187,12 +187,12 @@ async fn a_node_whose_rows_are_gone_does_not_begin_anew_with_its_old_votes() {
     let victim = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
     cluster.crash(victim);
     cluster.lose_rows(victim);
-    let error = cluster.try_start(victim).await.expect_err("rows are gone").to_string();
-    assert!(error.contains("entries of the groups [1], whose rows are gone"), "{error}");
+    let error = cluster.try_start(victim).await.expect_err("the rows are missing").to_string();
+    assert!(error.contains("entries of groups [1], but their rows are missing"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_is_removed_is_gone_after_a_crash_at_any_moment_or_there_as_a_whole() {
+async fn replica_removal_is_crash_safe() {
     for changes in 0..12 {
         let mut cluster = Cluster::of_three(27).await;
         let mut shard = cluster.lead(1).await;
@@ -203,6 +203,6 @@ async fn a_replica_that_is_removed_is_gone_after_a_crash_at_any_moment_or_there_
         let removed = cluster.groups(victim).remove(1).await.is_ok();
         cluster.crash(victim);
         cluster.start(victim).await;
-        assert!(!(removed && cluster.groups(victim).group(1).is_some()), "after {changes} changes it came back");
+        assert!(!(removed && cluster.groups(victim).group(1).is_some()), "the replica reappeared ({changes} changes)");
     }
 }

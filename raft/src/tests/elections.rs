@@ -11,7 +11,7 @@ use crate::{ProposeError, ReadError};
 #[tokio::test(start_paused = true)]
 async fn three_groups_of_three_nodes_elect_and_replicate() {
     let cluster = Cluster::new(1, 3).await;
-    cluster.network.set_weather(0, 2);
+    cluster.network.set_loss_and_delay(0, 2);
     for (group, first) in [(1, 0), (2, 300), (3, 700)] {
         cluster.create(group, extent(first, first + 300), &[1, 2, 3]).await;
     }
@@ -29,7 +29,7 @@ async fn three_groups_of_three_nodes_elect_and_replicate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_voter_leads_at_once() {
+async fn single_voter_leads_immediately() {
     let cluster = Cluster::new(2, 1).await;
     cluster.create(1, extent(0, 1024), &[1]).await;
     let since = Instant::now();
@@ -59,7 +59,7 @@ async fn a_dead_leader_is_replaced_within_two_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_goes_where_it_is_sent() {
+async fn transfers_leadership_to_the_target() {
     let cluster = Cluster::of_three(4).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
@@ -77,11 +77,11 @@ async fn leadership_goes_where_it_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_epoch_is_over_although_its_leader_leads_again() {
+async fn regaining_leadership_does_not_revive_an_epoch() {
     let cluster = Cluster::of_three(6).await;
     let mut first = cluster.lead(1).await;
     first.put(1, "a", b"1").await.expect("a decision");
-    first.group.confirm(&first.epoch).await.expect("it lasts");
+    first.group.confirm(&first.epoch).await.expect("the epoch is current");
     let home = first.group.status().leader;
     let away = if home == 1 { 2 } else { 1 };
     first.group.transfer_leader(away).await.expect("a transfer");
@@ -91,7 +91,7 @@ async fn an_epoch_is_over_although_its_leader_leads_again() {
     let third = cluster.lead(1).await;
     assert_eq!(third.group.status().leader, home);
     assert_eq!(first.group.confirm(&first.epoch).await, Err(ReadError::NotLeader { hint: None }));
-    third.group.confirm(&third.epoch).await.expect("it lasts");
+    third.group.confirm(&third.epoch).await.expect("the epoch is current");
     cluster.assert_healthy();
 }
 
@@ -121,24 +121,24 @@ async fn a_leader_on_the_minority_side_neither_writes_nor_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timers_of_groups_rest_while_their_leader_speaks() {
+async fn election_timers_stop_while_heartbeats_arrive() {
     let mut cluster = Cluster::of_three(6).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
-    let resting = |cluster: &Cluster| cluster.replicas(1).iter().all(|group| !group.inner.pulse.ticks());
-    cluster.until("all timers to rest", resting).await;
+    let timers_stopped = |cluster: &Cluster| cluster.replicas(1).iter().all(|group| !group.inner.leader_contact.timer_enabled());
+    cluster.until("all timers to stop", timers_stopped).await;
     let heartbeats = cluster.network.calls(crate::Lane::Control);
     for _ in 0..300 {
         sleep(Duration::from_millis(100)).await;
-        assert!(resting(&cluster));
+        assert!(timers_stopped(&cluster));
     }
-    // Five a second to each of two followers.
+    // Five per second to each of two followers, for 30 seconds.
     let heartbeats = cluster.network.calls(crate::Lane::Control) - heartbeats;
     assert!((296..=304).contains(&heartbeats), "{heartbeats}");
     let leader = shard.group.status().leader;
     cluster.crash(leader);
-    cluster.until("timers to run", |cluster| cluster.replicas(1).iter().any(|group| group.inner.pulse.ticks())).await;
+    cluster.until("timers to run", |cluster| cluster.replicas(1).iter().any(|group| group.inner.leader_contact.timer_enabled())).await;
     assert_ne!(cluster.lead(1).await.group.status().leader, leader);
     cluster.assert_healthy();
 }

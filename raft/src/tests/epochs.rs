@@ -1,4 +1,4 @@
-//! Nothing that was decided on lost memory is ever applied.
+//! A decision that was based on stale in-memory state is never applied.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::cluster::put;
 use crate::ProposeError;
 
 #[tokio::test(start_paused = true)]
-async fn a_decision_of_an_ended_epoch_changes_the_applied_index_alone() {
+async fn stale_epoch_decision_only_advances_the_applied_index() {
     let cluster = Cluster::of_three(11).await;
     let mut old = cluster.lead(1).await;
     old.put(1, "a", b"1").await.expect("a decision");
@@ -17,7 +17,7 @@ async fn a_decision_of_an_ended_epoch_changes_the_applied_index_alone() {
     assert!(new.epoch.id() > old.epoch.id());
     let before = new.group.cursor();
     let applied = new.group.applied();
-    assert_eq!(old.put(1, "a", b"stale").await, Err(ProposeError::Refused));
+    assert_eq!(old.put(1, "a", b"stale").await, Err(ProposeError::Rejected));
     assert_eq!(new.group.cursor(), before);
     assert_eq!(new.group.applied(), applied + 1);
     new.put(1, "b", b"2").await.expect("a decision");
@@ -29,12 +29,12 @@ async fn a_decision_of_an_ended_epoch_changes_the_applied_index_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn numbers_are_taken_once_and_in_order() {
+async fn rejects_duplicate_and_skipped_sequence_numbers() {
     let cluster = Cluster::of_three(12).await;
     let shard = cluster.lead(1).await;
-    assert_eq!(shard.propose(2, put(1, "a", b"early")).await, Err(ProposeError::Refused));
+    assert_eq!(shard.propose(2, put(1, "a", b"early")).await, Err(ProposeError::Rejected));
     shard.propose(1, put(1, "a", b"1")).await.expect("the first");
-    assert_eq!(shard.propose(1, put(1, "a", b"again")).await, Err(ProposeError::Refused));
+    assert_eq!(shard.propose(1, put(1, "a", b"again")).await, Err(ProposeError::Rejected));
     shard.propose(2, put(1, "b", b"2")).await.expect("the second");
     cluster.converge(1).await;
     assert_eq!(cluster.value(3, 1, "a"), Some(b"1".to_vec()));
@@ -42,7 +42,7 @@ async fn numbers_are_taken_once_and_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hole_left_by_an_expired_lease_is_not_stepped_over() {
+async fn rejects_a_decision_after_a_gap_from_an_expired_lease() {
     let cluster = Cluster::of_three(13).await;
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
@@ -58,7 +58,7 @@ async fn a_hole_left_by_an_expired_lease_is_not_stepped_over() {
     cluster.network.heal();
     sleep(Duration::from_secs(2)).await;
     assert_eq!(shard.group.status().leader, leader);
-    assert_eq!(shard.put(1, "c", b"on lost memory").await, Err(ProposeError::Refused));
+    assert_eq!(shard.put(1, "c", b"after a gap").await, Err(ProposeError::Rejected));
     cluster.converge(1).await;
     assert_eq!(cluster.value(leader, 1, "c"), None);
     let mut shard = cluster.lead(1).await;
@@ -67,12 +67,12 @@ async fn a_hole_left_by_an_expired_lease_is_not_stepped_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_outside_the_extent_are_refused() {
+async fn rejects_keys_outside_the_extent() {
     let cluster = Cluster::new(14, 3).await;
     cluster.create(1, super::cluster::extent(10, 20), &[1, 2, 3]).await;
     let shard = cluster.lead(1).await;
     for slot in [9, 20, 0xFFFE] {
-        assert_eq!(shard.propose(1, put(slot, "a", b"1")).await, Err(ProposeError::Refused));
+        assert_eq!(shard.propose(1, put(slot, "a", b"1")).await, Err(ProposeError::Rejected));
     }
     shard.propose(1, put(19, "a", b"1")).await.expect("inside");
     cluster.converge(1).await;
@@ -93,7 +93,7 @@ async fn shard_time_does_not_run_backwards() {
         feature_level: 1,
         mutations: put(1, "b", b"2"),
     };
-    assert_eq!(shard.group.propose(&shard.epoch, decision).await, Err(ProposeError::Refused));
+    assert_eq!(shard.group.propose(&shard.epoch, decision).await, Err(ProposeError::Rejected));
     let next = cluster.lead(1).await;
     assert_eq!(next.epoch.time, cursor.time);
     cluster.assert_healthy();

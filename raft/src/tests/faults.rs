@@ -1,5 +1,5 @@
-//! A small simulation: random cuts, losses, crashes and transfers by seed, with an oracle over what was
-//! acknowledged.
+//! A small seeded simulation with partitions, message loss, crashes and leadership transfers. It checks that no
+//! acknowledged write is lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::Cluster;
 use super::cluster::extent;
 use crate::{NodeId, ProposeError, RaftConfig};
 
-/// What a row may hold: the last acknowledged value, or one that came after it with an unknown outcome.
+/// The values that a row may have: the last acknowledged one, or a later one whose outcome is unknown.
 #[derive(Debug, Default)]
 struct Row {
     acknowledged: u32,
@@ -37,13 +37,13 @@ impl Run {
             ..RaftConfig::default()
         };
         let cluster = Cluster::with_config(seed, 3, config).await;
-        cluster.network.set_weather(0, 2);
+        cluster.network.set_loss_and_delay(0, 2);
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
         let rng = SmallRng::seed_from_u64(seed);
         Self { rng, cluster, rows: BTreeMap::new(), next: 0, acknowledged: 0, leaders: Vec::new() }
     }
 
-    /// Proposes under whoever leads, for a while.
+    /// Proposes decisions on the current leader for `span`.
     async fn load(&mut self, span: Duration) {
         let since = Instant::now();
         while since.elapsed() < span {
@@ -61,7 +61,7 @@ impl Run {
         }
     }
 
-    /// One decision; false when the epoch is over.
+    /// Proposes one decision. Returns false if the epoch has ended.
     async fn decide(&mut self, shard: &mut super::Driver) -> bool {
         let slot = self.rng.random_range(0..10u16);
         self.next += 1;
@@ -70,12 +70,12 @@ impl Run {
         let row = self.rows.entry(slot).or_default();
         match outcome {
             Ok(_) => {
-                // Whatever was unknown before it is overwritten: the rest of the log is one order.
+                // The log is totally ordered, so this write supersedes all earlier ones with an unknown outcome.
                 *row = Row { acknowledged: value, unknown: Vec::new() };
                 self.acknowledged += 1;
             }
             Err(ProposeError::Unknown) => row.unknown.push(value),
-            Err(ProposeError::NotLeader { .. } | ProposeError::Refused | ProposeError::TooLarge { .. }) => {}
+            Err(ProposeError::NotLeader { .. } | ProposeError::Rejected | ProposeError::TooLarge { .. }) => {}
         }
         if self.rng.random_range(0..4) == 0 {
             sleep(Duration::from_millis(self.rng.random_range(0..20))).await;
@@ -90,7 +90,7 @@ impl Run {
             0 | 1 => self.cluster.restart(node).await,
             2 => self.cluster.network.cut(node, other),
             3 => self.cluster.network.isolate(node, &[other, other % 3 + 1]),
-            4 => self.cluster.network.set_weather(50, 15),
+            4 => self.cluster.network.set_loss_and_delay(50, 15),
             5 => {
                 let delay = self.rng.random_range(0..200);
                 self.cluster.node(node).vfs.set_sync_delay(Duration::from_millis(delay));
@@ -101,7 +101,7 @@ impl Run {
             }
             7 => {
                 let group = self.cluster.group(node, 1);
-                // It fails on all but the leader, and may fail there.
+                // Ignore the result: the transfer fails on followers and may fail on the leader.
                 drop(tokio::time::timeout(Duration::from_secs(1), group.transfer_leader(other)).await);
             }
             _ => {
@@ -117,7 +117,7 @@ impl Run {
 
     async fn heal(&mut self) {
         self.cluster.network.heal();
-        self.cluster.network.set_weather(0, 2);
+        self.cluster.network.set_loss_and_delay(0, 2);
         for id in 1..=3 {
             self.cluster.node(id).vfs.set_sync_delay(Duration::ZERO);
         }
@@ -138,7 +138,7 @@ impl Run {
     }
 }
 
-/// Faults of one seed; how often the leader changed.
+/// Runs the simulation for one seed and returns the number of leader changes.
 async fn run(seed: u64) -> usize {
     let mut run = Run::new(seed).await;
     run.load(Duration::from_secs(2)).await;
@@ -154,7 +154,7 @@ async fn run(seed: u64) -> usize {
         run.cluster.converge(1).await;
         run.check();
     }
-    // A scan of what is durable: everything dies and comes back.
+    // Check durability by crashing and restarting all nodes.
     for id in 1..=3 {
         run.cluster.crash(id);
     }
@@ -164,7 +164,7 @@ async fn run(seed: u64) -> usize {
     drop(run.cluster.lead(1).await);
     run.cluster.converge(1).await;
     run.check();
-    assert!(run.acknowledged > 100, "seed {seed}: load flowed: {}", run.acknowledged);
+    assert!(run.acknowledged > 100, "seed {seed}: only {} writes were acknowledged", run.acknowledged);
     run.leaders.dedup();
     run.leaders.len() - 1
 }

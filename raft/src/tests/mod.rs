@@ -1,4 +1,4 @@
-//! Tests of whole groups: real cores over model disks, a model network and simulated time.
+//! Tests of whole groups: real Raft cores with simulated disks, network and time.
 
 mod cluster;
 mod conformance;

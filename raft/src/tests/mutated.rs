@@ -1,5 +1,5 @@
-//! Bytes from other nodes and from the log, with something wrong in them: nothing panics, and no decision comes out
-//! that was not put in.
+//! Fuzzes the decoders with corrupted messages and entries. They must not panic, and must not return a decision that
+//! differs from the original.
 
 use bristlecone_raft_proto::record;
 use bytes::Bytes;
@@ -9,12 +9,12 @@ use proptest::prelude::*;
 
 use crate::cursor::EpochId;
 use crate::entry::{Entry, Envelope, Kind as EntryKind, NewPayload, Payload, Proposal};
-use crate::frame::{self, AppendAnswer, AppendHead, Kind, SnapshotAnswer, SnapshotChunk, SnapshotOpen, VoteAsk};
+use crate::frame::{self, AppendResponse, AppendHead, Kind, SnapshotResponse, SnapshotChunk, SnapshotOpen, VoteRequest};
 use crate::types;
 
-/// What happens to bytes on their way.
+/// A way to corrupt a byte string.
 #[derive(Debug, Clone)]
-enum Harm {
+enum Mutation {
     Flip { at: usize, bit: u8 },
     Cut { at: usize },
     Insert { at: usize, bytes: Vec<u8> },
@@ -22,38 +22,38 @@ enum Harm {
     Double { from: usize, to: usize },
 }
 
-fn harm() -> impl Strategy<Value = Harm> {
+fn mutation() -> impl Strategy<Value = Mutation> {
     let at = || any::<prop::sample::Index>().prop_map(|at| at.index(1 << 16));
     prop_oneof![
-        (at(), 0..8_u8).prop_map(|(at, bit)| Harm::Flip { at, bit }),
-        at().prop_map(|at| Harm::Cut { at }),
-        (at(), vec(any::<u8>(), 1..20)).prop_map(|(at, bytes)| Harm::Insert { at, bytes }),
-        (at(), vec(any::<u8>(), 1..20)).prop_map(|(at, bytes)| Harm::Overwrite { at, bytes }),
-        (at(), at()).prop_map(|(from, to)| Harm::Double { from, to }),
+        (at(), 0..8_u8).prop_map(|(at, bit)| Mutation::Flip { at, bit }),
+        at().prop_map(|at| Mutation::Cut { at }),
+        (at(), vec(any::<u8>(), 1..20)).prop_map(|(at, bytes)| Mutation::Insert { at, bytes }),
+        (at(), vec(any::<u8>(), 1..20)).prop_map(|(at, bytes)| Mutation::Overwrite { at, bytes }),
+        (at(), at()).prop_map(|(from, to)| Mutation::Double { from, to }),
     ]
 }
 
-fn harmed(bytes: &[u8], harms: &[Harm]) -> Bytes {
+fn mutate(bytes: &[u8], changes: &[Mutation]) -> Bytes {
     let mut bytes = bytes.to_vec();
-    for harm in harms {
+    for mutation in changes {
         let len = bytes.len().max(1);
-        match harm {
-            Harm::Flip { at, bit } => {
+        match mutation {
+            Mutation::Flip { at, bit } => {
                 if let Some(byte) = bytes.get_mut(at % len) {
                     *byte ^= 1 << bit;
                 }
             }
-            Harm::Cut { at } => bytes.truncate(at % len),
-            Harm::Insert { at, bytes: more } => {
+            Mutation::Cut { at } => bytes.truncate(at % len),
+            Mutation::Insert { at, bytes: more } => {
                 let at = (at % len).min(bytes.len());
                 bytes.splice(at..at, more.iter().copied());
             }
-            Harm::Overwrite { at, bytes: more } => {
+            Mutation::Overwrite { at, bytes: more } => {
                 for (place, byte) in bytes.iter_mut().skip(at % len).zip(more) {
                     *place = *byte;
                 }
             }
-            Harm::Double { from, to } => {
+            Mutation::Double { from, to } => {
                 let (from, to) = ((from % len).min(to % len), (from % len).max(to % len));
                 let part = bytes.get(from..to).unwrap_or_default().to_vec();
                 bytes.splice(from..from, part);
@@ -86,22 +86,22 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
 
     #[test]
-    fn a_changed_envelope_is_never_taken_for_another(envelope in envelope(), harms in vec(harm(), 1..4)) {
+    fn detects_a_corrupt_envelope(envelope in envelope(), changes in vec(mutation(), 1..4)) {
         let Payload::Normal(raw) = entry(&envelope, 9).payload else { panic!("a normal entry") };
         prop_assert_eq!(Envelope::decode(&raw), Ok(envelope.clone()));
-        let changed = harmed(&raw, &harms);
+        let changed = mutate(&raw, &changes);
         if changed != raw {
-            prop_assert!(Envelope::decode(&changed).is_err(), "{:?}", harms);
+            prop_assert!(Envelope::decode(&changed).is_err(), "{:?}", changes);
         }
     }
 
     #[test]
-    fn a_changed_entry_carries_its_own_decision_or_none(
-        envelope in envelope(), index: u64, harms in vec(harm(), 1..4)
+    fn corrupt_entry_never_yields_a_different_decision(
+        envelope in envelope(), index: u64, changes in vec(mutation(), 1..4)
     ) {
         let entry = entry(&envelope, index);
-        let decoded = Entry::decode(harmed(&entry.encoded, &harms));
-        // Its place in the log is guarded by the log's checksum, and by the link's.
+        let decoded = Entry::decode(mutate(&entry.encoded, &changes));
+        // The log id is not checked here: the checksums of the log and the transport protect it.
         if let Ok(Entry { payload: Payload::Normal(raw), .. }) = decoded
             && let Ok(found) = Envelope::decode(&raw)
         {
@@ -110,15 +110,15 @@ proptest! {
     }
 
     #[test]
-    fn changed_appends_break_nothing(envelopes in vec(envelope(), 0..5), harms in vec(harm(), 0..4)) {
+    fn corrupt_append_never_yields_a_different_decision(envelopes in vec(envelope(), 0..5), changes in vec(mutation(), 0..4)) {
         let entries: Vec<Entry> = envelopes.iter().zip(1..).map(|(envelope, index)| entry(envelope, index)).collect();
         let vote = record::Vote { term: 7, node_id: 2, committed: true };
         let head = AppendHead { vote: Some(vote), previous: None, committed: Some(record::LogId::default()) };
         let bytes = frame::append_request(3, &head, &entries);
-        let Ok(request) = frame::decode_request(harmed(&bytes, &harms)) else { return Ok(()) };
+        let Ok(request) = frame::decode_request(mutate(&bytes, &changes)) else { return Ok(()) };
         let decoded = frame::decode_append(request.body);
-        if harms.is_empty() {
-            let (found, found_entries) = decoded.expect("as it was sent");
+        if changes.is_empty() {
+            let (found, found_entries) = decoded.expect("an unchanged request decodes");
             prop_assert_eq!((found, found_entries.len()), (head, entries.len()));
             return Ok(());
         }
@@ -132,24 +132,24 @@ proptest! {
     }
 
     #[test]
-    fn changed_messages_break_nothing(transfer: u64, tail in vec(any::<u8>(), 0..100), harms in vec(harm(), 1..5)) {
+    fn corrupt_messages_do_not_panic(transfer: u64, tail in vec(any::<u8>(), 0..100), changes in vec(mutation(), 1..5)) {
         let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail) };
-        let ask = VoteAsk { vote: Some(record::Vote::default()), last: Some(record::LogId::default()), transfer: true };
+        let rpc = VoteRequest { vote: Some(record::Vote::default()), last: Some(record::LogId::default()), transfer: true };
         let open = SnapshotOpen { transfer, ..SnapshotOpen::default() };
         let requests = [
             frame::request_with(Kind::SnapshotChunk, 3, &chunk, &tail),
-            frame::request(Kind::Vote, 3, &ask),
+            frame::request(Kind::Vote, 3, &rpc),
             frame::request(Kind::SnapshotOpen, 3, &open),
         ];
         for request in &requests {
-            let Ok(request) = frame::decode_request(harmed(request, &harms)) else { continue };
+            let Ok(request) = frame::decode_request(mutate(request, &changes)) else { continue };
             drop(frame::decode_sized::<SnapshotChunk>(request.body.clone()));
             drop(frame::decode_append(request.body));
         }
-        let answers = [frame::answer(&AppendAnswer::default()), frame::refusal(frame::Status::Stopped)];
-        for answer in &answers {
-            drop(frame::decode_answer::<AppendAnswer>(harmed(answer, &harms)));
-            drop(frame::decode_answer::<SnapshotAnswer>(harmed(answer, &harms)));
+        let responses = [frame::response(&AppendResponse::default()), frame::error_response(frame::Status::Stopped)];
+        for response in &responses {
+            drop(frame::decode_response::<AppendResponse>(mutate(response, &changes)));
+            drop(frame::decode_response::<SnapshotResponse>(mutate(response, &changes)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A network between the nodes of a test: ordered lanes, with delays, losses and cuts.
+//! A simulated network with ordered lanes, delays, message loss and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,19 +24,19 @@ pub(crate) struct Network {
 struct Inner {
     rng: SmallRng,
     nodes: BTreeMap<NodeId, Groups>,
-    /// Directions in which nothing passes.
+    /// The (sender, receiver) pairs whose frames are dropped.
     cuts: BTreeSet<(NodeId, NodeId)>,
-    /// Of a thousand frames, how many vanish.
+    /// Frames dropped per thousand.
     loss_per_mille: u32,
     delay_ms_max: u64,
-    pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Parcel>>,
+    pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
 }
 
-struct Parcel {
+struct Frame {
     due: Instant,
     payload: Bytes,
-    answer: oneshot::Sender<Bytes>,
+    response: oneshot::Sender<Bytes>,
 }
 
 impl Network {
@@ -69,7 +69,7 @@ impl Network {
         self.inner.lock().cuts.insert((from, to));
     }
 
-    /// Cuts a node from all others, both ways.
+    /// Partitions `node` from `others` in both directions.
     pub fn isolate(&self, node: NodeId, others: &[NodeId]) {
         for other in others {
             self.cut(node, *other);
@@ -83,13 +83,13 @@ impl Network {
         inner.loss_per_mille = 0;
     }
 
-    pub fn set_weather(&self, loss_per_mille: u32, delay_ms_max: u64) {
+    pub fn set_loss_and_delay(&self, loss_per_mille: u32, delay_ms_max: u64) {
         let mut inner = self.inner.lock();
         inner.loss_per_mille = loss_per_mille;
         inner.delay_ms_max = delay_ms_max;
     }
 
-    /// How many calls were made on a lane.
+    /// Returns the number of calls made on a lane.
     pub fn calls(&self, lane: Lane) -> u64 {
         self.inner.lock().calls.get(&lane).copied().unwrap_or(0)
     }
@@ -107,37 +107,37 @@ impl Network {
     }
 
     fn send(&self, from: NodeId, to: NodeId, lane: Lane, payload: Bytes) -> oneshot::Receiver<Bytes> {
-        let (answer, answered) = oneshot::channel();
-        let parcel = Parcel { due: Instant::now() + self.delay(), payload, answer };
+        let (response, receiver) = oneshot::channel();
+        let frame = Frame { due: Instant::now() + self.delay(), payload, response };
         let mut inner = self.inner.lock();
         *inner.calls.entry(lane).or_default() += 1;
         let pipe = inner.pipes.entry((from, to, lane)).or_insert_with(|| {
-            let (pipe, parcels) = mpsc::unbounded_channel();
-            tokio::spawn(deliver(self.clone(), from, to, lane, parcels));
+            let (pipe, frames) = mpsc::unbounded_channel();
+            tokio::spawn(deliver(self.clone(), from, to, lane, frames));
             pipe
         });
-        drop(pipe.send(parcel));
-        answered
+        drop(pipe.send(frame));
+        receiver
     }
 }
 
-/// Carries the frames of one lane in order; answers find their way back in any order.
-async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut parcels: mpsc::UnboundedReceiver<Parcel>) {
-    while let Some(parcel) = parcels.recv().await {
-        sleep_until(parcel.due).await;
+/// Delivers the requests of one lane in order. Responses may return in any order.
+async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut frames: mpsc::UnboundedReceiver<Frame>) {
+    while let Some(frame) = frames.recv().await {
+        sleep_until(frame.due).await;
         if !network.passes(from, to) {
             continue;
         }
         let Some(groups) = network.inner.lock().nodes.get(&to).cloned() else {
             continue;
         };
-        let answer = groups.handle(from, lane, parcel.payload);
+        let response = groups.handle(from, lane, frame.payload);
         let network = network.clone();
         tokio::spawn(async move {
-            let answer = answer.await;
+            let response = response.await;
             sleep(network.delay()).await;
             if network.passes(to, from) {
-                drop(parcel.answer.send(answer));
+                drop(frame.response.send(response));
             }
         });
     }
@@ -163,11 +163,11 @@ impl Transport for Port {
         payload: Bytes,
         wait: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let answered = self.network.send(self.me, to, lane, payload);
+        let receiver = self.network.send(self.me, to, lane, payload);
         async move {
-            match timeout(wait, answered).await {
-                Ok(Ok(answer)) => Ok(answer),
-                // A lost frame looks like silence.
+            match timeout(wait, receiver).await {
+                Ok(Ok(response)) => Ok(response),
+                // The caller sees a lost frame as a timeout.
                 Ok(Err(_)) => {
                     sleep(wait).await;
                     Err(TransportError::Timeout)

@@ -1,4 +1,4 @@
-//! The log is purged below what is durable, and no further than others need it.
+//! Purging never removes entries that are not flushed yet or that a live replica still needs.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn config() -> RaftConfig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn never_above_what_is_flushed() {
+async fn never_purges_beyond_the_flushed_index() {
     let cluster = Cluster::with_config(51, 3, config()).await;
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     let mut shard = cluster.lead(1).await;
@@ -38,13 +38,13 @@ async fn never_above_what_is_flushed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waits_for_a_live_replica_that_is_slow_and_not_for_a_dead_one() {
+async fn retains_the_log_for_a_slow_replica_but_not_a_dead_one() {
     let mut cluster = Cluster::with_config(52, 3, config()).await;
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     let mut shard = cluster.lead(1).await;
     let leader = shard.group.status().leader;
     let slow = (1..=3).find(|node| *node != leader).expect("a follower");
-    // It hears heartbeats, but its disk does not get on.
+    // The follower still responds to heartbeats, but its disk is stalled.
     cluster.node(slow).vfs.set_sync_delay(Duration::from_secs(30));
     let had = cluster.group(leader, 1).status().matched[&slow];
     for number in 0..100u32 {

@@ -1,4 +1,4 @@
-//! Snapshots: to new replicas, to lagging ones, interrupted ones.
+//! Snapshot transfers to new and lagging replicas, including interrupted transfers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::{GroupId, Lane, RaftConfig};
 
 const ROW: usize = 20_000;
 
-/// Many rows in one decision.
+/// Builds a batch of 20 large rows.
 fn rows(slot: u16, round: u32) -> Batch {
     let mut batch = BatchBuilder::new();
     for number in 0..20u32 {
@@ -22,7 +22,7 @@ fn rows(slot: u16, round: u32) -> Batch {
     batch.finish().expect("within limits")
 }
 
-/// Small limits, so that purging and chunks happen in a test.
+/// Returns small limits, so that a short test triggers purging and multi-chunk transfers.
 fn config() -> RaftConfig {
     RaftConfig {
         staging_dir: "/data/snapshots".into(),
@@ -54,7 +54,7 @@ fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_replica_gets_one() {
+async fn new_replica_receives_a_snapshot() {
     let cluster = loaded(41, 4, 20).await;
     let mut shard = cluster.lead(1).await;
     cluster.groups(4).create_empty(1).await.expect("created");
@@ -72,7 +72,7 @@ async fn a_new_replica_gets_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_was_away_for_long_gets_one_and_forgets_what_it_had() {
+async fn snapshot_replaces_the_rows_of_a_lagging_replica() {
     let mut cluster = loaded(42, 3, 3).await;
     let shard = cluster.lead(1).await;
     let away = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
@@ -90,7 +90,7 @@ async fn a_replica_that_was_away_for_long_gets_one_and_forgets_what_it_had() {
     cluster.converge(1).await;
     assert_eq!(installs_of(&cluster, 1), 1);
     assert_eq!(cluster.value(away, 3, "0001-0001"), None);
-    // What was installed is durable.
+    // The installed snapshot survives a restart.
     cluster.restart(away).await;
     assert!(cluster.group(away, 1).applied() > 10);
     cluster.converge(1).await;
@@ -98,11 +98,11 @@ async fn a_replica_that_was_away_for_long_gets_one_and_forgets_what_it_had() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_half_received_one_never_survives() {
+async fn partial_snapshot_is_discarded_on_restart() {
     let mut cluster = loaded(43, 4, 20).await;
     let shard = cluster.lead(1).await;
     cluster.groups(4).create_empty(1).await.expect("created");
-    cluster.network.set_weather(0, 20);
+    cluster.network.set_loss_and_delay(0, 20);
     for _ in 0..2 {
         let before = cluster.network.calls(Lane::Snapshot);
         if shard.group.members().len() == 3 {
@@ -111,11 +111,11 @@ async fn a_half_received_one_never_survives() {
         cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 20).await;
         assert_ne!(staged(&cluster, 4), Vec::<String>::new());
         cluster.restart(4).await;
-        assert_eq!(cluster.group(4, 1).applied(), 0, "nothing is installed in part");
+        assert_eq!(cluster.group(4, 1).applied(), 0, "a partial snapshot must not be installed");
         assert_eq!(cluster.value(4, 3, "0001-0001"), None);
     }
     assert_eq!(installs_of(&cluster, 1), 0);
-    cluster.network.set_weather(0, 1);
+    cluster.network.set_loss_and_delay(0, 1);
     cluster.converge(1).await;
     assert_eq!(installs_of(&cluster, 1), 1);
     assert!(cluster.value(4, 3, "0001-0001").is_some());
@@ -123,7 +123,7 @@ async fn a_half_received_one_never_survives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_for_slots_that_another_group_holds_is_refused() {
+async fn rejects_a_snapshot_that_overlaps_another_group() {
     let cluster = loaded(44, 4, 20).await;
     let shard = cluster.lead(1).await;
     cluster.create(2, extent(1000, 1024), &[4]).await;

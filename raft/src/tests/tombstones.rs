@@ -1,4 +1,4 @@
-//! A replica that no longer holds what it acknowledged still votes as if it did.
+//! A replica that no longer holds the entries it acknowledged still votes as if it held them.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn vote(cluster: &Cluster, node: NodeId) -> Option<Vote> {
     cluster.log(node).state(1).vote.map(|bytes| decode_vote(bytes).expect("a vote"))
 }
 
-/// Asserts that the nodes that are up elect no leader, then starts the one that has all entries.
+/// Asserts that the running nodes elect no leader, then starts `intact`, which has all entries.
 async fn assert_no_leader_until(cluster: &mut Cluster, intact: NodeId) {
     let since = Instant::now();
     while since.elapsed() < ELECTIONS {

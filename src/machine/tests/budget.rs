@@ -43,7 +43,7 @@ const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3_600 * SECOND;
 /// 2026-01-01T00:00:00Z.
 const START: i64 = 1_767_225_600 * SECOND;
-/// Work units that no step which can be split may exceed.
+/// Maximum work units for a step whose work can be split across steps.
 const STEP_WORK_MAX: usize = 20_000;
 
 #[derive(Debug)]
@@ -55,14 +55,14 @@ impl NamespaceLookup for NoNamespaces {
     }
 }
 
-/// One entity, woken the way a shard does it: only for a deadline row that was written since the last wake.
+/// One entity. As in a shard, it is woken only for a deadline row that was written since the last wake.
 struct Fixture {
     entity: Entity,
     now: i64,
     steps: u128,
     limits: Limits,
     armed: BTreeSet<i64>,
-    /// CPU time of the slowest step since it was last taken.
+    /// CPU time of the slowest step since the last report.
     slowest: Duration,
 }
 
@@ -155,7 +155,7 @@ impl Fixture {
         self.send(Kind::CompleteWorkflowTask(complete))
     }
 
-    /// Prints the figure for `docs/limits.md`.
+    /// Prints the CPU time of the slowest step, which `docs/limits.md` quotes.
     fn report(&mut self, what: &str) {
         println!("{what}: {} ms of CPU in the slowest step", std::mem::take(&mut self.slowest).as_millis());
     }
@@ -184,7 +184,7 @@ impl Fixture {
 
 /// CPU time of this thread; zero where the system does not report it.
 fn cpu_time() -> Duration {
-    // The kernel updates the figure when it schedules.
+    // The kernel updates this counter only when it runs the scheduler.
     std::thread::yield_now();
     let stats = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(stats.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0))
@@ -214,9 +214,9 @@ fn rejection(step: &Step) -> Option<&Rejection> {
 }
 
 #[track_caller]
-fn assert_rejected(step: &Step, code: i32, says: &str) {
+fn assert_rejected(step: &Step, code: i32, expected_text: &str) {
     let rejection = rejection(step).expect("a rejection");
-    assert!(rejection.code == code && rejection.message.contains(says), "{rejection:?}");
+    assert!(rejection.code == code && rejection.message.contains(expected_text), "{rejection:?}");
     assert!(step.rows.is_empty(), "a rejection changes nothing");
 }
 
@@ -267,7 +267,7 @@ fn upsert(name: &str, value: &str) -> Command {
     command(CommandType::UpsertWorkflowSearchAttributes, attributes)
 }
 
-/// Every second, except in January's first `days` days, where no single exclusion covers a whole minute.
+/// Matches every second, except in the first `days` days of January. No single exclusion covers a whole minute.
 fn expensive_spec(days: u32) -> ScheduleSpec {
     let exclude = |second: &str| CalendarSpec {
         second: second.into(),
@@ -324,7 +324,7 @@ fn completions_with_too_many_commands_or_messages_are_rejected() {
 
 /// Copying the memo for each command would take 200 million entry copies.
 #[test]
-fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
+fn tracks_exact_memo_size_across_many_upserts() {
     let large = || memo((0..20_000).map(|key| (key.to_string(), payload("1"))));
     let small = |key: usize| memo([(key.to_string(), payload(if key.is_multiple_of(2) { "" } else { "22" }))]);
     let last = || memo([("last".to_string(), payload(&"3".repeat(400_000)))]);
@@ -341,7 +341,7 @@ fn many_upserts_into_a_large_memo_keep_its_size_exactly() {
 }
 
 #[test]
-fn repeated_upserts_keep_the_size_of_the_search_attributes_exactly() {
+fn tracks_exact_search_attribute_size_across_upserts() {
     let run = |bytes_max| {
         let mut fixture = Fixture::workflow();
         fixture.limits.search_attributes_bytes_max = bytes_max;
@@ -402,7 +402,7 @@ fn backfills_in_excluded_time_share_one_budget_and_stop_at_their_end() {
 }
 
 #[test]
-fn a_time_beyond_one_search_is_not_lost() {
+fn finds_a_matching_time_beyond_one_search_budget() {
     let (mut fixture, _) = Fixture::schedule(expensive_spec(3), Vec::new());
     let times = ListScheduleMatchingTimesRequest {
         start_time: Some(timestamp(START)),
@@ -437,7 +437,7 @@ fn backfills_beyond_the_limit_are_rejected_as_a_whole() {
 fn specs_are_limited_in_size() {
     let year = vec![Range { start: 0, end: 2_100, step: 0 }; 400_000];
     let exclude_structured_calendar = vec![StructuredCalendarSpec { year, ..Default::default() }];
-    for (spec, says) in [
+    for (spec, expected_text) in [
         (ScheduleSpec { exclude_structured_calendar, ..Default::default() }, "400000 ranges"),
         (ScheduleSpec { cron_string: vec!["@daily".into(); 1_001], ..Default::default() }, "1001 calendars"),
         (
@@ -446,6 +446,6 @@ fn specs_are_limited_in_size() {
         ),
         (ScheduleSpec { timezone_data: vec![0; 20_000].into(), ..Default::default() }, "time zone data"),
     ] {
-        assert_rejected(&Fixture::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, says);
+        assert_rejected(&Fixture::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, expected_text);
     }
 }

@@ -1,5 +1,5 @@
-//! Random operations on a few chains: nothing panics, what must hold holds after each, and in the end
-//! everything comes to an end. `PROPTEST_CASES` says how many sequences are tried.
+//! Property tests that apply random operations to a few entities. Nothing may panic, the invariants must hold after
+//! each operation, and every workflow must eventually finish. `PROPTEST_CASES` sets the number of sequences.
 
 mod shell;
 mod world;
@@ -12,13 +12,13 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestRunner};
 
 use world::World;
-use world::ops::{Cmd, Op, Shape, ops};
+use world::ops::{Cmd, Op, StartOptions, ops};
 
 proptest! {
     #![proptest_config(Config { max_shrink_iters: 4_000, failure_persistence: None, ..Config::default() })]
 
     #[test]
-    fn whatever_happens_comes_to_an_end(ops in ops(80)) {
+    fn random_operations_keep_invariants_and_terminate(ops in ops(80)) {
         let mut world = World::default();
         for op in &ops {
             world.apply(op);
@@ -27,14 +27,14 @@ proptest! {
     }
 }
 
-/// Found by the test above: a child that was paused before it began, and whose parent closed meanwhile.
+/// Regression test: a child is paused before its first workflow task, and its parent closes in the meantime.
 #[test]
-fn a_paused_child_begins_without_its_parent() {
-    let shape = Shape::default();
+fn paused_child_starts_after_its_parent_closes() {
+    let options = StartOptions::default();
     let child = Cmd::Child { workflow: 2, policy: 3, reuse: 4, run_timeout_s: 0, retries: false };
     let mut world = World::default();
     for op in [
-        Op::Start { workflow: 2, request: 0, conflict: 0, reuse: 0, shape },
+        Op::Start { workflow: 2, request: 0, conflict: 0, reuse: 0, options },
         Op::Work { which: 0, commands: vec![child], force: false, sticky: false },
         Op::Exchange,
         Op::Operate { workflow: 2, what: 6 },
@@ -44,7 +44,7 @@ fn a_paused_child_begins_without_its_parent() {
     world.quiesce();
 }
 
-/// The operations are worth something: together they bring about every kind of event that there is.
+/// Checks the generator's coverage: together, the operations must produce every supported event type.
 #[test]
 fn the_operations_reach_every_kind_of_event() {
     use EventType as E;
@@ -62,7 +62,7 @@ fn the_operations_reach_every_kind_of_event() {
     let unseen = |first: i32, last: i32| {
         (first..=last).filter_map(|number| E::try_from(number).ok()).filter(|kind| !seen.contains(kind))
     };
-    // Up to signals to other workflows every type is in use; later ones mostly are not, as yet.
+    // All types up to `ExternalWorkflowExecutionSignaled` are expected, and these later ones.
     let expected = [
         E::WorkflowPropertiesModified,
         E::WorkflowExecutionOptionsUpdated,

@@ -1,4 +1,4 @@
-//! A chain that is quarantined takes nothing until an operator releases or deletes it.
+//! A quarantined entity rejects all inputs until an operator releases or deletes it.
 
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, StepContext, step};
@@ -15,7 +15,7 @@ impl NamespaceLookup for NoNamespaces {
 }
 
 #[test]
-fn only_a_release_is_taken() {
+fn rejects_inputs_until_released() {
     let (limits, namespace) = (Limits::default(), Namespace::default());
     let ctx = StepContext {
         now: 1,
@@ -32,15 +32,15 @@ fn only_a_release_is_taken() {
         quarantined: "event ids".into(),
         ..record::Entity::default()
     });
-    let refused = step(&entity, &of(input::Kind::Wake(Wake {})), &ctx);
-    let Some(reply::Kind::Rejected(rejection)) = refused.reply.kind else { panic!("it is refused") };
+    let rejected = step(&entity, &of(input::Kind::Wake(Wake {})), &ctx);
+    let Some(reply::Kind::Rejected(rejection)) = rejected.reply.kind else { panic!("expected a rejection") };
     assert_eq!((rejection.code, rejection.message.as_str()), (9, "the workflow is quarantined: event ids"));
-    assert!(refused.next.is_none());
+    assert!(rejected.next.is_none());
 
     let released = step(&entity, &of(input::Kind::Release(Release {})), &ctx);
     let [Row::Entity(Some(record))] = released.rows.as_slice() else { panic!("one row: {:?}", released.rows) };
     assert_eq!(record.quarantined, "");
-    let next = released.next.expect("the chain changed");
+    let next = released.next.expect("the entity changed");
     assert!(step(&next, &of(input::Kind::Release(Release {})), &ctx).next.is_none());
 }
 

@@ -1,11 +1,11 @@
-//! Machine scripts: the files in `testdata` feed inputs to a shell and print what each comes to.
+//! Golden tests of the state machine. Each script in `testdata` sends inputs to a test shell and records the output.
 //!
-//! A script is a sequence of steps, each a command (with indented lines where it takes more), a line
-//! `----`, and the printed outcome up to an empty line. `BRISTLECONE_REWRITE=1` writes the outcomes anew.
-//! The commands stand in `script/commands.rs`.
+//! A script is a sequence of steps. Each step is a command with optional indented lines, then a line `----`, then the
+//! expected output up to an empty line. `BRISTLECONE_REWRITE=1` regenerates the expected outputs. The commands are
+//! listed in `script/commands.rs`.
 
 #![allow(deprecated, reason = "old clients send deprecated fields")]
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "a panic fails the test")]
 
 mod script;
 mod shell;
@@ -16,11 +16,11 @@ use std::{env, fs};
 use script::Script;
 
 #[test]
-fn every_script_prints_what_it_says() {
+fn scripts_match_expected_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let rewrite = env::var("BRISTLECONE_REWRITE").is_ok_and(|value| value == "1");
     let mut paths: Vec<_> =
-        fs::read_dir(dir).expect("testdata is there").map(|e| e.expect("readable").path()).collect();
+        fs::read_dir(dir).expect("testdata exists").map(|e| e.expect("readable").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.sort();
     assert!(!paths.is_empty(), "no scripts");
@@ -38,7 +38,7 @@ fn every_script_prints_what_it_says() {
             wrong.push(format!("{name}:\n{}", first_difference(&text, &printed)));
         }
     }
-    assert!(wrong.is_empty(), "{}\n(BRISTLECONE_REWRITE=1 accepts)", wrong.join("\n"));
+    assert!(wrong.is_empty(), "{}\n(set BRISTLECONE_REWRITE=1 to accept the new output)", wrong.join("\n"));
 }
 
 fn first_difference(expected: &str, printed: &str) -> String {
@@ -49,5 +49,5 @@ fn first_difference(expected: &str, printed: &str) -> String {
         }
         line += 1;
     }
-    format!("line {line}: one is longer")
+    format!("line {line}: the outputs differ in length")
 }

@@ -48,7 +48,7 @@ impl Queue {
             stats_by_priority: by_priority,
             rate: Some(rate as f32),
             rate_source: source.into(),
-            polled_lately: self.polled && now.duration_since(self.last_poll) < LATELY,
+            polled_recently: self.polled && now.duration_since(self.last_poll) < LATELY,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, QueryTaskToken, Rejection, Reply, reply::Kind as ReplyKind};
-use bristlecone_proto::node::{QueryAnswer, request, response};
+use bristlecone_proto::node::{QueryTaskResult, request, response};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondQueryTaskCompletedRequest;
 use tokio::time::Instant;
 
@@ -26,11 +26,11 @@ impl TaskDispatcher {
     ) -> Result<()> {
         let entity =
             EntityId { namespace_id: token.namespace_id, encoded_id: token.workflow_id, namespace: String::new() };
-        let result = QueryAnswer { query_id: token.query_id, request: Some(request), entity: Some(entity) };
+        let result = QueryTaskResult { query_id: token.query_id, request: Some(request), entity: Some(entity) };
         let response = if token.node_id == self.router.node_id() {
             Some(self.serve_query_result(result).await)
         } else {
-            match self.router.peers().ask(token.node_id, request::Kind::QueryAnswer(result), deadline).await {
+            match self.router.peers().ask(token.node_id, request::Kind::QueryTaskResult(result), deadline).await {
                 Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true })) => {
                     return Err(peer_failure(&error));
                 }
@@ -48,7 +48,7 @@ impl TaskDispatcher {
     }
 
     /// Passes a query result to the local shard on which the query is waiting.
-    pub(in crate::routing) async fn serve_query_result(&self, result: QueryAnswer) -> response::Kind {
+    pub(in crate::routing) async fn serve_query_result(&self, result: QueryTaskResult) -> response::Kind {
         let entity = result.entity.unwrap_or_default();
         let Some(shard) = self.router.local_shards().of_entity(&entity) else {
             return response::Kind::Failed(query_not_found());

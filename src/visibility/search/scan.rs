@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::node::{ListPage, ListShards, Scan, ScanPosition, list_page};
+use bristlecone_proto::node::{ListPage, VisibilityQuery, Scan, ScanPosition, list_page};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, Slot};
@@ -26,7 +26,7 @@ pub(super) fn scan(
     store: &dyn StateStore,
     slots: Range<Slot>,
     filter: &Filter,
-    list: &ListShards,
+    list: &VisibilityQuery,
     scan: &Scan,
     time_max: Duration,
 ) -> Result<ListPage, SearchError> {
@@ -39,11 +39,11 @@ pub(super) fn scan(
     let end = if from.workflow_id.is_empty() { Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX) } else { first + 1 };
     let end = end.clamp(first + 1, slots.end);
     let filter = rest_of_slot(filter, &from);
-    let list = ListShards {
+    let list = VisibilityQuery {
         namespace_id: list.namespace_id.clone(),
         page_size: list.page_size.max(1),
         after: from.sort_key,
-        ..ListShards::default()
+        ..VisibilityQuery::default()
     };
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
 

@@ -175,7 +175,7 @@ fn query() -> impl Strategy<Value = String> {
 
 const LONG: Duration = Duration::from_secs(30);
 
-fn run_search(store: &dyn StateStore, filter: &Filter, list: &ListShards) -> ListPage {
+fn run_search(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery) -> ListPage {
     search(store, SLOTS, filter, list, LONG).expect("search succeeds")
 }
 
@@ -197,9 +197,9 @@ fn fill(runs: &[Visibility]) -> RocksStore {
     store
 }
 
-fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> ListShards {
+fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> VisibilityQuery {
     let (namespace_id, query) = (NAMESPACE.to_owned(), filter.to_string());
-    ListShards { namespace_id, query, page_size, after, count_only, group_id: 1, ..ListShards::default() }
+    VisibilityQuery { namespace_id, query, page_size, after, count_only, group_id: 1, ..VisibilityQuery::default() }
 }
 
 fn sort_key(filter: &Filter, run: &Visibility) -> Vec<u8> {
@@ -263,7 +263,7 @@ proptest! {
             let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
             while from.slot < SLOTS.end.into() {
                 let scan = Some(Scan { from: Some(from), end_slot: keys::SLOTS.into(), every_run, started_until: 15 });
-                let request = ListShards { scan, ..list(&filter, page_size, Bytes::new(), false) };
+                let request = VisibilityQuery { scan, ..list(&filter, page_size, Bytes::new(), false) };
                 let page = run_search(&store, &filter, &request);
                 prop_assert!(page.rows.len() < 2 * page_size as usize);
                 from = page.next.expect("the shard owns the slot");
@@ -293,7 +293,7 @@ fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
     let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
     while from.slot < SLOTS.end.into() {
         let scan = Some(Scan { from: Some(from), end_slot: SLOTS.end.into(), ..Scan::default() });
-        let page = run_search(&store, &filter, &ListShards { scan, ..list(&filter, 50, Bytes::new(), false) });
+        let page = run_search(&store, &filter, &VisibilityQuery { scan, ..list(&filter, 50, Bytes::new(), false) });
         found += page.rows.len();
         from = page.next.expect("the shard owns the slot");
     }
@@ -374,7 +374,7 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
             let page = run_search(&store, &filter, &list(&filter, 100, after, false));
             assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
             found.extend(page.rows.iter().map(|row| row.sort_key.to_vec()));
-            let Some(last) = page.rows.last().filter(|_| page.is_cut) else { break };
+            let Some(last) = page.rows.last().filter(|_| page.is_truncated) else { break };
             after = last.sort_key.clone();
         }
         let expected: BTreeSet<_> = runs.iter().map(|run| sort_key(&filter, run)).collect();

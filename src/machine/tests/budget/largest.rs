@@ -1,5 +1,5 @@
-//! The largest inputs that are legal. Work that is quadratic in them makes these tests take minutes instead of
-//! seconds; with `--nocapture` they print the CPU time of their steps.
+//! The largest valid inputs. If a step's work is quadratic in its input, these tests take minutes instead of seconds.
+//! With `--nocapture`, they print the CPU time of their steps.
 
 use std::sync::Arc;
 
@@ -28,11 +28,11 @@ use bristlecone_proto::temporal::api::{protocol, update};
 
 use super::*;
 
-/// Commands that fill a history, together with the events around them.
+/// The number of commands that fills a history, leaving space for the surrounding events.
 const COMMANDS: usize = COMMANDS_MAX - 10;
-/// The default limit on each kind of pending thing.
+/// The default limit on pending activities, children, signals and cancellations.
 const PENDING: usize = 2_000;
-/// Events that fill a history after that many activities.
+/// The number of events that fills a history after `PENDING` activities.
 const EVENTS: usize = 49_000;
 
 #[test]
@@ -181,7 +181,7 @@ fn an_update_mask_is_limited() {
 }
 
 #[test]
-fn what_every_step_copies_is_limited() {
+fn limits_state_that_every_step_copies() {
     let long = "x".repeat(4_001);
     let request = RespondWorkflowTaskCompletedRequest { binary_checksum: long.clone(), ..Default::default() };
     assert_rejected(&Fixture::workflow().complete(request), code::INVALID_ARGUMENT, "BinaryChecksum length");
@@ -208,7 +208,7 @@ fn what_every_step_copies_is_limited() {
     assert_eq!(rejection(&attach("a")), None, "a retry is still recognized");
 }
 
-/// A run with the most pending activities, whose history is extended directly: real steps would take minutes.
+/// A run with the maximum of pending activities. Its history is extended directly, as real steps would take minutes.
 struct Base {
     fixture: Fixture,
     batches: Vec<Vec<HistoryEvent>>,
@@ -225,7 +225,7 @@ impl Base {
         Self { batches: batches.collect(), fixture }
     }
 
-    /// Appends one batch for each event; returns the id of the last.
+    /// Appends each event as its own batch and returns the id of the last one.
     fn append(&mut self, events: impl IntoIterator<Item = Event>) -> i64 {
         let run = Arc::make_mut(self.fixture.entity.runs.values_mut().next().expect("a run"));
         for attributes in events {
@@ -255,7 +255,7 @@ impl Base {
         self.fixture.send(Kind::Reset(Reset { request: Some(request), runs, ..Default::default() }))
     }
 
-    /// Returns the new run.
+    /// Resets the run and returns the new run.
     fn reset(mut self, what: &str, point: i64) -> Run {
         assert_eq!(rejection(&self.try_reset(point, Vec::new())), None);
         self.fixture.report(what);

@@ -1,28 +1,49 @@
-//! The commands of scripts. The workflow id is `wf` unless `id=` says otherwise.
+//! The script commands. The workflow id is `wf` unless `id=` is given.
 //!
-//! | command | does |
-//! |---|---|
-//! | `advance 5s` | lets time go by |
-//! | `wake`, `failover`, `limit name=value` | wakes the chain; forgets what is in memory only; changes a limit |
-//! | `start`, `signal-with-start`, `signal`, `cancel`, `terminate`, `delete`, `purge` | clients |
-//! | `task-ids r1` | prints the task ids of the events of a run |
-//! | `purge_entity` | the chain's namespace is gone |
-//! | `update u1 [wait=accepted]`, `poll-update u1`, `update-with-start u1` | clients; the script sees the first answer, and later what the step tells of updates |
-//! | `reset event=4 [exclude=signal,update]` | a client |
-//! | `create-schedule s`, `update-schedule s`, `patch-schedule s`, `describe-schedule s`, `matching-times s`, `delete-schedule s` | clients, of the schedule `s` (`schedules.rs`) |
-//! | `describe`, `history`, `query`, `reset-sticky` | clients |
-//! | `take q as=p1 [sticky]`, `undo p1`, `persist_task_start`, `sticky-unavailable` | a poll takes the workflow task of a queue (`poll=`: polling another) |
-//! | `complete p1`, `fail p1` | the worker answers; indented lines are its commands (`worker.rs`) |
-//! | `take-activity q as=a1`, `undo-activity a1` | a poll takes the activity task of a queue |
-//! | `activity-complete a1`, `activity-fail a1`, `activity-cancel a1`, `heartbeat a1` | the worker answers; `activity=` instead of the poll: by id |
-//! | `pause-activity activity=1`, `unpause-activity`, `reset-activity`, `activity-options mask=heartbeatTimeout` | an operator; `type=` instead of `activity=` |
-//! | `rule slow type=Work`, `no-rule slow` | an operator makes a workflow rule, and removes it (`rules.rs`) |
-//! | `bad-binary sum reason=broken` | an operator says that a binary of workers is bad |
-//! | `pause`, `unpause`, `options mask=priority priority=1` | an operator, of the whole workflow; `pin=name.build` or `auto-upgrade` for the mask `versioning_override` |
-//! | `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`, `delete-standalone` | clients of standalone activities (`standalone.rs`) |
-//! | `signal job=1` | a client's or operator's command on behalf of a batch job |
-//! | `deliver` | delivers outbox rows and their answers until none is left |
-//! | `deliver-only wf`, `answer-only`, `forget` | delivers the oldest row of a chain (`to=`: to that one); hands its answer back; tells the receiver that the row is gone |
+//! # Environment
+//! - `advance 5s`: advances the clock.
+//! - `wake`: wakes the entity.
+//! - `failover`: drops all state that is only in memory.
+//! - `limit name=value`: changes a limit.
+//! - `caller-timeout 5s`: sets the caller's timeout for later requests.
+//! - `purge`: purges a run. `purge-entity`: purges the entity, as namespace deletion does.
+//! - `task-ids r1`: prints the task ids of a run's events.
+//!
+//! # Client requests (`clients.rs`)
+//! - `start`, `signal-with-start`, `signal`, `cancel`, `terminate`, `delete`
+//! - `describe`, `history`, `query`, `reset-sticky`
+//! - `reset event=4 [exclude=signal,update]`
+//! - `update u1`, `poll-update u1`, `update-with-start u1`: these print the first reply. Later steps print the
+//!   update's state changes.
+//! - `create-schedule s`, `update-schedule s`, `patch-schedule s`, `describe-schedule s`, `matching-times s`,
+//!   `delete-schedule s`: see `schedules.rs`.
+//! - `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`,
+//!   `delete-standalone`: see `standalone.rs`.
+//!
+//! With `job=1`, a request is sent on behalf of a batch job.
+//!
+//! # Workers (`worker.rs`)
+//! - `take q as=p1 [sticky]`: starts the workflow task on queue `q` for poll `p1`. `poll=` names another queue to poll.
+//! - `undo p1`, `persist-task-start`, `sticky-unavailable`: undo a start, persist a soft start, and report a sticky
+//!   queue without pollers.
+//! - `complete p1`, `fail p1`: respond to a workflow task. Indented lines are the worker's commands.
+//! - `take-activity q as=a1`, `undo-activity a1`: start an activity task, and undo the start.
+//! - `activity-complete a1`, `activity-fail a1`, `activity-cancel a1`, `heartbeat a1`: respond to an activity task.
+//!   Use `activity=` instead of the poll's name to respond by id.
+//!
+//! # Operators
+//! - `pause-activity activity=1`, `unpause-activity`, `reset-activity`, `activity-options mask=heartbeatTimeout`: use
+//!   `type=` instead of `activity=` to select by type.
+//! - `pause`, `unpause`, `options mask=priority priority=1`: these apply to the whole workflow. The mask
+//!   `versioning_override` takes `pin=name.build` or `auto-upgrade`.
+//! - `rule slow type=Work`, `no-rule slow`: add and remove a workflow rule. See `rules.rs`.
+//! - `bad-binary sum reason=broken`: marks a worker binary as bad.
+//!
+//! # Outbox
+//! - `deliver`: delivers messages and their replies until all outboxes are empty.
+//! - `deliver-only wf [to=child]`: delivers an entity's oldest message, but not the reply.
+//! - `reply-only`: delivers the reply to that message.
+//! - `drop-receipt`: tells the receiver of that message to drop its receipt.
 
 mod clients;
 mod rules;
@@ -53,61 +74,63 @@ use super::{Line, Step, span};
 use crate::shell::print::{self, Names};
 use crate::shell::{Outcome, SECOND, Shell, entity_id, of};
 
+/// Executes the commands of one script.
 #[derive(Debug, Default)]
 pub struct Commands {
     shell: Shell,
     names: Names,
-    /// What polls got, by the name that the script gave them.
+    /// Workflow task tokens, by the poll's name in the script.
     tasks: BTreeMap<String, WorkflowTaskToken>,
     activities: BTreeMap<String, ActivityStarted>,
     requests: u32,
-    /// The last message that was delivered by itself: sender, target, answer.
+    /// The sender, target and reply of the last message delivered by `deliver-only`.
     delivered: Option<(String, String, OutboxReply)>,
 }
 
 impl Commands {
+    /// Executes one step and returns its output.
     pub fn run(&mut self, step: &Step, script: &str) -> String {
         let line = &step.command;
         match line.name() {
             "advance" => {
-                self.shell.now += span(line.what()).unwrap_or_else(|| panic!("{script}: no time: {line:?}"));
+                self.shell.now += span(line.arg()).unwrap_or_else(|| panic!("{script}: invalid duration: {line:?}"));
                 format!("{}\n", print::time(self.shell.now))
             }
             "failover" => {
                 self.shell.fail_over();
-                "forgotten\n".into()
+                "memory dropped\n".into()
             }
             "limit" => self.limit(line),
             "bad-binary" => {
                 let bad_binaries = &mut self.shell.namespace.bad_binaries;
-                bad_binaries.insert(line.what().into(), line.or("reason", ""));
+                bad_binaries.insert(line.arg().into(), line.or("reason", ""));
                 "set\n".into()
             }
             "rule" | "no-rule" => {
                 self.rule(line);
                 "set\n".into()
             }
-            "patience" => {
-                let nanos = span(line.what()).unwrap_or_else(|| panic!("{script}: no time: {line:?}"));
+            "caller-timeout" => {
+                let nanos = span(line.arg()).unwrap_or_else(|| panic!("{script}: invalid duration: {line:?}"));
                 self.shell.caller_timeout_ms = (nanos / 1_000_000) as u64;
                 "set\n".into()
             }
             "task-ids" => {
                 let store = self.shell.store(&entity_of(line)).expect("a workflow of that id");
-                let events = store.batches(&self.names.id(line.what())).into_iter().flatten();
+                let events = store.batches(&self.names.id(line.arg())).into_iter().flatten();
                 format!("{:?}\n", events.map(|event| event.task_id).collect::<Vec<_>>())
             }
             "deliver" => self.deliver(),
             "deliver-only" => self.deliver_only(line),
-            "answer-only" => {
-                let (sender, _, answer) = self.delivered.clone().expect("a message was delivered");
-                let outcome = self.shell.send(&sender, of(input::Kind::OutboxReply(answer)));
+            "reply-only" => {
+                let (sender, _, reply_message) = self.delivered.clone().expect("a message was delivered");
+                let outcome = self.shell.send(&sender, of(input::Kind::OutboxReply(reply_message)));
                 print::outcome(&outcome, &mut self.names)
             }
-            "forget" => {
-                let (sender, target, answer) = self.delivered.clone().expect("a message was delivered");
-                let forget = DropReceipt { sender: Some(entity_id(&sender)), sequence: answer.sequence };
-                let outcome = self.shell.send(&target, of(input::Kind::DropReceipt(forget)));
+            "drop-receipt" => {
+                let (sender, target, reply_message) = self.delivered.clone().expect("a message was delivered");
+                let drop_receipt = DropReceipt { sender: Some(entity_id(&sender)), sequence: reply_message.sequence };
+                let outcome = self.shell.send(&target, of(input::Kind::DropReceipt(drop_receipt)));
                 print::outcome(&outcome, &mut self.names)
             }
             _ => {
@@ -130,16 +153,16 @@ impl Commands {
         }
         Some(match line.name() {
             "wake" => input::Kind::Wake(bristlecone_proto::entity::Wake {}),
-            "harden" => input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) }),
+            "persist-task-start" => input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) }),
             "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
-            "raze" => input::Kind::PurgeEntity(PurgeEntity {}),
+            "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
             "undo" => {
-                let token = self.tasks.get(line.what()).expect("a poll of that name").clone();
+                let token = self.tasks.get(line.arg()).expect("a poll of that name").clone();
                 input::Kind::UndoWorkflowTaskStart(UndoWorkflowTaskStart {
                     run_id: token.run_id,
                     scheduled_event_id: token.scheduled_event_id,
-                    request_id: line.what().into(),
+                    request_id: line.arg().into(),
                 })
             }
             "sticky-unavailable" => {
@@ -154,13 +177,13 @@ impl Commands {
             "fail" => self.fail(line),
             "take-activity" => self.take_activity(line),
             "undo-activity" => {
-                let started = self.activities.get(line.what()).expect("a poll of that name");
+                let started = self.activities.get(line.arg()).expect("a poll of that name");
                 let token = started.token.clone().expect("a started activity has a token");
                 input::Kind::UndoActivityStart(UndoActivityStart {
                     run_id: token.run_id,
                     scheduled_event_id: token.scheduled_event_id,
                     attempt: token.attempt,
-                    request_id: line.what().into(),
+                    request_id: line.arg().into(),
                 })
             }
             "activity-complete" => self.complete_activity(line),
@@ -171,14 +194,13 @@ impl Commands {
         })
     }
 
-    /// The task that waits in the backlog of the queue that is the second word; `task=` picks one by the
-    /// id of its scheduled event.
+    /// Returns a task from the queue that the command names. `task=` selects one by its scheduled event id.
     fn offered(&self, line: &Line, kind: TaskKind) -> (TaskKey, record::Task) {
         let tasks = self.shell.offered(&entity_of(line));
         let wanted = line.number("task");
         let found = tasks.iter().find(|(key, _)| {
             key.kind == kind
-                && key.queue == line.what()
+                && key.queue == line.arg()
                 && wanted.is_none_or(|scheduled| key.scheduled_event_id == scheduled)
         });
         let (key, task) = found.unwrap_or_else(|| panic!("no task for {line:?}: {tasks:?}"));
@@ -192,12 +214,12 @@ impl Commands {
             poll_id: 1,
             request_id: line.or("request", line.value("as").unwrap_or("poll")),
             identity: line.or("identity", "worker"),
-            queue: Some(TaskQueue { name: line.or("poll", line.what()), kind: kind.into(), ..TaskQueue::default() }),
+            queue: Some(TaskQueue { name: line.or("poll", line.arg()), kind: kind.into(), ..TaskQueue::default() }),
             ..Poll::default()
         }
     }
 
-    /// `again=p1` claims the task of an earlier poll once more.
+    /// Builds a workflow task claim. `again=p1` claims the task of an earlier poll a second time.
     fn take(&mut self, line: &Line) -> input::Kind {
         let poll = Some(self.poll(line));
         if let Some(token) = line.value("again").map(|name| self.tasks[name].clone()) {
@@ -233,7 +255,7 @@ impl Commands {
         })
     }
 
-    /// Keeps the tokens that workers got.
+    /// Saves the task tokens in a reply for later commands.
     fn remember(&mut self, line: &Line, outcome: &Outcome) {
         let name = line.or("as", "poll");
         match &outcome.reply.kind {
@@ -252,7 +274,7 @@ impl Commands {
             }
             Some(reply::Kind::Start(started)) => {
                 if let Some(task) = &started.eager_workflow_task {
-                    let token = WorkflowTaskToken::decode(task.task_token.clone()).expect("a token of the core");
+                    let token = WorkflowTaskToken::decode(task.task_token.clone()).expect("a valid token");
                     self.tasks.insert(name, token);
                 }
             }
@@ -271,28 +293,28 @@ impl Commands {
             let Some((sender, sequence, _)) = self.shell.outbox().into_iter().next() else { return out };
             let (target, outcome) = self.shell.deliver(&sender, sequence);
             out.push_str(&format!("{sender} ⇒ {target}\n{}", print::outcome(&outcome, &mut self.names)));
-            let outcome = self.shell.answer(&sender, sequence, &target, outcome.reply);
-            out.push_str(&format!("{target} answers {sender}\n{}", print::outcome(&outcome, &mut self.names)));
+            let outcome = self.shell.deliver_reply(&sender, sequence, &target, outcome.reply);
+            out.push_str(&format!("{target} replies to {sender}\n{}", print::outcome(&outcome, &mut self.names)));
         }
-        panic!("messages without end:\n{out}");
+        panic!("the outboxes did not drain:\n{out}");
     }
 
     fn deliver_only(&mut self, line: &Line) -> String {
         let fits = |(sender, _, target): &(String, u64, String)| {
-            sender == line.what() && line.value("to").is_none_or(|wanted| wanted == target)
+            sender == line.arg() && line.value("to").is_none_or(|wanted| wanted == target)
         };
-        let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a row waits");
+        let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a pending message");
         let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let (target, outcome) = self.shell.deliver(&sender, sequence);
         let reply = Some(outcome.reply.clone().into());
-        let answer = OutboxReply { sequence, run_id: run_id.unwrap_or_default(), reply };
+        let reply_message = OutboxReply { sequence, run_id: run_id.unwrap_or_default(), reply };
         let printed = format!("{sender} ⇒ {target}\n{}", print::outcome(&outcome, &mut self.names));
-        self.delivered = Some((sender, target, answer));
+        self.delivered = Some((sender, target, reply_message));
         printed
     }
 
     fn limit(&mut self, line: &Line) -> String {
-        let (name, value) = line.what().split_once('=').expect("name=value");
+        let (name, value) = line.arg().split_once('=').expect("name=value");
         let number: i64 = value.parse().expect("a number");
         let limits = &mut self.shell.limits;
         match name {
@@ -340,7 +362,7 @@ impl Commands {
     }
 }
 
-/// JSON; nothing for an empty text.
+/// Builds a JSON payload, or a null payload if `text` is empty.
 pub fn payload(text: &str) -> Payload {
     let encoding: &'static [u8] = if text.is_empty() { b"binary/null" } else { b"json/plain" };
     let encoding = ("encoding".to_string(), Bytes::from_static(encoding));

@@ -1,18 +1,18 @@
-//! Parsing and running a script.
+//! Parses and runs scripts.
 
 mod commands;
 
 use commands::Commands;
 
-/// A step of a script: comment lines above it, the command, and what it takes more.
+/// One step of a script: the comments above it, its command, and any indented lines below it.
 #[derive(Debug, Default)]
 pub struct Step {
     comments: Vec<String>,
     pub command: Line,
-    pub more: Vec<Line>,
+    pub indented_lines: Vec<Line>,
 }
 
-/// A line of words, some of which have values: `start id=wf queue=q eager`.
+/// A line of words and `key=value` pairs, such as `start id=wf queue=q eager`.
 #[derive(Debug, Default, Clone)]
 pub struct Line {
     text: String,
@@ -42,7 +42,7 @@ impl Script {
             } else if line.starts_with('#') {
                 step.comments.push(line.to_string());
             } else if line.starts_with(' ') {
-                step.more.push(Line::parse(line));
+                step.indented_lines.push(Line::parse(line));
             } else {
                 step.command = Line::parse(line);
             }
@@ -53,7 +53,7 @@ impl Script {
         Self { steps }
     }
 
-    /// Runs the script; returns it with the outcomes as they are now.
+    /// Runs the script and returns its text with the actual outputs.
     pub fn run(&self, name: &str) -> String {
         let mut commands = Commands::default();
         let mut out = String::new();
@@ -65,7 +65,7 @@ impl Script {
                 continue;
             }
             out.push_str(&format!("{}\n", step.command.text));
-            for line in &step.more {
+            for line in &step.indented_lines {
                 out.push_str(&format!("{}\n", line.text));
             }
             let printed = commands.run(step, name);
@@ -96,8 +96,8 @@ impl Line {
         self.words.first().map_or("", |word| word)
     }
 
-    /// The second word.
-    pub fn what(&self) -> &str {
+    /// Returns the command's argument, which is the second word.
+    pub fn arg(&self) -> &str {
         self.words.get(1).map_or("", |word| word)
     }
 
@@ -114,12 +114,12 @@ impl Line {
     }
 
     pub fn number(&self, key: &str) -> Option<i64> {
-        self.value(key).map(|value| value.parse().unwrap_or_else(|_| panic!("no number: {value} in {}", self.text)))
+        self.value(key).map(|value| value.parse().unwrap_or_else(|_| panic!("invalid number {value} in {}", self.text)))
     }
 
-    /// A time span: `1.5s`, `2m`, `1h`.
+    /// Parses a duration such as `1.5s`, `2m` or `1h` into nanoseconds.
     pub fn nanos(&self, key: &str) -> Option<i64> {
-        self.value(key).map(|value| span(value).unwrap_or_else(|| panic!("no time: {value} in {}", self.text)))
+        self.value(key).map(|value| span(value).unwrap_or_else(|| panic!("invalid duration {value} in {}", self.text)))
     }
 }
 

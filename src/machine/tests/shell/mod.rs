@@ -1,15 +1,18 @@
-//! A shell for tests: it stores rows, delivers outbox messages and wakes chains, and checks after every
-//! step what must hold between any two.
+//! An in-memory substitute for a shard. It stores rows, delivers outbox messages, wakes entities, and checks the
+//! invariants after every step.
 //!
 //! # Contract
-//! After a step: [`check`] holds; the rows that are stored give the chain that the step returned; folding
-//! the stored history gives the same state. A step without rows changes nothing that is stored.
+//! After each step:
+//! - [`check`] passes.
+//! - Loading the stored rows yields the entity that the step returned.
+//! - Folding the stored history yields the same state.
+//! - If the step returned no rows, the stored state is unchanged.
 
-#![allow(dead_code, reason = "each test uses another part of the shell")]
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(dead_code, reason = "each test binary uses a different part of the shell")]
+#![allow(clippy::indexing_slicing, reason = "a panic fails the test")]
 
 pub mod print;
-pub mod same;
+pub mod compare;
 pub mod store;
 
 use std::collections::BTreeMap;
@@ -52,7 +55,7 @@ impl NamespaceLookup for TwoNamespaces {
     }
 }
 
-/// All chains by workflow id; those of the namespace `other` have the prefix `other/`.
+/// Holds all entities, by workflow id. Ids in the namespace `other` have the prefix `other/`.
 #[derive(Debug)]
 pub struct Shell {
     pub now: i64,
@@ -60,18 +63,18 @@ pub struct Shell {
     pub namespace: Namespace,
     pub caller_timeout_ms: u64,
     inputs: u128,
-    entities: BTreeMap<String, Held>,
+    entities: BTreeMap<String, EntitySlot>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct EntitySlot {
     entity: Entity,
     store: Store,
-    /// Tasks that are offered without rows.
+    /// Tasks that are offered from memory and have no rows.
     offers: BTreeMap<TaskKey, record::Task>,
 }
 
-/// What a step came to, for printing.
+/// The result of a step.
 #[derive(Debug)]
 pub struct Outcome {
     pub rows: Vec<Row>,
@@ -88,7 +91,7 @@ impl Default for Shell {
         let search_attributes = [("Word", 2), ("Number", 3), ("Words", 7)];
         Self {
             now: START,
-            // Off by default, but worth a test.
+            // Off by default, but enabled here so that it is tested.
             limits: Limits { eager_activities: true, ..Limits::default() },
             namespace: Namespace {
                 id: "namespace-id".into(),
@@ -105,16 +108,16 @@ impl Default for Shell {
 }
 
 impl Shell {
-    /// Sends an input to a chain, as the leader of its shard does.
+    /// Sends an input to an entity, applies the resulting rows and checks the invariants.
     pub fn send(&mut self, workflow_id: &str, input: Input) -> Outcome {
         self.inputs += 1;
-        let held = self.entities.entry(workflow_id.to_string()).or_insert_with(|| Held {
+        let slot = self.entities.entry(workflow_id.to_string()).or_insert_with(|| EntitySlot {
             entity: Entity::new(entity_id(workflow_id)),
             store: Store::default(),
             offers: BTreeMap::new(),
         });
-        let needed = runs_needed(&input, held.entity.record.as_ref());
-        held.load(&needed);
+        let needed = runs_needed(&input, slot.entity.record.as_ref());
+        slot.load(&needed);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
         let ctx = StepContext {
             now: self.now,
@@ -125,24 +128,24 @@ impl Shell {
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
         };
-        let step = step(&held.entity, &input, &ctx);
+        let step = step(&slot.entity, &input, &ctx);
         let changed = step.next.is_some();
         for (key, task) in &step.offers {
             match task {
-                Some(task) => drop(held.offers.insert(key.clone(), task.clone())),
-                None => assert!(held.offers.remove(key).is_some(), "no such offer: {key:?}"),
+                Some(task) => drop(slot.offers.insert(key.clone(), task.clone())),
+                None => assert!(slot.offers.remove(key).is_some(), "no such offer: {key:?}"),
             }
         }
         assert!(changed || step.rows.is_empty(), "rows without a change: {:?}", step.rows);
         if let Some(mut next) = step.next {
             next.settle();
-            held.store.apply(&step.rows);
-            held.entity = next;
+            slot.store.apply(&step.rows);
+            slot.entity = next;
         }
-        if let Err(violation) = check(&held.entity) {
-            panic!("{violation:?}\nafter {input:?}\nrows {:#?}\nchain {:#?}", step.rows, held.entity);
+        if let Err(violation) = check(&slot.entity) {
+            panic!("{violation:?}\nafter {input:?}\nrows {:#?}\nentity {:#?}", step.rows, slot.entity);
         }
-        held.verify(&self.limits);
+        slot.verify(&self.limits);
         Outcome {
             rows: step.rows,
             reply: step.reply,
@@ -150,29 +153,29 @@ impl Shell {
             update_changes: step.update_changes,
             missed: step.missed,
             changed,
-            deadlines: deadline(&held.entity),
+            deadlines: deadline(&slot.entity),
         }
     }
 
-    /// Wakes the chain.
+    /// Wakes the entity.
     pub fn wake(&mut self, workflow_id: &str) -> Outcome {
         self.send(workflow_id, of(input::Kind::Wake(Wake {})))
     }
 
-    /// The leader dies: what was in memory only is gone.
+    /// Simulates a leader failover by dropping all state that is only in memory.
     pub fn fail_over(&mut self) {
-        for held in self.entities.values_mut() {
-            let mut loader = Loader::new(held.entity.id.clone());
-            held.store.entity_rows().into_iter().for_each(|row| loader.row(row));
-            held.entity = loader.finish();
-            held.offers.clear();
+        for slot in self.entities.values_mut() {
+            let mut loader = Loader::new(slot.entity.id.clone());
+            slot.store.entity_rows().into_iter().for_each(|row| loader.row(row));
+            slot.entity = loader.finish();
+            slot.offers.clear();
         }
     }
 
-    /// Outbox rows that wait, of all chains: sender, sequence, target.
+    /// Returns the sender, sequence number and target of every pending outbox message.
     pub fn outbox(&self) -> Vec<(String, u64, String)> {
-        let of = |(workflow_id, held): (&String, &Held)| -> Vec<_> {
-            let sends = held.entity.sends.iter();
+        let of = |(workflow_id, slot): (&String, &EntitySlot)| -> Vec<_> {
+            let sends = slot.entity.sends.iter();
             sends
                 .map(|(sequence, send)| {
                     let target = send.target.as_ref().map(name_of).unwrap_or_default();
@@ -183,9 +186,9 @@ impl Shell {
         self.entities.iter().flat_map(of).collect()
     }
 
-    /// Delivers one outbox row; returns what it did at the target.
+    /// Delivers one outbox message, and returns its target and the outcome there.
     pub fn deliver(&mut self, sender: &str, sequence: u64) -> (String, Outcome) {
-        let send = self.entities[sender].entity.sends.get(&sequence).expect("the row waits").clone();
+        let send = self.entities[sender].entity.sends.get(&sequence).expect("a pending message").clone();
         let target = name_of(&send.target.expect("a message has a target"));
         let origin = Origin { sender: Some(entity_id(sender)), sequence, ..Origin::default() };
         let mut input = Input { origin: Some(origin), ..send.input.expect("a message has an input") };
@@ -202,35 +205,35 @@ impl Shell {
         (target, outcome)
     }
 
-    /// Hands the receiver's reply to the sender of an outbox row, and lets the receiver forget it.
-    pub fn answer(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
+    /// Delivers a reply to the sender of an outbox message. If that completes the message, drops the receipt.
+    pub fn deliver_reply(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
         let run_id =
             self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
-        let answer = OutboxReply { sequence, run_id, reply: Some(reply.into()) };
-        let outcome = self.send(sender, of(input::Kind::OutboxReply(answer)));
+        let reply_message = OutboxReply { sequence, run_id, reply: Some(reply.into()) };
+        let outcome = self.send(sender, of(input::Kind::OutboxReply(reply_message)));
         if self.entities[sender].entity.sends.get(&sequence).is_none() {
-            let forget = DropReceipt { sender: Some(entity_id(sender)), sequence };
-            self.send(target, of(input::Kind::DropReceipt(forget)));
+            let drop_receipt = DropReceipt { sender: Some(entity_id(sender)), sequence };
+            self.send(target, of(input::Kind::DropReceipt(drop_receipt)));
         }
         outcome
     }
 
-    /// The chain with all its runs, loaded or not.
-    pub fn whole(&self, workflow_id: &str) -> Option<Entity> {
-        let held = self.entities.get(workflow_id)?;
-        let mut loader = Loader::onto(held.entity.clone());
-        for run_id in held.store.run_ids().iter().filter(|id| !held.entity.runs.contains_key(*id)) {
-            held.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
+    /// Returns the entity with all of its runs loaded.
+    pub fn with_all_runs(&self, workflow_id: &str) -> Option<Entity> {
+        let slot = self.entities.get(workflow_id)?;
+        let mut loader = Loader::onto(slot.entity.clone());
+        for run_id in slot.store.run_ids().iter().filter(|id| !slot.entity.runs.contains_key(*id)) {
+            slot.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
         Some(loader.finish())
     }
 
-    /// When the chain has to be woken.
+    /// Returns the times at which the entity must be woken.
     pub fn deadlines(&self, workflow_id: &str) -> Deadlines {
         self.entity(workflow_id).map(deadline).unwrap_or_default()
     }
 
-    /// Whether the chain has taken this outbox row of another one.
+    /// Returns whether the entity has a receipt for this outbox message.
     pub fn has_receipt(&self, workflow_id: &str, sender: &str, sequence: u64) -> bool {
         let EntityId { namespace_id, encoded_id: sender, .. } = entity_id(sender);
         let key = ReceiptKey { namespace_id, workflow_id: sender, sequence };
@@ -238,28 +241,28 @@ impl Shell {
     }
 
     pub fn entity(&self, workflow_id: &str) -> Option<&Entity> {
-        self.entities.get(workflow_id).map(|held| &held.entity)
+        self.entities.get(workflow_id).map(|slot| &slot.entity)
     }
 
     pub fn store(&self, workflow_id: &str) -> Option<&Store> {
-        self.entities.get(workflow_id).map(|held| &held.store)
+        self.entities.get(workflow_id).map(|slot| &slot.store)
     }
 
-    /// Tasks that workers can take, with rows or without.
+    /// Returns the tasks that are available to workers, both stored and in memory.
     pub fn offered(&self, workflow_id: &str) -> BTreeMap<TaskKey, record::Task> {
-        let Some(held) = self.entities.get(workflow_id) else { return BTreeMap::new() };
-        let durable = held.store.tasks.iter().map(|(key, task)| (key.clone(), task.clone()));
-        durable.chain(held.offers.clone()).collect()
+        let Some(slot) = self.entities.get(workflow_id) else { return BTreeMap::new() };
+        let durable = slot.store.tasks.iter().map(|(key, task)| (key.clone(), task.clone()));
+        durable.chain(slot.offers.clone()).collect()
     }
 
-    /// The history of a run (empty: the current one), and of those as which it was continued.
+    /// Returns the histories of a run and its continue-as-new successors. An empty `run_id` means the current run.
     pub fn histories(&self, workflow_id: &str, run_id: &str) -> Vec<RunHistory> {
-        let Some(held) = self.entities.get(workflow_id) else { return Vec::new() };
-        let current = held.entity.record.as_ref().map_or("", |record| &record.current_run_id);
+        let Some(slot) = self.entities.get(workflow_id) else { return Vec::new() };
+        let current = slot.entity.record.as_ref().map_or("", |record| &record.current_run_id);
         let mut run_id = if run_id.is_empty() { current.to_string() } else { run_id.to_string() };
         let mut runs = Vec::new();
         while !run_id.is_empty() {
-            let batches = held.store.batches(&run_id);
+            let batches = slot.store.batches(&run_id);
             let last = batches.last().and_then(|batch| batch.last()).and_then(|event| event.attributes.clone());
             let encoded = batches.into_iter().map(|events| History { events }.encode_to_vec().into()).collect();
             let next = match last {
@@ -276,8 +279,8 @@ impl Shell {
     }
 }
 
-impl Held {
-    /// Loads the runs that are stored and not in memory.
+impl EntitySlot {
+    /// Loads those of the runs that are not in memory yet.
     fn load(&mut self, run_ids: &[String]) {
         let missing: Vec<_> = run_ids.iter().filter(|id| !self.entity.runs.contains_key(*id)).collect();
         if missing.is_empty() {
@@ -290,17 +293,17 @@ impl Held {
         self.entity = loader.finish();
     }
 
-    /// What is stored is what is in memory, and history tells the same.
+    /// Asserts that the in-memory state, the stored rows and the history agree.
     fn verify(&self, limits: &Limits) {
         let mut loader = Loader::new(self.entity.id.clone());
         self.store.entity_rows().into_iter().for_each(|row| loader.row(row));
         for run_id in self.entity.runs.keys() {
             self.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
-        same::assert_stored(&self.entity, &loader.finish());
-        // Of a standalone activity history tells no more than its start.
+        compare::assert_stored(&self.entity, &loader.finish());
+        // A standalone activity's history records only its start, so it cannot be replayed.
         for run in self.entity.runs.values().filter(|run| run.head.standalone.is_none()) {
-            same::assert_replayed(run, &self.store.batches(&run.id), limits);
+            compare::assert_replayed(run, &self.store.batches(&run.id), limits);
         }
         self.store.assert_derived(&self.entity);
     }

@@ -1,5 +1,5 @@
-//! Prints messages compactly: the `Debug` text, without what is unset, with times relative to the start
-//! of the script and run ids as `r1`, `r2` in order of appearance.
+//! Prints messages compactly. The format is the `Debug` text without unset fields. Times are relative to the start
+//! of the script, and run ids are shown as `r1`, `r2` and so on, in order of appearance.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use super::{Outcome, SECOND, START};
 
-/// Names of ids, given out in order of appearance.
+/// Short names for UUIDs, assigned in order of appearance.
 #[derive(Debug, Default)]
 pub struct Names {
     names: BTreeMap<String, String>,
@@ -20,12 +20,12 @@ pub struct Names {
 }
 
 impl Names {
-    /// The id behind a name; other texts stand for themselves.
+    /// Returns the UUID for a short name. Any other text is returned unchanged.
     pub fn id(&self, name: &str) -> String {
         self.ids.get(name).cloned().unwrap_or_else(|| name.to_string())
     }
 
-    /// Replaces every uuid in the text by its name.
+    /// Replaces every UUID in `text` with its short name.
     pub fn shorten(&mut self, text: &str) -> String {
         let bytes = text.as_bytes();
         let mut out = String::new();
@@ -66,7 +66,7 @@ fn is_uuid(text: &str) -> bool {
     })
 }
 
-/// Everything that a step came to.
+/// Formats the result of a step.
 pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
     let mut lines = vec![format!("reply {}", reply_text(&outcome.reply))];
     if !outcome.changed {
@@ -79,8 +79,8 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
         let sign = if task.is_some() { "+" } else { "-" };
         lines.push(format!("{sign}offer {} on {}", key.scheduled_event_id, key.queue));
     }
-    for alike in outcome.missed.chunk_by(PartialEq::eq) {
-        lines.extend(alike.first().map(|why| format!("missed {} {why:?}", alike.len())));
+    for group in outcome.missed.chunk_by(PartialEq::eq) {
+        lines.extend(group.first().map(|why| format!("missed {} {why:?}", group.len())));
     }
     for UpdateStateChange { update_id, event, .. } in &outcome.update_changes {
         lines.push(match event {
@@ -130,7 +130,7 @@ pub fn event_line(event: &HistoryEvent) -> String {
 }
 
 fn row_lines(row: &Row) -> Vec<String> {
-    let sign = |stays: bool| if stays { "+" } else { "-" };
+    let sign = |is_put: bool| if is_put { "+" } else { "-" };
     match row {
         Row::History { run_id, events, .. } => {
             let of = |(at, event): (usize, &HistoryEvent)| {
@@ -142,7 +142,7 @@ fn row_lines(row: &Row) -> Vec<String> {
             Some(event) => vec![format!("{run_id} buffered {arrival}: {}", event_line(event))],
             None => vec![format!("{run_id} buffered {arrival} -")],
         },
-        Row::Entity(record) => vec![format!("{}chain", sign(record.is_some()))],
+        Row::Entity(record) => vec![format!("{}entity", sign(record.is_some()))],
         Row::Head { .. } | Row::Fields { .. } => Vec::new(),
         Row::Schedule(row) => vec![format!("{}schedule", sign(row.is_some()))],
         Row::ScheduleHead(row) => match row {
@@ -225,19 +225,19 @@ fn row_lines(row: &Row) -> Vec<String> {
             vec![format!("{}receipt {} {sequence}", sign(receipt.is_some()), key.workflow_id)]
         }
         Row::Visibility { before, now, .. } => {
-            let status = |listed: &Option<_>| {
-                listed
+            let status = |visibility: &Option<_>| {
+                visibility
                     .as_ref()
                     .map_or("–".to_string(), |v: &bristlecone_proto::record::Visibility| status_name(v.status))
             };
-            vec![format!("listed {} → {}", status(before), status(now))]
+            vec![format!("visibility {} → {}", status(before), status(now))]
         }
         Row::DropRunCounts => vec!["-counts".to_string()],
         Row::PurgeRun { run_id } => vec![format!("purge {run_id}")],
     }
 }
 
-/// Outbox sequences begin with the time at which the chain came into being.
+/// Shortens an outbox sequence number. Sequences start at the entity's creation time.
 fn sequence_text(sequence: u64) -> String {
     let start = START as u64;
     format!("#{}", sequence.wrapping_sub(start) % (SECOND as u64 / 1000))
@@ -248,7 +248,7 @@ fn status_name(status: i32) -> String {
     status.as_str_name().trim_start_matches("WORKFLOW_EXECUTION_STATUS_").to_string()
 }
 
-/// Time since the script began.
+/// Formats a time relative to the start of the script.
 pub fn time(at: i64) -> String {
     format!("+{}", span(at - START))
 }
@@ -258,7 +258,7 @@ fn span(nanos: i64) -> String {
     format!("{}s", (seconds * 1e6).round() / 1e6)
 }
 
-/// The `Debug` text of a message, without what is unset.
+/// Returns the `Debug` text of a message without its unset fields.
 pub fn compact(value: &impl Debug) -> String {
     let text = format!("{value:?}");
     let mut parser = Parser { rest: &text };
@@ -317,7 +317,7 @@ impl Parser<'_> {
                 ends
             })
             .map(|(at, _)| at + 1)
-            .expect("a text ends");
+            .expect("a closing quote");
         let text = self.rest[1..end].replace("\\\"", "\"").replace("\\\\", "\\");
         self.rest = &self.rest[end + 1..];
         Tree::Text(text)

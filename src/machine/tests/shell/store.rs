@@ -1,4 +1,4 @@
-//! The rows of one chain, as a store keeps them.
+//! An in-memory store for the rows of one entity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +29,13 @@ enum Key {
     Update(String),
 }
 
-/// Rows by run (empty: the chain's own) and key.
+/// Rows by run id and key. Entity-level rows have an empty run id.
 #[derive(Debug, Default)]
 pub struct Store {
     rows: BTreeMap<(String, Key), Row>,
     pub tasks: BTreeMap<TaskKey, record::Task>,
     pub deadlines: BTreeSet<i64>,
-    pub listed: BTreeMap<String, record::Visibility>,
+    pub visibility: BTreeMap<String, record::Visibility>,
 }
 
 impl Store {
@@ -55,22 +55,22 @@ impl Store {
             Row::Deadline { due, armed: true } => assert!(self.deadlines.insert(*due), "armed twice: {due}"),
             Row::Deadline { due, armed: false } => assert!(self.deadlines.remove(due), "not armed: {due}"),
             Row::Visibility { run_id, before, now } => {
-                let listed = match now {
-                    Some(now) => self.listed.insert(run_id.clone(), now.clone()),
-                    None => self.listed.remove(run_id),
+                let visibility = match now {
+                    Some(now) => self.visibility.insert(run_id.clone(), now.clone()),
+                    None => self.visibility.remove(run_id),
                 };
-                assert_eq!(listed, *before, "the listing was different");
+                assert_eq!(visibility, *before, "the previous visibility record does not match");
             }
             Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => self.rows.retain(|(run, _), _| run != run_id),
             row => {
-                let (run_id, key, stays) = place(row);
-                if stays {
+                let (run_id, key, is_put) = locate(row);
+                if is_put {
                     let known = self.rows.insert((run_id, key.clone()), row.clone());
                     assert!(!matches!(key, Key::History(_)) || known.is_none(), "history was rewritten: {row:?}");
                 } else {
                     let known = self.rows.remove(&(run_id, key));
-                    assert!(known.is_some(), "removed what is not there: {row:?}");
+                    assert!(known.is_some(), "deleted a row that does not exist: {row:?}");
                 }
             }
         }
@@ -89,7 +89,7 @@ impl Store {
         heads.map(|(run_id, _)| run_id.clone()).collect()
     }
 
-    /// The history of a run, by batch.
+    /// Returns the history of a run, in batches.
     pub fn batches(&self, run_id: &str) -> Vec<Vec<HistoryEvent>> {
         let of_run = self.rows.iter().filter(|((run, _), _)| run == run_id);
         of_run
@@ -100,7 +100,7 @@ impl Store {
             .collect()
     }
 
-    /// Rows that follow from the state are there, and no others: the deadline, the tasks.
+    /// Asserts that the deadline and task rows are exactly those that the entity's state implies.
     pub fn assert_derived(&self, entity: &Entity) {
         let row = entity.record.as_ref().map_or(0, |record| record.deadline_row);
         let expected: BTreeSet<i64> = [row].into_iter().filter(|due| *due != 0).collect();
@@ -124,9 +124,9 @@ impl Store {
     }
 }
 
-/// Run, key, and whether the row is put (or removed).
-fn place(row: &Row) -> (String, Key, bool) {
-    let of = |run_id: &String, key: Key, stays: bool| (run_id.clone(), key, stays);
+/// Returns a row's run id and key, and whether it is a put (`true`) or a delete.
+fn locate(row: &Row) -> (String, Key, bool) {
+    let of = |run_id: &String, key: Key, is_put: bool| (run_id.clone(), key, is_put);
     match row {
         Row::Entity(record) => (String::new(), Key::Entity, record.is_some()),
         Row::Schedule(row) => (String::new(), Key::Schedule, row.is_some()),
@@ -158,7 +158,7 @@ fn place(row: &Row) -> (String, Key, bool) {
         | Row::Visibility { .. }
         | Row::PurgeRun { .. }
         | Row::DropRunCounts => {
-            unreachable!("kept apart")
+            unreachable!("handled by apply_one")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Requests and commands as workers and clients send them.
+//! Builds the client requests and worker commands for the property tests.
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
 use bristlecone_machine::time::duration;
@@ -27,7 +27,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::FieldMask;
 
-use super::ops::{Cmd, Shape};
+use super::ops::{Cmd, StartOptions};
 use crate::shell::SECOND;
 
 const ACTIVITY_TYPE: &str = "A";
@@ -52,7 +52,7 @@ fn retry_policy(attempts: i32) -> RetryPolicy {
     RetryPolicy { maximum_attempts: attempts, initial_interval: some_seconds(1), ..RetryPolicy::default() }
 }
 
-/// What an operator does to all activities of type `A`.
+/// Builds an operator request, selected by `what`, for the workflow or all of its activities.
 pub fn operate(execution: WorkflowExecution, what: u8) -> Kind {
     let workflow_id = execution.workflow_id.clone();
     let execution = Some(execution);
@@ -83,7 +83,7 @@ pub fn operate(execution: WorkflowExecution, what: u8) -> Kind {
     }
 }
 
-/// A rule that pauses activities: all, or those that have failed before, or those of one workflow.
+/// Builds a rule that pauses all activities, those that have failed before, or those of one workflow.
 pub fn rule(what: u8) -> Option<Rule> {
     let test = |field, is| Condition::Test(field, is);
     let attempts = |least| test(Field::Attempts, Predicate::Number(Compare::GreaterEqual, least));
@@ -116,7 +116,7 @@ pub fn unpause_workflow(workflow_id: String) -> Kind {
     Kind::UnpauseWorkflow(UnpauseWorkflowExecutionRequest { workflow_id, ..UnpauseWorkflowExecutionRequest::default() })
 }
 
-/// Another priority, or workers of another kind.
+/// Builds a request that changes the priority or the versioning override.
 fn update_options(execution: Option<WorkflowExecution>, what: u8) -> Kind {
     let path = if what.is_multiple_of(2) { "priority" } else { "versioning_override" };
     let upgrade = VersioningOverride { r#override: Some(Override::AutoUpgrade(true)), ..VersioningOverride::default() };
@@ -137,7 +137,7 @@ pub fn unpause(execution: WorkflowExecution) -> Kind {
     operate(execution, 2)
 }
 
-pub fn start(workflow: u8, request: u8, conflict: i32, reuse: i32, shape: &Shape) -> StartWorkflowExecutionRequest {
+pub fn start(workflow: u8, request: u8, conflict: i32, reuse: i32, options: &StartOptions) -> StartWorkflowExecutionRequest {
     StartWorkflowExecutionRequest {
         workflow_id: name(workflow),
         workflow_type: Some(workflow_type()),
@@ -145,21 +145,21 @@ pub fn start(workflow: u8, request: u8, conflict: i32, reuse: i32, shape: &Shape
         request_id: format!("start-{request}"),
         workflow_id_conflict_policy: conflict,
         workflow_id_reuse_policy: reuse,
-        workflow_run_timeout: some_seconds(shape.run_timeout_s),
-        workflow_execution_timeout: some_seconds(shape.execution_timeout_s),
-        retry_policy: shape.retries.then(|| retry_policy(3)),
-        cron_schedule: if shape.cron { "@every 5s".into() } else { String::new() },
-        workflow_start_delay: some_seconds(shape.delay_s),
-        request_eager_execution: shape.eager,
-        on_conflict_options: shape.attach.then(|| OnConflictOptions { attach_request_id: true, ..Default::default() }),
+        workflow_run_timeout: some_seconds(options.run_timeout_s),
+        workflow_execution_timeout: some_seconds(options.execution_timeout_s),
+        retry_policy: options.retries.then(|| retry_policy(3)),
+        cron_schedule: if options.cron { "@every 5s".into() } else { String::new() },
+        workflow_start_delay: some_seconds(options.delay_s),
+        request_eager_execution: options.eager,
+        on_conflict_options: options.attach.then(|| OnConflictOptions { attach_request_id: true, ..Default::default() }),
         ..StartWorkflowExecutionRequest::default()
     }
 }
 
-/// `pending`: scheduled event ids of the activities that the worker knows of.
+/// Builds a workflow command. `pending` holds the scheduled event ids of the activities that the worker knows about.
 pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
     let (command_type, attributes) = match cmd {
-        Cmd::Activity { id, timeouts: [close, start, work, beat], attempts, eager } => (
+        Cmd::Activity { id, timeouts: [close, start, work, heartbeat], attempts, eager } => (
             CommandType::ScheduleActivityTask,
             Attributes::ScheduleActivityTaskCommandAttributes(ScheduleActivityTaskCommandAttributes {
                 activity_id: format!("a{id}"),
@@ -168,7 +168,7 @@ pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
                 schedule_to_close_timeout: some_seconds(*close),
                 schedule_to_start_timeout: some_seconds(*start),
                 start_to_close_timeout: some_seconds((*work).max(1)),
-                heartbeat_timeout: some_seconds(*beat),
+                heartbeat_timeout: some_seconds(*heartbeat),
                 retry_policy: Some(retry_policy(*attempts)),
                 request_eager_execution: *eager,
                 ..ScheduleActivityTaskCommandAttributes::default()
@@ -268,7 +268,7 @@ fn end_or_message(cmd: &Cmd) -> Command {
     }
 }
 
-/// A command that ends a workflow, in one way or another.
+/// Builds a command that completes, fails or cancels the workflow.
 pub fn last(which: u64) -> Command {
     let ends = [Cmd::Complete, Cmd::Fail, Cmd::CancelSelf];
     let end = usize::try_from(which).ok().and_then(|which| ends.get(which % ends.len()));
@@ -286,13 +286,13 @@ fn of(command_type: CommandType, attributes: Attributes) -> Command {
     Command { command_type: command_type.into(), attributes: Some(attributes), ..Command::default() }
 }
 
-/// One of the items, most often one of the last few; `None` when there are none.
+/// Picks an item, usually one of the last three. May return `None` if there are fewer than three.
 pub fn pick_recent<T>(items: &[T], which: u8) -> Option<&T> {
     const RECENT: u8 = 3;
     if which.is_multiple_of(4) { pick(items, which) } else { items.iter().rev().nth(usize::from(which % RECENT)) }
 }
 
-/// One of the items; `None` when there are none.
+/// Picks an item. Returns `None` if there are none.
 pub fn pick<T>(items: &[T], which: u8) -> Option<&T> {
     items.get(usize::from(which).checked_rem(items.len())?)
 }

@@ -1,5 +1,5 @@
-//! What holds of a history as readers see it: events refer to what came before them, whatever is closed is
-//! closed once, and nothing follows the end.
+//! Invariants of a history: events refer only to earlier events, each operation is closed at most once, and no event
+//! follows the one that closes the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,14 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 
 use crate::shell::Shell;
 
-/// What an event says of earlier ones: the event that it ends, and of which type that is; likewise the
-/// start in between, 0 where there need be none.
-struct Refers {
+/// The earlier events that a closing event refers to, with their expected types: the event that opened the operation,
+/// and its started event if it has one.
+struct References {
     ends: (i64, E),
     start: Option<(i64, E, Needed)>,
 }
 
+/// Whether a started event is required, or its id may be 0.
 #[derive(PartialEq)]
 enum Needed {
     Always,
@@ -37,14 +38,14 @@ fn check_one(events: &[HistoryEvent]) {
     let mut ended = BTreeSet::new();
     for (at, event) in events.iter().enumerate() {
         let attributes = event.attributes.as_ref().expect("an event has attributes");
-        assert!(!is_end(attributes) || at + 1 == events.len(), "an event follows the end: {events:#?}");
-        if let Some(Refers { ends: (id, kind), start }) = refers(attributes) {
+        assert!(!is_end(attributes) || at + 1 == events.len(), "an event follows the close event: {events:#?}");
+        if let Some(References { ends: (id, kind), start }) = references(attributes) {
             assert_eq!(types.get(&id), Some(&kind), "event {} ends {id}", event.event_id);
             assert!(ended.insert(id), "event {} ends {id} again", event.event_id);
             if let Some((start, kind, needed)) = start
                 && (start != 0 || needed == Needed::Always)
             {
-                assert_eq!(types.get(&start), Some(&kind), "event {} says it started with {start}", event.event_id);
+                assert_eq!(types.get(&start), Some(&kind), "event {} refers to started event {start}", event.event_id);
             }
         }
         types.insert(event.event_id, event.event_type());
@@ -63,21 +64,21 @@ fn is_end(attributes: &A) -> bool {
     )
 }
 
-fn refers(attributes: &A) -> Option<Refers> {
+fn references(attributes: &A) -> Option<References> {
     use Needed::{Always, IfAny};
-    let activity = |scheduled: i64, started: i64, needed: Needed| Refers {
+    let activity = |scheduled: i64, started: i64, needed: Needed| References {
         ends: (scheduled, E::ActivityTaskScheduled),
         start: Some((started, E::ActivityTaskStarted, needed)),
     };
-    let task = |scheduled: i64, started: i64, needed: Needed| Refers {
+    let task = |scheduled: i64, started: i64, needed: Needed| References {
         ends: (scheduled, E::WorkflowTaskScheduled),
         start: Some((started, E::WorkflowTaskStarted, needed)),
     };
-    let child = |initiated: i64, started: i64| Refers {
+    let child = |initiated: i64, started: i64| References {
         ends: (initiated, E::StartChildWorkflowExecutionInitiated),
         start: Some((started, E::ChildWorkflowExecutionStarted, Always)),
     };
-    let alone = |id: i64, kind: E| Refers { ends: (id, kind), start: None };
+    let alone = |id: i64, kind: E| References { ends: (id, kind), start: None };
     Some(match attributes {
         A::WorkflowTaskCompletedEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, Always),
         A::WorkflowTaskFailedEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, Always),

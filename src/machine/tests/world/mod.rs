@@ -1,13 +1,14 @@
-//! A few chains, their workers, their clients and the messages between them, driven at random.
+//! The model for the property tests: a few entities with their workers, clients and messages, driven by random
+//! operations.
 //!
 //! # Contract
-//! After every operation what must hold of any one chain (`shell`) and between chains (`invariants`)
-//! holds. [`World::quiesce`] then lets everything come to its end.
+//! After every operation, the invariants of each entity (`shell`) and those across entities (`invariants`) hold.
+//! [`World::quiesce`] then runs all workflows to completion.
 
 pub mod commands;
 mod histories;
 mod invariants;
-mod nonsense;
+mod invalid_inputs;
 pub mod ops;
 mod updates;
 
@@ -42,10 +43,10 @@ const STICKY: &str = "sticky";
 #[derive(Debug, Default)]
 pub struct World {
     shell: Shell,
-    /// Every token that a worker was given, used or not: workers are late, and repeat themselves.
+    /// Every token that was ever issued. Used ones are kept, to model late and duplicate responses.
     workflow_tokens: Vec<WorkflowTaskToken>,
     activity_tokens: Vec<ActivityTaskToken>,
-    /// Replies on their way back to the senders of outbox rows: sender, sequence, target.
+    /// Replies to outbox messages that are in flight: sender, sequence number, target and reply.
     replies: Vec<(String, u64, String, Reply)>,
     old_replies: Vec<(String, OutboxReply)>,
     polls: u64,
@@ -63,7 +64,7 @@ struct Attempt {
     poll: String,
 }
 
-/// What never changes of a closed run.
+/// The parts of a closed run that must never change.
 #[derive(Debug, Clone, PartialEq)]
 struct Closed {
     status: i32,
@@ -75,8 +76,8 @@ struct Closed {
 impl World {
     pub fn apply(&mut self, op: &Op) {
         match op {
-            Op::Start { workflow, request, conflict, reuse, shape } => {
-                let start = commands::start(*workflow, *request, *conflict, *reuse, shape);
+            Op::Start { workflow, request, conflict, reuse, options } => {
+                let start = commands::start(*workflow, *request, *conflict, *reuse, options);
                 self.send(&name(*workflow), input::Kind::Start(start.into()));
             }
             Op::SignalWithStart { workflow, request } => self.signal_with_start(*workflow, *request),
@@ -113,12 +114,12 @@ impl World {
                     self.poll_workflow(&workflow, &key, &task, *again);
                 }
             }
-            Op::CompleteWorkflow { which, commands, force, hand_out, sticky } => {
+            Op::CompleteWorkflow { which, commands, force, return_next, sticky } => {
                 if let Some(token) = pick_recent(&self.workflow_tokens, *which).cloned() {
                     let request = RespondWorkflowTaskCompletedRequest {
                         force_create_new_workflow_task: *force,
-                        return_new_workflow_task: *hand_out,
-                        ..self.answer_of(&token, commands, *sticky)
+                        return_new_workflow_task: *return_next,
+                        ..self.build_response(&token, commands, *sticky)
                     };
                     self.complete_workflow(token, request);
                 }
@@ -128,7 +129,7 @@ impl World {
                     self.poll_workflow(&workflow, &key, &task, false);
                     let token = self.workflow_tokens.last().filter(|token| token.run_id == key.run_id).cloned();
                     if let Some(token) = token {
-                        let request = self.answer_of(&token, commands, *sticky);
+                        let request = self.build_response(&token, commands, *sticky);
                         let request =
                             RespondWorkflowTaskCompletedRequest { force_create_new_workflow_task: *force, ..request };
                         self.complete_workflow(token, request);
@@ -160,21 +161,21 @@ impl World {
             Op::PersistTaskStart { workflow } => {
                 self.send(&name(*workflow), input::Kind::PersistTaskStart(PersistTaskStart::default()));
             }
-            Op::Pass { ms } => self.pass(i64::from(*ms) * 1_000_000),
+            Op::AdvanceTime { ms } => self.advance_time(i64::from(*ms) * 1_000_000),
             Op::NextDeadline => self.next_deadline(),
             Op::Wake { workflow } => {
                 self.send(&name(*workflow), input::Kind::Wake(Default::default()));
             }
             Op::Deliver { which } => self.deliver(*which),
-            Op::Answer { which } => self.answer(*which),
-            Op::LoseAnswer { which } => {
+            Op::DeliverReply { which } => self.deliver_reply(*which),
+            Op::LoseReply { which } => {
                 if !self.replies.is_empty() {
                     self.replies.remove(usize::from(*which) % self.replies.len());
                 }
             }
-            Op::RepeatAnswer { which } => {
-                if let Some((sender, answer)) = pick(&self.old_replies, *which).cloned() {
-                    self.send(&sender, input::Kind::OutboxReply(answer));
+            Op::DuplicateReply { which } => {
+                if let Some((sender, reply_message)) = pick(&self.old_replies, *which).cloned() {
+                    self.send(&sender, input::Kind::OutboxReply(reply_message));
                 }
             }
             Op::Exchange => {
@@ -184,16 +185,16 @@ impl World {
             }
             Op::FailOver => self.shell.fail_over(),
             Op::PurgeRun { workflow } => self.purge(&name(*workflow)),
-            Op::Nonsense { workflow, kind, about_current } => {
+            Op::InvalidInput { workflow, kind, about_current } => {
                 let run_id = self.current(&name(*workflow)).map(|run| run.id.clone());
                 let run_id = run_id.filter(|_| *about_current).unwrap_or_default();
-                self.send(&name(*workflow), nonsense::input(*kind, &run_id));
+                self.send(&name(*workflow), invalid_inputs::input(*kind, &run_id));
             }
         }
         invariants::check(&self.shell);
     }
 
-    /// Types of all events that are stored.
+    /// Returns the types of all stored events.
     pub fn event_types(&self) -> BTreeSet<EventType> {
         let stores = self.shell.workflow_ids().into_iter().filter_map(|workflow_id| {
             let store = self.shell.store(&workflow_id)?;
@@ -208,7 +209,7 @@ impl World {
         outcome
     }
 
-    /// A closed run stays as it is until it is removed.
+    /// Checks that closed runs do not change, and that at most one run is open.
     fn observe(&mut self, workflow_id: &str, outcome: &Outcome) {
         for row in &outcome.rows {
             if let Row::PurgeRun { run_id } = row {
@@ -230,22 +231,22 @@ impl World {
         assert!(open <= 1, "{open} open runs of {workflow_id}");
     }
 
-    /// Each attempt ends once. Attempts of an activity are told apart by the poll that began them: operators
-    /// have them counted from 1 again.
+    /// Checks that each attempt ends only once. Activity attempts are also keyed by the poll that started them, because
+    /// an operator can reset the attempt counter.
     fn end(&mut self, kind: TaskKind, run_id: &str, scheduled_event_id: i64, attempt: i32, poll: &str) {
         let attempt = Attempt { kind, run_id: run_id.into(), scheduled_event_id, attempt, poll: poll.into() };
         assert!(self.ended.insert(attempt.clone()), "ended twice: {attempt:?}");
     }
 
     fn run(&self, workflow_id: &str, run_id: &str) -> Option<Run> {
-        self.shell.whole(workflow_id)?.runs.get(run_id).map(|run| (**run).clone())
+        self.shell.with_all_runs(workflow_id)?.runs.get(run_id).map(|run| (**run).clone())
     }
 
     fn current(&self, workflow_id: &str) -> Option<Run> {
-        self.shell.whole(workflow_id)?.current().cloned()
+        self.shell.with_all_runs(workflow_id)?.current().cloned()
     }
 
-    /// Tasks that wait in the backlogs.
+    /// Returns the tasks that are waiting for a worker.
     fn waiting(&self, kind: TaskKind) -> Vec<(String, TaskKey, record::Task)> {
         let of = |workflow_id: &String| {
             let tasks = self.shell.offered(workflow_id);
@@ -311,8 +312,8 @@ impl World {
         }
     }
 
-    /// A worker's answer to a workflow task.
-    fn answer_of(
+    /// Builds a worker's response to a workflow task.
+    fn build_response(
         &self,
         token: &WorkflowTaskToken,
         commands: &[Cmd],
@@ -334,7 +335,7 @@ impl World {
         let input = CompleteWorkflowTask { token: Some(token.clone()), request: Some(request.into()) };
         let outcome = self.send(&workflow_id, input::Kind::CompleteWorkflowTask(input));
         if let Some(reply::Kind::WorkflowTaskCompleted(completed)) = outcome.reply.kind {
-            // One that left no trace is followed by others with the same ids, perhaps at once.
+            // A discarded speculative task writes no events, and later tasks reuse its ids.
             let ends = |event: &HistoryEvent| event.event_type() == EventType::WorkflowTaskCompleted;
             if outcome.rows.iter().any(|row| matches!(row, Row::History { events, .. } if events.iter().any(ends))) {
                 self.end(TaskKind::Workflow, &token.run_id, token.scheduled_event_id, token.attempt, "");
@@ -389,8 +390,8 @@ impl World {
         let outcome = self.send(workflow_id, input::Kind::StartActivity(claim.clone()));
         if let Some(reply::Kind::ActivityStarted(started)) = outcome.reply.kind {
             let repeated = self.send(workflow_id, input::Kind::StartActivity(claim));
-            assert_eq!(repeated.reply.kind, Some(reply::Kind::ActivityStarted(started.clone())), "another answer");
-            assert!(!repeated.changed, "a repeated claim has an effect");
+            assert_eq!(repeated.reply.kind, Some(reply::Kind::ActivityStarted(started.clone())), "the replies differ");
+            assert!(!repeated.changed, "a retried claim must not change the state");
             self.activity_tokens.extend(started.token);
         }
     }
@@ -417,8 +418,8 @@ impl World {
             by_id,
             started_time: token.started_time.filter(|_| !by_id),
         };
-        let meant = self.meant(&token.workflow_id, &reference);
-        let pending = meant
+        let resolve_activity = self.resolve_activity(&token.workflow_id, &reference);
+        let pending = resolve_activity
             .as_ref()
             .and_then(|(run_id, id, _)| self.run(&token.workflow_id, run_id)?.activities.get(id).cloned())
             .unwrap_or_default();
@@ -441,19 +442,19 @@ impl World {
         let accepted = !matches!(outcome.reply.kind, Some(reply::Kind::Rejected(_)) | None);
         assert!(
             !accepted || by_id || pending.started_time == token.started_time,
-            "a start that was taken back was answered"
+            "accepted a response for a start that was undone"
         );
         if accepted && !matches!(how, End::Heartbeat) {
-            let (run_id, id, attempt) = meant.expect("only a pending activity can end");
-            // One that nobody had begun may be ended by its id again after each retry.
+            let (run_id, id, attempt) = resolve_activity.expect("only a pending activity can end");
+            // An activity that no worker has started can be ended by id again after each retry.
             if !pending.request_id.is_empty() {
                 self.end(TaskKind::Activity, &run_id, id, attempt, &pending.request_id);
             }
         }
     }
 
-    /// Run, scheduled event id and attempt of the pending activity that is meant.
-    fn meant(&self, workflow_id: &str, activity: &ActivityRef) -> Option<(String, i64, i32)> {
+    /// Returns the run id, scheduled event id and attempt of the pending activity that `activity` refers to.
+    fn resolve_activity(&self, workflow_id: &str, activity: &ActivityRef) -> Option<(String, i64, i32)> {
         let run = if activity.by_id { self.current(workflow_id) } else { self.run(workflow_id, &activity.run_id) }?;
         let id =
             if activity.by_id { *run.activity_ids.get(&activity.activity_id)? } else { activity.scheduled_event_id };
@@ -462,7 +463,7 @@ impl World {
 
     // ------------------------------------------------------------ time
 
-    fn pass(&mut self, nanos: i64) {
+    fn advance_time(&mut self, nanos: i64) {
         self.shell.now += nanos;
         for workflow_id in self.shell.workflow_ids() {
             if self.wakes_at(&workflow_id).is_some_and(|at| at <= self.shell.now) {
@@ -474,11 +475,11 @@ impl World {
     fn next_deadline(&mut self) {
         let ids = self.shell.workflow_ids();
         if let Some(at) = ids.iter().filter_map(|workflow_id| self.wakes_at(workflow_id)).min() {
-            self.pass((at - self.shell.now).max(0));
+            self.advance_time((at - self.shell.now).max(0));
         }
     }
 
-    /// When the leader wakes the chain: by its deadline row, which may be early, or for a soft start.
+    /// Returns when a shard would wake the entity: at its deadline row, which may be early, or its soft deadline.
     fn wakes_at(&self, workflow_id: &str) -> Option<i64> {
         let row = self.shell.store(workflow_id).and_then(|store| store.deadlines.first().copied());
         row.into_iter().chain(self.shell.deadlines(workflow_id).soft).min()
@@ -486,7 +487,7 @@ impl World {
 
     // ------------------------------------------------------------ messages
 
-    /// Rows that may be delivered: of each pair of chains the oldest.
+    /// Returns the messages that may be delivered next: the oldest for each pair of sender and target.
     fn deliverable(&self) -> Vec<(String, u64, String)> {
         let mut pairs = BTreeSet::new();
         let mut rows = self.shell.outbox();
@@ -500,49 +501,49 @@ impl World {
         let repeated = self.shell.has_receipt(&target, &sender, sequence);
         let (_, outcome) = self.shell.deliver(&sender, sequence);
         self.observe(&target, &outcome);
-        assert!(!(repeated && outcome.changed), "a message had an effect twice: {sender} {sequence}");
+        assert!(!(repeated && outcome.changed), "a redelivered message changed the state: {sender} {sequence}");
         self.replies.push((sender, sequence, target, outcome.reply));
     }
 
-    fn answer(&mut self, which: u8) {
+    fn deliver_reply(&mut self, which: u8) {
         if self.replies.is_empty() {
             return;
         }
         let (sender, sequence, target, reply) = self.replies.remove(usize::from(which) % self.replies.len());
-        let answer = OutboxReply { sequence, reply: Some(reply.clone().into()), ..OutboxReply::default() };
-        let outcome = self.shell.answer(&sender, sequence, &target, reply);
+        let reply_message = OutboxReply { sequence, reply: Some(reply.clone().into()), ..OutboxReply::default() };
+        let outcome = self.shell.deliver_reply(&sender, sequence, &target, reply);
         self.observe(&sender, &outcome);
-        self.old_replies.push((sender, answer));
+        self.old_replies.push((sender, reply_message));
     }
 
-    /// Delivers a row and hands the reply to its sender; says whether the row is done with.
+    /// Delivers a message and its reply. Returns false if the message must be retried.
     fn exchange(&mut self, sender: &str, sequence: u64, target: &str) -> bool {
         let (_, outcome) = self.shell.deliver(sender, sequence);
         self.observe(target, &outcome);
         let temporary = matches!(&outcome.reply.kind, Some(reply::Kind::Rejected(r)) if is_temporary(r.code));
-        let outcome = self.shell.answer(sender, sequence, target, outcome.reply);
+        let outcome = self.shell.deliver_reply(sender, sequence, target, outcome.reply);
         self.observe(sender, &outcome);
         !temporary
     }
 
-    // ------------------------------------------------------------ the end
+    // ------------------------------------------------------------ quiescence
 
-    /// Workers answer everything, messages arrive, time passes: then nothing is left to be done.
+    /// Completes all tasks, delivers all messages and advances time until no work remains.
     pub fn quiesce(&mut self) {
         const ROUNDS_MAX: usize = 400;
         self.shell.namespace.rules.clear();
         for _ in 0..ROUNDS_MAX {
             if !self.settle() && !self.has_deadline() {
                 histories::check(&self.shell);
-                return invariants::nothing_is_left(&self.shell);
+                return invariants::assert_finished(&self.shell);
             }
             invariants::check(&self.shell);
             self.next_deadline();
         }
-        panic!("it never ends: {:?}", self.shell);
+        panic!("the workflows did not finish: {:?}", self.shell);
     }
 
-    /// Does whatever can be done without time passing; says whether there was anything.
+    /// Does all work that is possible without advancing time. Returns whether there was any.
     fn settle(&mut self) -> bool {
         let mut busy = false;
         let mut delivered = true;
@@ -576,7 +577,7 @@ impl World {
                 busy = true;
             }
         }
-        busy |= self.work_off(false);
+        busy |= self.close_workflows(false);
         for (workflow_id, key, task) in self.waiting(TaskKind::Activity) {
             self.poll_activity(&workflow_id, &key, &task, false);
             if let Some(token) = self.activity_tokens.last().cloned() {
@@ -584,12 +585,12 @@ impl World {
             }
             busy = true;
         }
-        busy || self.nudge() || (!self.has_deadline() && self.work_off(true))
+        busy || self.signal_idle_workflows() || (!self.has_deadline() && self.close_workflows(true))
     }
 
-    /// Ends every workflow that has a workflow task, children before their `parents`; says whether there
-    /// were any.
-    fn work_off(&mut self, parents: bool) -> bool {
+    /// Closes every workflow that has a workflow task, and returns whether there were any. Workflows with pending
+    /// children are included only if `parents` is set.
+    fn close_workflows(&mut self, parents: bool) -> bool {
         let mut tasks = self.waiting(TaskKind::Workflow);
         tasks.retain(|(workflow_id, key, _)| {
             parents || self.run(workflow_id, &key.run_id).is_some_and(|run| run.children.is_empty())
@@ -605,8 +606,8 @@ impl World {
         !tasks.is_empty()
     }
 
-    /// Signals the workflows that wait for nothing else; says whether there were any.
-    fn nudge(&mut self) -> bool {
+    /// Signals the idle workflows, so that they get a workflow task. Returns whether there were any.
+    fn signal_idle_workflows(&mut self) -> bool {
         let idle = |run: &Run| {
             let pending = run.activities.len() + run.timers.len() + run.children.len();
             run.is_running() && run.pending_task().is_none() && !run.is_backing_off() && pending == 0
@@ -619,12 +620,12 @@ impl World {
             let signal =
                 SignalWorkflowExecutionRequest { workflow_execution, signal_name: "end".into(), ..Default::default() };
             let outcome = self.send(workflow_id, input::Kind::Signal(signal));
-            assert!(outcome.changed, "an idle workflow takes no signal: {:?}", outcome.reply);
+            assert!(outcome.changed, "an idle workflow did not accept a signal: {:?}", outcome.reply);
         }
         !ids.is_empty()
     }
 
-    /// The open run, loaded or not.
+    /// Returns the open run, whether or not it is loaded.
     fn open_run(&self, workflow_id: &str) -> Option<Run> {
         self.current(workflow_id).filter(Run::is_running)
     }
@@ -662,7 +663,7 @@ fn is_done(outcome: &Outcome) -> bool {
     matches!(outcome.reply.kind, Some(reply::Kind::Done(_)))
 }
 
-/// Codes of rejections that leave a message where it is.
+/// Returns whether a rejection with this code leaves the message in the outbox to be retried.
 fn is_temporary(code: i32) -> bool {
     use bristlecone_machine::reply::code;
     !matches!(code, code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED)

@@ -1,10 +1,10 @@
-//! What can happen: operations on a handful of workflow ids, small enough to shrink well.
+//! The random operations and their strategies. They use small values, so that failures shrink well.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// Workflow ids there are: few, so that they meet.
+/// The number of workflow ids. It is small, so that operations often hit the same workflow.
 pub const WORKFLOWS: u8 = 4;
 
 #[derive(Debug, Clone)]
@@ -14,7 +14,7 @@ pub enum Op {
         request: u8,
         conflict: i32,
         reuse: i32,
-        shape: Shape,
+        options: StartOptions,
     },
     SignalWithStart {
         workflow: u8,
@@ -43,23 +43,23 @@ pub enum Op {
         request: u8,
         conflict: i32,
     },
-    /// Resets the current run, or a `former` one, to the `point`-th of its events that may do.
+    /// Resets the current run, or a `former` one, to its `point`-th valid reset point.
     Reset {
         workflow: u8,
         point: u8,
         request: u8,
         former: bool,
     },
-    /// An operator pauses, unpauses or resets every activity of the run, or the run, or changes its options.
+    /// Pauses, unpauses or resets all activities, or pauses, unpauses or changes the options of the workflow.
     Operate {
         workflow: u8,
         what: u8,
     },
-    /// An operator makes or changes the namespace's rule, or removes it.
+    /// Sets or removes the namespace's workflow rule.
     Rule {
         what: u8,
     },
-    /// Takes the `which`-th waiting workflow task; `again`: with the last poll's request id.
+    /// Starts the `which`-th waiting workflow task. With `again`, reuses the previous poll's request id.
     PollWorkflow {
         which: u8,
         again: bool,
@@ -68,10 +68,10 @@ pub enum Op {
         which: u8,
         commands: Vec<Cmd>,
         force: bool,
-        hand_out: bool,
+        return_next: bool,
         sticky: bool,
     },
-    /// A poll and its answer at once.
+    /// Starts a workflow task and completes it immediately.
     Work {
         which: u8,
         commands: Vec<Cmd>,
@@ -102,57 +102,57 @@ pub enum Op {
         how: End,
         by_id: bool,
     },
-    /// A poll and its answer at once.
+    /// Starts an activity task and responds to it immediately.
     WorkActivity {
         which: u8,
         how: End,
     },
-    /// Lets time pass, in milliseconds, and wakes what is due.
-    Pass {
+    /// Advances time and wakes the entities that are due.
+    AdvanceTime {
         ms: u32,
     },
-    /// Goes to the next deadline of any chain, and wakes what is due.
+    /// Advances time to the earliest deadline and wakes the entities that are due.
     NextDeadline,
     Wake {
         workflow: u8,
     },
-    /// Delivers an outbox row; its reply waits for [`Op::Answer`].
+    /// Delivers an outbox message. Its reply stays in flight until [`Op::DeliverReply`].
     Deliver {
         which: u8,
     },
-    Answer {
+    DeliverReply {
         which: u8,
     },
-    /// The reply never arrives.
-    LoseAnswer {
+    /// Drops a reply that is in flight.
+    LoseReply {
         which: u8,
     },
-    RepeatAnswer {
+    DuplicateReply {
         which: u8,
     },
-    /// Delivers every row that may be, and hands the replies to their senders.
+    /// Delivers every deliverable message and its reply.
     Exchange,
     FailOver,
     PurgeRun {
         workflow: u8,
     },
-    Nonsense {
+    InvalidInput {
         workflow: u8,
         kind: u8,
         about_current: bool,
     },
 }
 
-/// Options of a start.
+/// The options of a workflow start.
 #[derive(Debug, Clone, Default)]
-pub struct Shape {
+pub struct StartOptions {
     pub run_timeout_s: i64,
     pub execution_timeout_s: i64,
     pub retries: bool,
     pub cron: bool,
     pub delay_s: i64,
     pub eager: bool,
-    /// A start that finds an open run attaches its request to it.
+    /// Attach the request id to the open run, if there is one.
     pub attach: bool,
 }
 
@@ -181,7 +181,7 @@ pub enum End {
     Heartbeat,
 }
 
-/// Up to so many operations, after a start or two.
+/// Generates one or two starts, followed by fewer than `most` operations.
 pub fn ops(most: usize) -> impl Strategy<Value = Vec<Op>> {
     (vec(start(), 1..3), vec(op(), 1..most)).prop_map(|(starts, ops)| starts.into_iter().chain(ops).collect())
 }
@@ -215,18 +215,18 @@ fn op() -> impl Strategy<Value = Op> {
         1 => any::<u8>().prop_map(|which| Op::UndoActivity { which }),
         9 => (any::<u8>(), end(), prop::bool::weighted(0.2))
             .prop_map(|(which, how, by_id)| Op::EndActivity { which, how, by_id }),
-        3 => select(vec![1, 300, 600, 2_000, 15_000]).prop_map(|ms| Op::Pass { ms }),
+        3 => select(vec![1, 300, 600, 2_000, 15_000]).prop_map(|ms| Op::AdvanceTime { ms }),
         4 => Just(Op::NextDeadline),
         1 => id().prop_map(|workflow| Op::Wake { workflow }),
         10 => any::<u8>().prop_map(|which| Op::Deliver { which }),
-        10 => any::<u8>().prop_map(|which| Op::Answer { which }),
-        2 => any::<u8>().prop_map(|which| Op::LoseAnswer { which }),
-        1 => any::<u8>().prop_map(|which| Op::RepeatAnswer { which }),
+        10 => any::<u8>().prop_map(|which| Op::DeliverReply { which }),
+        2 => any::<u8>().prop_map(|which| Op::LoseReply { which }),
+        1 => any::<u8>().prop_map(|which| Op::DuplicateReply { which }),
         6 => Just(Op::Exchange),
         2 => Just(Op::FailOver),
         1 => id().prop_map(|workflow| Op::PurgeRun { workflow }),
         2 => (id(), 0..50_u8, any::<bool>())
-            .prop_map(|(workflow, kind, about_current)| Op::Nonsense { workflow, kind, about_current }),
+            .prop_map(|(workflow, kind, about_current)| Op::InvalidInput { workflow, kind, about_current }),
     ]
 }
 
@@ -235,7 +235,7 @@ fn id() -> impl Strategy<Value = u8> {
 }
 
 fn start() -> impl Strategy<Value = Op> {
-    let shape = (
+    let options = (
         select(vec![0_i64, 0, 0, 0, 0, 7, 60]),
         select(vec![0_i64, 0, 0, 0, 0, 20, 90]),
         prop::bool::weighted(0.2),
@@ -244,7 +244,7 @@ fn start() -> impl Strategy<Value = Op> {
         prop::bool::weighted(0.2),
         any::<bool>(),
     );
-    let shape = shape.prop_map(|(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| Shape {
+    let options = options.prop_map(|(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| StartOptions {
         run_timeout_s,
         execution_timeout_s,
         retries,
@@ -253,19 +253,19 @@ fn start() -> impl Strategy<Value = Op> {
         eager,
         attach,
     });
-    (id(), 0..6_u8, 0..=3_i32, 0..=4_i32, shape).prop_map(|(workflow, request, conflict, reuse, shape)| Op::Start {
+    (id(), 0..6_u8, 0..=3_i32, 0..=4_i32, options).prop_map(|(workflow, request, conflict, reuse, options)| Op::Start {
         workflow,
         request,
         conflict,
         reuse,
-        shape,
+        options,
     })
 }
 
 fn complete() -> impl Strategy<Value = Op> {
     let flags = (any::<bool>(), prop::bool::weighted(0.3), any::<bool>());
-    (any::<u8>(), vec(command(), 0..4), flags).prop_map(|(which, commands, (force, hand_out, sticky))| {
-        Op::CompleteWorkflow { which, commands, force, hand_out, sticky }
+    (any::<u8>(), vec(command(), 0..4), flags).prop_map(|(which, commands, (force, return_next, sticky))| {
+        Op::CompleteWorkflow { which, commands, force, return_next, sticky }
     })
 }
 
@@ -279,9 +279,9 @@ fn command() -> impl Strategy<Value = Cmd> {
     let timeouts = (timeout(), timeout(), timeout(), timeout());
     prop_oneof![
         10 => (0..6_u8, timeouts, select(vec![0, 0, 1, 2]), prop::bool::weighted(0.2)).prop_map(
-            |(id, (close, start, work, beat), attempts, eager)| Cmd::Activity {
+            |(id, (close, start, work, heartbeat), attempts, eager)| Cmd::Activity {
                 id,
-                timeouts: [close, start, work, beat],
+                timeouts: [close, start, work, heartbeat],
                 attempts,
                 eager,
             }

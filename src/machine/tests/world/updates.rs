@@ -1,4 +1,4 @@
-//! Updates, update-with-start and resets, and what workers say of updates.
+//! The update, update-with-start and reset operations, and the workers' update messages.
 
 use bristlecone_machine::Run;
 use bristlecone_proto::entity::{Reset, UpdateWithStart, input};
@@ -15,11 +15,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::Name;
 use prost_types::Any;
 
-use super::ops::Shape;
+use super::ops::StartOptions;
 use super::{World, commands, execution};
 use commands::name;
 
-const SHAPE: Shape = Shape {
+const DEFAULT_OPTIONS: StartOptions = StartOptions {
     run_timeout_s: 0,
     execution_timeout_s: 0,
     retries: false,
@@ -36,7 +36,7 @@ impl World {
 
     pub(super) fn update_with_start(&mut self, workflow: u8, update: u8, start: u8, conflict: i32) {
         let both = UpdateWithStart {
-            start: Some(commands::start(workflow, start, conflict, 0, &SHAPE)),
+            start: Some(commands::start(workflow, start, conflict, 0, &DEFAULT_OPTIONS)),
             update: Some(request(workflow, update)),
         };
         self.send(&name(workflow), input::Kind::UpdateWithStart(both));
@@ -47,7 +47,7 @@ impl World {
         let Some(store) = self.shell.store(&workflow_id) else { return };
         let current = self.current(&workflow_id).map(|run| run.id.clone()).unwrap_or_default();
         let run_id = store.run_ids().into_iter().find(|id| former && *id != current).unwrap_or(current);
-        let may_do = |kind: EventType| {
+        let is_reset_point = |kind: EventType| {
             matches!(
                 kind,
                 EventType::WorkflowTaskStarted
@@ -57,7 +57,7 @@ impl World {
             )
         };
         let events = store.batches(&run_id).concat();
-        let points: Vec<i64> = events.iter().filter(|e| may_do(e.event_type())).map(|e| e.event_id).collect();
+        let points: Vec<i64> = events.iter().filter(|e| is_reset_point(e.event_type())).map(|e| e.event_id).collect();
         let Some(point) = points.get(usize::from(point) % points.len().max(1)) else { return };
         let reset = ResetWorkflowExecutionRequest {
             workflow_execution: Some(WorkflowExecution { workflow_id: workflow_id.clone(), run_id: run_id.clone() }),
@@ -83,7 +83,7 @@ fn request(workflow: u8, update: u8) -> UpdateWorkflowExecutionRequest {
     }
 }
 
-/// What a worker says of the updates that it has: one thing or another, by `chance`.
+/// Builds a worker's messages for the run's updates. `chance` decides which are accepted, rejected or completed.
 pub(super) fn messages(run: &Run, chance: u64) -> Vec<Message> {
     let mut messages = Vec::new();
     for (at, update) in run.admitted.iter().enumerate().filter(|(_, update)| update.sent) {

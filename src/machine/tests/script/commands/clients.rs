@@ -1,4 +1,4 @@
-//! What clients send.
+//! Script commands for client and operator requests to workflows.
 
 use bristlecone_proto::entity::{HistoryHead, Reset, UpdateWithStart, input::Kind};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
@@ -131,7 +131,7 @@ impl Commands {
             }),
             "update" => Kind::Update(self.update(line)),
             "poll-update" => Kind::PollUpdate(PollWorkflowExecutionUpdateRequest {
-                update_ref: Some(UpdateRef { workflow_execution: self.execution(line), update_id: line.what().into() }),
+                update_ref: Some(UpdateRef { workflow_execution: self.execution(line), update_id: line.arg().into() }),
                 ..PollWorkflowExecutionUpdateRequest::default()
             }),
             "update-with-start" => {
@@ -158,12 +158,12 @@ impl Commands {
         UpdateWorkflowExecutionRequest {
             workflow_execution: self.execution(line),
             first_execution_run_id: self.names.id(&line.or("first", "")),
-            request: Some(update_request(line.what(), line.value("args"))),
+            request: Some(update_request(line.arg(), line.value("args"))),
             ..UpdateWorkflowExecutionRequest::default()
         }
     }
 
-    /// The histories are read as the cluster's front reads them.
+    /// Builds a reset input with the histories that the frontend would attach.
     fn reset(&mut self, line: &Line) -> Reset {
         let excluded = line.value("exclude").into_iter().flat_map(|kinds| kinds.split(','));
         let excluded = excluded.map(|kind| match kind {
@@ -254,7 +254,7 @@ impl Commands {
     }
 }
 
-/// `mask=a,b` names the fields; `restore` brings all back.
+/// `mask=a,b` selects the fields to update. `restore` restores the original options.
 fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateActivityOptionsRequest {
     let options = ActivityOptions {
         task_queue: line.value("queue").map(|name| TaskQueue { name: name.into(), ..TaskQueue::default() }),

@@ -1,14 +1,14 @@
-//! Workflow rules of the namespace: `rule slow type=Work attempts=2` makes one that pauses what it applies to,
-//! `no-rule slow` removes it.
+//! Script commands for workflow rules. `rule slow type=Work attempts=2` adds a rule that pauses matching activities,
+//! and `no-rule slow` removes it.
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
 
 use super::{Commands, Line};
 
 impl Commands {
-    /// Rules are tried in the order of their ids.
+    /// Adds, replaces or removes a rule. Rules are evaluated in order of their ids.
     pub fn rule(&mut self, line: &Line) {
-        let id = line.what().to_string();
+        let id = line.arg().to_string();
         let rules = &mut self.shell.namespace.rules;
         rules.retain(|rule| rule.id != id);
         if line.name() == "rule" {
@@ -32,7 +32,7 @@ fn rule(line: &Line, id: String) -> Rule {
         text("queue", Field::TaskQueue, Compare::NotEqual),
         number("attempts", Field::Attempts),
         number("backoff", Field::BackoffInterval),
-        line.has("senseless").then_some(Condition::Invalid),
+        line.has("invalid").then_some(Condition::Invalid),
     ];
     let workflow = [
         text("workflow", Field::WorkflowId, Compare::Equal),

@@ -1,4 +1,4 @@
-//! What clients ask of schedules: the word after the command is the schedule's id.
+//! Script commands for schedules. The word after the command is the schedule id.
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
@@ -21,15 +21,15 @@ use super::super::span;
 use super::{Commands, Line, duration, payload, payloads};
 use crate::shell::{SECOND, START};
 
-/// The chain that the command is for, if it is about a schedule.
+/// Returns the target entity if the command is a schedule command.
 pub fn entity_of(line: &Line) -> Option<String> {
     let is_schedules = line.name().ends_with("-schedule") || line.name() == "matching-times";
-    is_schedules.then(|| EntityKind::Schedule.encode(line.what()))
+    is_schedules.then(|| EntityKind::Schedule.encode(line.arg()))
 }
 
 impl Commands {
     pub fn schedule_input(&mut self, line: &Line) -> Option<Kind> {
-        let schedule_id = line.what().to_string();
+        let schedule_id = line.arg().to_string();
         Some(match line.name() {
             "create-schedule" => Kind::CreateSchedule(
                 CreateScheduleRequest {
@@ -159,11 +159,11 @@ fn overlap(name: Option<&str>) -> ScheduleOverlapPolicy {
         Some("cancel") => ScheduleOverlapPolicy::CancelOther,
         Some("terminate") => ScheduleOverlapPolicy::TerminateOther,
         Some("all") => ScheduleOverlapPolicy::AllowAll,
-        Some(other) => panic!("no overlap policy: {other}"),
+        Some(other) => panic!("unknown overlap policy {other}"),
     }
 }
 
-/// A time after the start of the script.
+/// Returns the time `nanos` after the start of the script.
 fn at(nanos: i64) -> Timestamp {
     let nanos = START + nanos;
     Timestamp { seconds: nanos / SECOND, nanos: (nanos % SECOND) as i32 }

@@ -1,4 +1,4 @@
-//! Standalone activities: what clients send. `standalone=a` names the activity, also in workers' and operators'
+//! Script commands for standalone activities. `standalone=a` gives the activity id, here and in worker and operator
 //! commands.
 
 use bristlecone_proto::EntityKind;
@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use super::clients::{links, retry_policy};
 use super::{Commands, Line, duration, payloads};
 
-/// The chain that a command is about.
+/// Returns the workflow or standalone activity that a command targets.
 pub fn entity_of(line: &Line) -> String {
     line.value("standalone").map_or_else(|| line.or("id", "wf"), |id| EntityKind::Activity.encode(id))
 }

@@ -1,9 +1,13 @@
-//! What workers answer, and the commands of a completion: `timer id=t1 after=5s`, `cancel-timer id=t1`,
-//! `activity id=a1 …`, `cancel-activity event=5`, `child id=…`, `signal-external to=…`,
-//! `cancel-external to=…`, `marker name=m`, `upsert word=x`, `memo note=x`, `complete result=1`,
-//! `fail message=m`, `cancel`, `continue-as-new`, `message id=…`, `nexus`; and what it says of updates:
-//! `accept u1`, `reject u1 message=m`, `respond u1 result=1` (`lost`: with the request;
-//! `body=` of another type, or `none`; their ids: `accept-u1`, …).
+//! Script commands for worker responses.
+//!
+//! The indented lines after `complete` are workflow commands: `timer id=t1 after=5s`, `cancel-timer id=t1`,
+//! `activity id=a1 …`, `cancel-activity event=5`, `child id=…`, `signal-external to=…`, `cancel-external to=…`,
+//! `marker name=m`, `upsert word=x`, `memo note=x`, `complete result=1`, `fail message=m`, `cancel`,
+//! `continue-as-new`, `message id=…` and `nexus`.
+//!
+//! They can also be update messages: `accept u1`, `reject u1 message=m` and `respond u1 result=1`. Their message ids
+//! are `accept-u1` and so on. `lost` includes the original request. `body=` overrides the body's type, and
+//! `body=none` omits the body.
 
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
@@ -48,8 +52,8 @@ impl Commands {
             worker_task_queue: Some(queue(name)),
             schedule_to_start_timeout: duration(line.nanos("sticky-timeout").or(Some(5_000_000_000))),
         });
-        let says = |line: &&Line| matches!(line.name(), "accept" | "reject" | "respond");
-        let (messages, commands): (Vec<_>, Vec<_>) = step.more.iter().partition(says);
+        let is_message = |line: &&Line| matches!(line.name(), "accept" | "reject" | "respond");
+        let (messages, commands): (Vec<_>, Vec<_>) = step.indented_lines.iter().partition(is_message);
         let request = RespondWorkflowTaskCompletedRequest {
             commands: commands.into_iter().map(|line| self.command(line)).collect(),
             messages: messages.into_iter().map(message).collect(),
@@ -65,7 +69,7 @@ impl Commands {
             }),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
-        let token = self.tasks.get(line.what()).cloned();
+        let token = self.tasks.get(line.arg()).cloned();
         Kind::CompleteWorkflowTask(CompleteWorkflowTask { token, request: Some(request.into()) })
     }
 
@@ -82,7 +86,7 @@ impl Commands {
             identity: "worker".into(),
             ..RespondWorkflowTaskFailedRequest::default()
         };
-        let token = self.tasks.get(line.what()).cloned();
+        let token = self.tasks.get(line.arg()).cloned();
         Kind::FailWorkflowTask(FailWorkflowTask { token, request: Some(request.into()) })
     }
 
@@ -246,7 +250,7 @@ impl Commands {
         }
     }
 
-    /// By the poll that is the second word, or by `activity=` and the current run.
+    /// Identifies an activity by the token of the named poll, or by id if `activity=` is given.
     fn activity(&self, line: &Line) -> Option<ActivityRef> {
         if let Some(activity_id) = line.value("activity") {
             return Some(ActivityRef {
@@ -256,7 +260,7 @@ impl Commands {
                 ..ActivityRef::default()
             });
         }
-        let started = self.activities.get(line.what()).unwrap_or_else(|| panic!("no such poll: {line:?}"));
+        let started = self.activities.get(line.arg()).unwrap_or_else(|| panic!("no such poll: {line:?}"));
         let token = started.token.clone().expect("a started activity has a token");
         Some(ActivityRef {
             run_id: token.run_id,
@@ -350,9 +354,9 @@ fn failure(line: &Line, message: &str) -> Failure {
     }
 }
 
-/// What the worker says of an update.
+/// Builds an update protocol message.
 fn message(line: &Line) -> Message {
-    let id = line.what();
+    let id = line.arg();
     let lost = line.has("lost").then(|| update_request(id, None));
     let (name, value) = match line.name() {
         "accept" => {

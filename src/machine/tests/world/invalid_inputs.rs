@@ -1,4 +1,4 @@
-//! Inputs that make no sense: empty messages, and messages that name a run and nothing else.
+//! Invalid inputs: empty messages, and messages that contain only a run id.
 
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{

@@ -1,4 +1,4 @@
-//! Comparing chains: as stored, and as replayed from history.
+//! Compares an entity in memory with its stored rows and with a replay of its history.
 
 use std::fmt::Debug;
 
@@ -8,9 +8,9 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-/// The chain from its rows equals the one in memory, save what is in memory only.
+/// Asserts that the entity loaded from rows equals the one in memory, except for state that is never stored.
 pub fn assert_stored(memory: &Entity, stored: &Entity) {
-    assert_eq!(memory.record, stored.record, "the chain's record");
+    assert_eq!(memory.record, stored.record, "the entity record");
     assert_rows("sends", &memory.sends, &stored.sends);
     assert_rows("receipts", &memory.receipts, &stored.receipts);
     let rows = |entity: &Entity| {
@@ -46,34 +46,34 @@ fn assert_rows<K: Ord + Clone + Debug, V: Clone + Debug + PartialEq>(what: &str,
     assert_eq!(a.len(), b.len(), "{what}: count");
 }
 
-/// Folding the history from its first event gives the run's state, save what history does not tell.
+/// Asserts that replaying the history yields the run's state, except for state that history does not record.
 pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits) {
     let ids: Vec<i64> = batches.iter().flatten().map(|event| event.event_id).collect();
     assert_eq!(ids, (1..run.head.next_event_id).collect::<Vec<_>>(), "event ids");
     assert!(batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id), "task ids of {}", run.id);
     let buffered: Vec<HistoryEvent> = run.buffered.iter().map(|(_, event)| event.clone()).collect();
     let replayed = rebuild(&run.id, batches, &buffered, limits).expect("history begins with a first event");
-    assert_eq!(told_head(run), told_head(&replayed), "head of {}", run.id);
-    assert_eq!(told_fields(run), told_fields(&replayed), "fields");
-    // A reset offers anew what was scheduled long ago.
+    assert_eq!(replayable_head(run), replayable_head(&replayed), "head of {}", run.id);
+    assert_eq!(replayable_fields(run), replayable_fields(&replayed), "fields");
+    // A reset offers pending activities again, which changes their first scheduled time.
     let was_reset = run.head.reset_start_time.is_some();
-    let told = |activity: &record::Activity| {
-        let mut told = told_activity(activity);
-        told.first_scheduled_time = told.first_scheduled_time.filter(|_| !was_reset);
-        told
+    let replayable = |activity: &record::Activity| {
+        let mut replayable = replayable_activity(activity);
+        replayable.first_scheduled_time = replayable.first_scheduled_time.filter(|_| !was_reset);
+        replayable
     };
-    // The end of an activity that was canceled in the step that closed the run was never written.
+    // If an activity was canceled in the step that closed the run, its close event was never written.
     let known = |id: &i64| run.is_running() || run.activities.contains(id);
     let activities = |run: &Run| {
         let activities = run.activities.iter().filter(|(id, _)| known(id));
-        activities.map(|(_, activity)| told(activity)).collect::<Vec<_>>()
+        activities.map(|(_, activity)| replayable(activity)).collect::<Vec<_>>()
     };
     assert_eq!(activities(run), activities(&replayed), "activities");
     assert_rows("timers", &run.timers, &replayed.timers);
     assert_rows("children", &run.children, &replayed.children);
     assert_rows("external signals", &run.external_signals, &replayed.external_signals);
     assert_rows("external cancels", &run.external_cancels, &replayed.external_cancels);
-    // An update that was admitted by a reset and rejected since is told of by its admission only.
+    // If an update was admitted by a reset and later rejected, history records only its admission.
     let accepted = |run: &Run| {
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
         accepted.map(|(id, update)| (id.clone(), *update)).collect::<Vec<_>>()
@@ -81,8 +81,8 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert_eq!(accepted(run), accepted(&replayed), "updates");
 }
 
-/// What history tells of a run's scalars.
-fn told_head(run: &Run) -> record::Head {
+/// Returns the run's head without the fields that history does not record.
+fn replayable_head(run: &Run) -> record::Head {
     let mut head = record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
@@ -107,7 +107,7 @@ fn told_head(run: &Run) -> record::Head {
         ..(*run.head).clone()
     };
     head.request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
-    // The events of a repeated attempt are written when it completes.
+    // The events of a retried workflow task are written only when it completes.
     head.workflow_task = head.workflow_task.filter(|task| task.attempt == 1).map(|task| record::WorkflowTask {
         original_scheduled_time: None,
         queue: None,
@@ -117,7 +117,7 @@ fn told_head(run: &Run) -> record::Head {
     head
 }
 
-fn told_fields(run: &Run) -> record::Fields {
+fn replayable_fields(run: &Run) -> record::Fields {
     let mut fields = (*run.fields).clone();
     fields.registered_types.clear();
     if let Some(attributes) = &mut fields.search_attributes {
@@ -128,9 +128,9 @@ fn told_fields(run: &Run) -> record::Fields {
     fields
 }
 
-fn told_activity(activity: &record::Activity) -> record::Activity {
+fn replayable_activity(activity: &record::Activity) -> record::Activity {
     let mut activity = activity.clone();
-    // What an operator changed stands in no event.
+    // Changes made by an operator are not recorded in history.
     if let Some(original) = activity.original_options.take() {
         activity.task_queue = original.task_queue.map(|queue| queue.name).unwrap_or_default();
         activity.schedule_to_close_timeout = original.schedule_to_close_timeout;

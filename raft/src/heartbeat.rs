@@ -1,0 +1,107 @@
+//! The heartbeat ticker: one timer for all of a node's groups.
+//!
+//! By default, openraft wakes every group 25 times a second to check whether a heartbeat or an election is due, and
+//! almost always neither is. Instead, a single timer triggers the heartbeats of all groups that this node leads. They
+//! are sent at the same moment, so they share frames. A group's own openraft timer runs only while its leader is
+//! unknown or silent, which is when an election may be needed.
+//!
+//! # Contract
+//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`].
+//! - A follower's timer is running before an election can become due. It starts within two heartbeat intervals of the
+//!   last contact with the leader, and an election waits longer than the lease, which is at least three intervals.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+use crate::group::Group;
+use crate::groups::Groups;
+
+/// Tracks when a replica last had contact with its leader.
+#[derive(Debug)]
+pub(crate) struct LeaderContact {
+    since: Instant,
+    /// Time of the last contact, in milliseconds after `since`.
+    last_contact_ms: AtomicU64,
+    /// Whether openraft's own timer is running.
+    timer_enabled: AtomicBool,
+}
+
+impl LeaderContact {
+    /// Creates the state for a newly opened group, whose openraft timer is running.
+    pub fn new() -> Self {
+        Self { since: Instant::now(), last_contact_ms: AtomicU64::new(0), timer_enabled: AtomicBool::new(true) }
+    }
+
+    /// Records a message from a node that this replica accepts as leader.
+    pub fn record(&self) {
+        let millis = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_contact_ms.store(millis, Ordering::Relaxed);
+    }
+
+    #[cfg(test)]
+    pub fn timer_enabled(&self) -> bool {
+        self.timer_enabled.load(Ordering::Relaxed)
+    }
+
+    fn silence(&self) -> Duration {
+        self.since.elapsed().saturating_sub(Duration::from_millis(self.last_contact_ms.load(Ordering::Relaxed)))
+    }
+}
+
+/// Sends heartbeats and switches election timers on and off, until the groups are shut down.
+pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
+    // Tick twice per heartbeat interval, to notice a silent leader in time.
+    let mut ticker = interval(heartbeat / 2);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut is_due = false;
+    loop {
+        ticker.tick().await;
+        is_due = !is_due;
+        let open = groups.list();
+        let heartbeats = open.iter().filter(|group| group.update_election_timer(heartbeat) && is_due).map(Group::send_heartbeat);
+        // Do not let one busy group delay the others. A busy group has entries to send anyway.
+        drop(timeout(heartbeat / 2, join_all(heartbeats)).await);
+    }
+}
+
+impl Group {
+    /// Returns whether this replica was in contact with a quorum in the last `within`.
+    ///
+    /// A follower must have had contact with its leader, and a leader with a majority of the voters. Knowing a leader
+    /// is not enough, because a partitioned replica keeps reporting its last one.
+    pub fn has_quorum_contact(&self, within: Duration) -> bool {
+        let leadership = *self.inner.leadership.borrow();
+        if !leadership.is_local {
+            return leadership.leader.is_some() && self.inner.leader_contact.silence() < within;
+        }
+        let voters = self.status().voters;
+        let metrics = self.inner.core.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let is_recent = |node: &u64| {
+            let at = metrics.heartbeat.as_ref().and_then(|acks| acks.get(node).copied().flatten());
+            *node == self.inner.me || at.is_some_and(|at| at.elapsed() < within)
+        };
+        voters.iter().filter(|node| is_recent(node)).count() > voters.len() / 2
+    }
+
+    /// Runs openraft's timer only if an election may become due. Returns whether this node is the leader.
+    fn update_election_timer(&self, heartbeat: Duration) -> bool {
+        let leadership = *self.inner.leadership.borrow();
+        let needed =
+            !leadership.is_local && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= heartbeat * 3 / 2);
+        if self.inner.leader_contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
+            self.inner.core.runtime_config().tick(needed);
+        }
+        leadership.is_local
+    }
+
+    async fn send_heartbeat(&self) {
+        // This fails only if the core has stopped, and then no heartbeat is needed.
+        drop(self.inner.core.trigger().heartbeat().await);
+    }
+}
