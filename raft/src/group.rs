@@ -26,11 +26,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::heartbeat::LeaderContact;
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::entry::{ENTRY_OVERHEAD, Envelope, Kind, Proposal};
 use crate::error::{Error, ProposeError, ReadError};
+use crate::heartbeat::LeaderContact;
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::state_machine::StateMachine;
@@ -325,10 +325,10 @@ impl Group {
 
     fn next_epoch(&self, term: u64) -> EpochId {
         let current = self.inner.shared.epoch();
-        let mut last_attempted_epoch = self.inner.last_attempted_epoch.lock();
-        let restart = [current, *last_attempted_epoch].iter().filter(|epoch| epoch.term == term).map(|epoch| epoch.restart).max();
-        *last_attempted_epoch = EpochId { term, restart: restart.unwrap_or(0) + 1 };
-        *last_attempted_epoch
+        let mut last = self.inner.last_attempted_epoch.lock();
+        let restart = [current, *last].iter().filter(|epoch| epoch.term == term).map(|epoch| epoch.restart).max();
+        *last = EpochId { term, restart: restart.unwrap_or(0) + 1 };
+        *last
     }
 
     /// Returns the maximum size of a decision's mutations. A larger one fails with [`ProposeError::TooLarge`].

@@ -32,11 +32,11 @@ use prost::Message;
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
-use crate::heartbeat::{LeaderContact, run_ticker};
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::error::Error;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
+use crate::heartbeat::{LeaderContact, run_ticker};
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
@@ -134,7 +134,8 @@ impl Groups {
             self.node.open(id).await?;
         }
         let Env { tasks, config, .. } = &self.node.env;
-        let background_tasks = [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
+        let background_tasks =
+            [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
         self.node.background_tasks.lock().extend(background_tasks);
         Ok(())
     }
@@ -162,7 +163,8 @@ impl Groups {
             .map_err(|error| Error::Rejected(error.to_string()))?;
         let membership = StoredMembership::new(Some(first), membership);
         let extent = record::Extent { group_id: id, ..extent };
-        self.create_replica(id, AppliedState::new(Some(first), membership, record::Cursor::default(), Some(extent))).await
+        self.create_replica(id, AppliedState::new(Some(first), membership, record::Cursor::default(), Some(extent)))
+            .await
     }
 
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
@@ -229,8 +231,8 @@ impl Groups {
     /// [`Error::Storage`] if the flush fails.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
-        for background_tasks in self.node.background_tasks.lock().drain(..) {
-            background_tasks.abort();
+        for task in self.node.background_tasks.lock().drain(..) {
+            task.abort();
         }
         let groups = std::mem::take(&mut *self.node.groups.write());
         futures::future::join_all(groups.values().map(Group::shutdown)).await;

@@ -63,7 +63,8 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
         ticker.tick().await;
         is_due = !is_due;
         let open = groups.list();
-        let heartbeats = open.iter().filter(|group| group.update_election_timer(heartbeat) && is_due).map(Group::send_heartbeat);
+        let heartbeats =
+            open.iter().filter(|group| group.update_election_timer(heartbeat) && is_due).map(Group::send_heartbeat);
         // Do not let one busy group delay the others. A busy group has entries to send anyway.
         drop(timeout(heartbeat / 2, join_all(heartbeats)).await);
     }
@@ -92,8 +93,8 @@ impl Group {
     /// Runs openraft's timer only if an election may become due. Returns whether this node is the leader.
     fn update_election_timer(&self, heartbeat: Duration) -> bool {
         let leadership = *self.inner.leadership.borrow();
-        let needed =
-            !leadership.is_local && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= heartbeat * 3 / 2);
+        let needed = !leadership.is_local
+            && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= heartbeat * 3 / 2);
         if self.inner.leader_contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
             self.inner.core.runtime_config().tick(needed);
         }

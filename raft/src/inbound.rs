@@ -9,8 +9,8 @@ use prost::Message;
 
 use crate::NodeId;
 use crate::frame::{
-    self, AppendResponse, Kind, Quarantine, Request, SnapshotResponse, SnapshotChunk, SnapshotDone, SnapshotOpen, Status,
-    TransferResponse, TransferRequest,
+    self, AppendResponse, Kind, Quarantine, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse,
+    Status, TransferRequest, TransferResponse,
 };
 use crate::group::Group;
 use crate::groups::{Groups, Node};

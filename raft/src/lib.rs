@@ -12,7 +12,6 @@
 
 #![forbid(unsafe_code)]
 
-mod heartbeat;
 mod config;
 mod cursor;
 mod entry;
@@ -20,6 +19,7 @@ mod error;
 mod frame;
 mod group;
 mod groups;
+mod heartbeat;
 mod inbound;
 mod log_store;
 mod membership;

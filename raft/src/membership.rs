@@ -97,7 +97,7 @@ impl Group {
         if voters.contains(&node) {
             let left: BTreeSet<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
             if left.is_empty() {
-                return Err(Error::Rejected("it is the last voter".to_string()));
+                return Err(Error::Rejected("cannot remove the last voter".to_string()));
             }
             return self.change(ChangeMembers::ReplaceAllVoters(left), false).await;
         }

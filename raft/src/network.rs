@@ -30,9 +30,7 @@ use prost::Message;
 
 use crate::NodeId;
 use crate::config::RaftConfig;
-use crate::frame::{
-    self, AppendResponse, AppendHead, Kind, Quarantine, Status, TransferResponse, TransferRequest,
-};
+use crate::frame::{self, AppendHead, AppendResponse, Kind, Quarantine, Status, TransferRequest, TransferResponse};
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
 use crate::snapshot::{SnapshotData, Snapshots};
@@ -313,7 +311,9 @@ pub(crate) fn decode_append_response(response: &AppendResponse) -> Option<Append
         AppendResponse::ACCEPTED => Some(AppendEntriesResponse::Success),
         AppendResponse::PARTIAL => Some(AppendEntriesResponse::PartialSuccess(matched(&response.matched))),
         AppendResponse::CONFLICT => Some(AppendEntriesResponse::Conflict),
-        AppendResponse::HIGHER_VOTE => Some(AppendEntriesResponse::HigherVote(types::vote_from(response.vote.as_ref()?))),
+        AppendResponse::HIGHER_VOTE => {
+            Some(AppendEntriesResponse::HigherVote(types::vote_from(response.vote.as_ref()?)))
+        }
         _ => None,
     }
 }

@@ -153,7 +153,8 @@ async fn purge_up_to(group: &Group, upto: u64) -> Result<(), Error> {
     let core = &group.inner.core;
     core.trigger().snapshot().await.map_err(|_| Error::Stopped)?;
     let mut snapshot = core.watch_snapshot_progress();
-    let registered = timeout(SNAPSHOT_BUILD_TIMEOUT, snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto))).await;
+    let registered =
+        timeout(SNAPSHOT_BUILD_TIMEOUT, snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto))).await;
     if registered.is_err() {
         return Err(Error::Timeout("a snapshot to be registered"));
     }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::NodeId;
 use crate::error::Error;
-use crate::frame::{self, Kind, SnapshotResponse, SnapshotChunk, SnapshotDone, SnapshotFileHead, SnapshotOpen};
+use crate::frame::{self, Kind, SnapshotChunk, SnapshotDone, SnapshotFileHead, SnapshotOpen, SnapshotResponse};
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::snapshot::Files;

@@ -90,7 +90,12 @@ impl StateMachine {
         }
     }
 
-    fn add_entry(&self, pending: &mut PendingWrite, entry: Entry, responder: Option<ApplyResponder<TypeConfig>>) -> Result<(), io::Error> {
+    fn add_entry(
+        &self,
+        pending: &mut PendingWrite,
+        entry: Entry,
+        responder: Option<ApplyResponder<TypeConfig>>,
+    ) -> Result<(), io::Error> {
         pending.next.log_id = Some(entry.log_id);
         pending.entries += 1;
         pending.bytes += entry.encoded.len();
@@ -100,17 +105,19 @@ impl StateMachine {
                 pending.next.set_membership(StoredMembership::new(Some(entry.log_id), membership));
                 Outcome::Nothing
             }
-            Payload::Normal(raw) => match self.validate(&pending.next.cursor, &raw).map_err(|e| corrupt(&entry.log_id, e))? {
-                Ok((cursor, mutations)) => {
-                    pending.next.cursor = cursor;
-                    if !mutations.is_empty() {
-                        pending.batches.push(mutations.clone());
+            Payload::Normal(raw) => {
+                match self.validate(&pending.next.cursor, &raw).map_err(|e| corrupt(&entry.log_id, e))? {
+                    Ok((cursor, mutations)) => {
+                        pending.next.cursor = cursor;
+                        if !mutations.is_empty() {
+                            pending.batches.push(mutations.clone());
+                        }
+                        pending.accepted.push((entry.log_id.index, mutations));
+                        Outcome::Applied
                     }
-                    pending.accepted.push((entry.log_id.index, mutations));
-                    Outcome::Applied
+                    Err(reason) => Outcome::Rejected(reason),
                 }
-                Err(reason) => Outcome::Rejected(reason),
-            },
+            }
         };
         if let Some(responder) = responder {
             pending.responders.push((responder, outcome));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{ListPage, VisibilityQuery, Scan, list_page, request, response};
+use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};

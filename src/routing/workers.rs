@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, WorkerShutdown, TaskKind, request, response};
+use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, WorkerShutdown, request, response};
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;

@@ -157,7 +157,13 @@ struct Position {
 }
 
 impl<'a> Search<'a> {
-    fn new(store: &'a dyn Read, filter: &'a Filter, list: &'a VisibilityQuery, rows_max: usize, deadline: Instant) -> Self {
+    fn new(
+        store: &'a dyn Read,
+        filter: &'a Filter,
+        list: &'a VisibilityQuery,
+        rows_max: usize,
+        deadline: Instant,
+    ) -> Self {
         let order = order(filter);
         Self {
             store,

@@ -126,7 +126,8 @@ async fn election_timers_stop_while_heartbeats_arrive() {
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
-    let timers_stopped = |cluster: &Cluster| cluster.replicas(1).iter().all(|group| !group.inner.leader_contact.timer_enabled());
+    let timers_stopped =
+        |cluster: &Cluster| cluster.replicas(1).iter().all(|group| !group.inner.leader_contact.timer_enabled());
     cluster.until("all timers to stop", timers_stopped).await;
     let heartbeats = cluster.network.calls(crate::Lane::Control);
     for _ in 0..300 {
@@ -138,7 +139,11 @@ async fn election_timers_stop_while_heartbeats_arrive() {
     assert!((296..=304).contains(&heartbeats), "{heartbeats}");
     let leader = shard.group.status().leader;
     cluster.crash(leader);
-    cluster.until("timers to run", |cluster| cluster.replicas(1).iter().any(|group| group.inner.leader_contact.timer_enabled())).await;
+    cluster
+        .until("timers to run", |cluster| {
+            cluster.replicas(1).iter().any(|group| group.inner.leader_contact.timer_enabled())
+        })
+        .await;
     assert_ne!(cluster.lead(1).await.group.status().leader, leader);
     cluster.assert_healthy();
 }

@@ -9,7 +9,9 @@ use proptest::prelude::*;
 
 use crate::cursor::EpochId;
 use crate::entry::{Entry, Envelope, Kind as EntryKind, NewPayload, Payload, Proposal};
-use crate::frame::{self, AppendResponse, AppendHead, Kind, SnapshotResponse, SnapshotChunk, SnapshotOpen, VoteRequest};
+use crate::frame::{
+    self, AppendHead, AppendResponse, Kind, SnapshotChunk, SnapshotOpen, SnapshotResponse, VoteRequest,
+};
 use crate::types;
 
 /// A way to corrupt a byte string.

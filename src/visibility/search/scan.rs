@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bristlecone_machine::time::nanos;
-use bristlecone_proto::node::{ListPage, VisibilityQuery, Scan, ScanPosition, list_page};
+use bristlecone_proto::node::{ListPage, Scan, ScanPosition, VisibilityQuery, list_page};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, Slot};

@@ -153,7 +153,9 @@ impl Commands {
         }
         Some(match line.name() {
             "wake" => input::Kind::Wake(bristlecone_proto::entity::Wake {}),
-            "persist-task-start" => input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) }),
+            "persist-task-start" => {
+                input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) })
+            }
             "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),

@@ -11,8 +11,8 @@
 #![allow(dead_code, reason = "each test binary uses a different part of the shell")]
 #![allow(clippy::indexing_slicing, reason = "a panic fails the test")]
 
-pub mod print;
 pub mod compare;
+pub mod print;
 pub mod store;
 
 use std::collections::BTreeMap;

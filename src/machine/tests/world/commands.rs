@@ -137,7 +137,13 @@ pub fn unpause(execution: WorkflowExecution) -> Kind {
     operate(execution, 2)
 }
 
-pub fn start(workflow: u8, request: u8, conflict: i32, reuse: i32, options: &StartOptions) -> StartWorkflowExecutionRequest {
+pub fn start(
+    workflow: u8,
+    request: u8,
+    conflict: i32,
+    reuse: i32,
+    options: &StartOptions,
+) -> StartWorkflowExecutionRequest {
     StartWorkflowExecutionRequest {
         workflow_id: name(workflow),
         workflow_type: Some(workflow_type()),
@@ -151,7 +157,9 @@ pub fn start(workflow: u8, request: u8, conflict: i32, reuse: i32, options: &Sta
         cron_schedule: if options.cron { "@every 5s".into() } else { String::new() },
         workflow_start_delay: some_seconds(options.delay_s),
         request_eager_execution: options.eager,
-        on_conflict_options: options.attach.then(|| OnConflictOptions { attach_request_id: true, ..Default::default() }),
+        on_conflict_options: options
+            .attach
+            .then(|| OnConflictOptions { attach_request_id: true, ..Default::default() }),
         ..StartWorkflowExecutionRequest::default()
     }
 }

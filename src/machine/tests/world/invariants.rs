@@ -115,7 +115,9 @@ fn sends(entity: &Entity) -> impl Iterator<Item = (&Send, &input::Kind)> {
 /// Asserts that no run is open and that no messages, receipts, tasks or deadlines remain.
 pub fn assert_finished(shell: &Shell) {
     for workflow_id in shell.workflow_ids() {
-        let (Some(entity), Some(store)) = (shell.with_all_runs(&workflow_id), shell.store(&workflow_id)) else { continue };
+        let (Some(entity), Some(store)) = (shell.with_all_runs(&workflow_id), shell.store(&workflow_id)) else {
+            continue;
+        };
         let open = entity.current().filter(|run| run.is_running());
         assert!(open.is_none(), "{workflow_id} is still running: {open:?}");
         assert!(entity.sends.is_empty(), "messages of {workflow_id} are left: {:?}", entity.sends);

@@ -7,8 +7,8 @@
 
 pub mod commands;
 mod histories;
-mod invariants;
 mod invalid_inputs;
+mod invariants;
 pub mod ops;
 mod updates;
 

@@ -244,15 +244,16 @@ fn start() -> impl Strategy<Value = Op> {
         prop::bool::weighted(0.2),
         any::<bool>(),
     );
-    let options = options.prop_map(|(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| StartOptions {
-        run_timeout_s,
-        execution_timeout_s,
-        retries,
-        cron,
-        delay_s: if cron { 0 } else { delay_s },
-        eager,
-        attach,
-    });
+    let options =
+        options.prop_map(|(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| StartOptions {
+            run_timeout_s,
+            execution_timeout_s,
+            retries,
+            cron,
+            delay_s: if cron { 0 } else { delay_s },
+            eager,
+            attach,
+        });
     (id(), 0..6_u8, 0..=3_i32, 0..=4_i32, options).prop_map(|(workflow, request, conflict, reuse, options)| Op::Start {
         workflow,
         request,
