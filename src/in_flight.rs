@@ -1,4 +1,4 @@
-//! Tracks operations in flight, so that an orderly stop can wait for them.
+//! Tracks operations in flight, so that a graceful stop can wait for them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ pub struct Operation {
 }
 
 impl InFlight {
+    /// Starts tracking an operation, until the returned guard is dropped.
     pub fn begin(&self) -> Operation {
         let mut operations = self.0.lock();
         let number = operations.next;
@@ -35,6 +36,7 @@ impl InFlight {
         Operation { of: self.clone(), number }
     }
 
+    /// Returns the number of operations in flight.
     pub fn count(&self) -> usize {
         self.0.lock().running.len()
     }

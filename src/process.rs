@@ -1,11 +1,11 @@
-//! What the operating system says about this process.
+//! Resource limits and memory use of this process, as the operating system reports them.
 
 use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Lets this process have as many files and connections open as the system allows it, and says how many. What it begins
-/// with is 1,024 mostly, for the sake of programs that use `select`.
+/// Raises the soft limit on open files to the hard limit, and returns the resulting limit. The initial soft limit is
+/// usually 1,024, for compatibility with programs that use `select`.
 pub fn raise_open_files() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_ok();
@@ -13,21 +13,21 @@ pub fn raise_open_files() -> usize {
     files.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX))
 }
 
-/// Bytes of memory in use (resident), 0 where it cannot be told.
+/// Returns the resident set size in bytes, or 0 if it is unknown.
 pub fn resident_bytes() -> u64 {
     let Ok(statm) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = statm.split_ascii_whitespace().nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     pages * rustix::param::page_size() as u64
 }
 
-/// Bytes of memory that this process may have: the control group's limit, or the machine's memory; 0 where
-/// it cannot be told.
+/// Returns the memory available to this process in bytes: the cgroup limit if there is one, or else the machine's
+/// physical memory. Returns 0 if it is unknown.
 pub fn machine_memory_bytes() -> u64 {
     cgroup_memory_bytes().unwrap_or_else(physical_memory_bytes)
 }
 
-/// The memory limit of this process's control group (version 1 or 2) or of one above it, in bytes; `None` if there is
-/// none below the machine's memory.
+/// Returns the smallest memory limit, in bytes, of this process's cgroup (v1 or v2) and its ancestors. Returns `None`
+/// if there is no limit below the machine's physical memory.
 pub fn cgroup_memory_bytes() -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let limit = cgroup_limit(&read(Path::new("/proc/self/cgroup"))?, read)?;
@@ -41,8 +41,8 @@ fn physical_memory_bytes() -> u64 {
     kibibytes * 1024
 }
 
-/// The smallest limit on the way from the process's group to the root. In a container the group's own directory is
-/// often mounted as the root, and the directories that its path names do not exist.
+/// Returns the smallest limit on the path from the process's cgroup to the root. In a container, the cgroup's directory
+/// is often mounted as the root, so the directories in its path may not exist.
 fn cgroup_limit(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_control_group_counts() {
+    fn uses_the_smallest_cgroup_limit() {
         let nested = [("a/b/memory.max", "max"), ("a/memory.max", "700"), ("memory.max", "900")];
         assert_eq!(limit("0::/a/b\n", &nested), Some(700));
         assert_eq!(limit("0::/\n", &[("memory.max", "max")]), None);

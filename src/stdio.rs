@@ -1,7 +1,7 @@
 //! Standard output and standard error of a server process.
 //!
 //! # Contract
-//! Writing never blocks and never fails. Each stream has a bounded queue and a thread of its own. A line that does not
+//! Writing never blocks and never fails. Each stream has a bounded queue and a dedicated thread. A line that does not
 //! fit into the queue or cannot be written is dropped and counted in `log_lines_dropped`, and a warning with the counts
 //! is logged once the stream works again. The process must call [`flush`] before it exits.
 
@@ -23,12 +23,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 static STDOUT: OnceLock<Stream> = OnceLock::new();
 static STDERR: OnceLock<Stream> = OnceLock::new();
 
-/// Standard output. The first call starts its thread.
+/// Returns the queue for standard output. The first call starts its thread.
 pub fn stdout() -> &'static Stream {
     STDOUT.get_or_init(|| Stream::new(io::stdout()))
 }
 
-/// Standard error. The first call starts its thread.
+/// Returns the queue for standard error. The first call starts its thread.
 pub fn stderr() -> &'static Stream {
     STDERR.get_or_init(|| Stream::new(io::stderr()))
 }
@@ -71,7 +71,9 @@ pub fn publish_metrics() {
 /// Whether a line may use the reserved part of the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
+    /// The line is dropped once the queue is three quarters full.
     Normal,
+    /// The line may use the whole queue.
     High,
 }
 
@@ -125,7 +127,7 @@ impl Stream {
             state.lines += 1;
             state.bytes += line.len();
             drop(state);
-            // The library's queue has room for every line that is admitted here, and reports no errors.
+            // The underlying queue can hold every line that is admitted here, and never reports an error.
             drop(self.queue.clone().write_all(line));
         }
     }
@@ -135,7 +137,7 @@ impl Stream {
         self.shared.state.lock().dropped.rate_limited += 1;
     }
 
-    /// Whether no line is queued or being written.
+    /// Returns whether no line is queued or being written.
     pub fn is_idle(&self) -> bool {
         self.shared.state.lock().lines == 0
     }
@@ -152,7 +154,7 @@ struct Sink<W> {
     shared: Arc<Shared>,
     /// The counts in the last warning.
     reported: Dropped,
-    /// The last line was written only in part.
+    /// Whether the last line was only partly written.
     is_torn: bool,
 }
 
@@ -200,7 +202,7 @@ impl<W: Write> Sink<W> {
 impl<W: Write> Write for Sink<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match self.write_line(line) {
-            // While this line still counts as queued, so that a flush also waits for the warning.
+            // Report while this line still counts as queued, so that a flush also waits for the warning.
             Ok(()) => self.report_dropped(),
             Err(_) => self.shared.state.lock().dropped.write_failed += 1,
         }

@@ -1,4 +1,4 @@
-//! How the process's limit on open files (`RLIMIT_NOFILE`) is divided.
+//! Divides the process's limit on open files (`RLIMIT_NOFILE`) among storage and the ports.
 
 use std::sync::LazyLock;
 
@@ -16,6 +16,7 @@ const TABLE_CACHE_SHARDS: usize = 64;
 /// The shares of the limit, in file descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileBudget {
+    /// The process's limit on open files.
     pub limit: usize,
     /// RocksDB's `max_open_files`.
     pub store: usize,
@@ -23,14 +24,16 @@ pub struct FileBudget {
     pub storage_reserve: usize,
     /// Reserved for connections to other nodes: five to each.
     pub peer_reserve: usize,
-    /// Connections accepted on each port.
+    /// Connections accepted on the internal port.
     pub internal: usize,
+    /// Connections accepted on the metrics port.
     pub metrics: usize,
+    /// Connections accepted on the API port.
     pub api: usize,
 }
 
 impl FileBudget {
-    /// The budget of this process. The first call raises the soft limit to the hard limit.
+    /// Returns the budget of this process. The first call raises the soft limit to the hard limit.
     pub fn current() -> Self {
         static BUDGET: LazyLock<FileBudget> = LazyLock::new(|| FileBudget::of(crate::process::raise_open_files()));
         *BUDGET
@@ -51,7 +54,7 @@ impl FileBudget {
     /// Logs a warning if the limit is low.
     ///
     /// # Errors
-    /// The limit is too low for a node to run.
+    /// Fails if the limit is below 256, which is too low for a node to run.
     pub fn check(&self) -> anyhow::Result<()> {
         const HOW: &str = "raise the hard limit (ulimit -n, or LimitNOFILE in systemd)";
         let limit = self.limit;

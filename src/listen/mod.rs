@@ -1,7 +1,7 @@
-//! What the API, internal and metrics ports share: the file descriptor budget and bounded connection pools.
+//! The file descriptor budget and the bounded connection pools of the API, internal and metrics ports.
 //!
 //! # Contract
-//! Each port has a [`Pool`] of its own, sized by the [`FileBudget`], so a flood on one port takes no descriptor from
+//! Each port has a separate [`Pool`], sized by the [`FileBudget`], so a flood on one port cannot take descriptors from
 //! another port or from storage. An accept error never ends a listener.
 
 mod budget;
@@ -22,7 +22,7 @@ const BACKLOG: i32 = 4_096;
 /// Listens on `address`.
 ///
 /// # Errors
-/// The address cannot be resolved or bound.
+/// Fails if the address cannot be resolved or bound.
 pub async fn bind(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(address).await?;
     SockRef::from(&listener).listen(BACKLOG)?;

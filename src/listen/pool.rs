@@ -1,8 +1,8 @@
-//! The connections of one port: a limit, and eviction when it is reached.
+//! Limits the connections of one port, and evicts idle ones at the limit.
 //!
 //! # Contract
-//! - A full pool makes room by evicting a connection that is not [`State::Busy`]. Connections that were never used go
-//!   first, so a flood of silent connections displaces only itself.
+//! - A full pool evicts a connection that is not [`State::Busy`]. Connections that were never used are evicted first,
+//!   so a flood of silent connections displaces only itself.
 //! - A new connection is admitted only after the evicted one has released its [`Slot`], so the limit also holds for
 //!   file descriptors.
 
@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause after the operating system failed to accept for lack of resources.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A younger connection is not evicted: its request may be waiting to be read. This also paces a flood.
+/// A younger connection is not evicted, because its request may be waiting to be read. This also slows down a flood.
 const PROTECTED_AGE: Duration = Duration::from_millis(20);
 /// A connection that is still unused at this age is evicted before any other.
 const STALE_AGE: Duration = Duration::from_secs(1);
-/// Least time between two warnings of a pool.
+/// Minimum interval between a pool's warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The open connections of one port. Clones share them.
@@ -35,16 +35,16 @@ pub struct Slot {
     usage: Usage,
 }
 
-/// Tells the pool how a connection is used. Does not keep the slot.
+/// A handle for reporting a connection's state to the pool. It does not hold the slot.
 #[derive(Debug, Clone)]
 pub struct Usage(Arc<Entry>);
 
-/// Decides which connection is evicted.
+/// The state of a connection, which determines the eviction order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// No complete request has arrived yet.
     Unused,
-    /// Evictable; the longest idle goes first.
+    /// Evictable. The connection that has been idle longest is evicted first.
     IdleSince(Instant),
     /// Never evicted.
     Busy,
@@ -63,7 +63,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    /// The oldest first.
+    /// Ordered by id, so oldest first.
     open: BTreeMap<u64, Arc<Entry>>,
 }
 
@@ -76,7 +76,7 @@ struct Entry {
 }
 
 impl Pool {
-    /// A pool of at most `limit` connections; `port` labels it in metrics and logs.
+    /// Creates a pool of at most `limit` connections. `port` labels it in metrics and logs.
     pub fn new(port: &'static str, limit: usize) -> Self {
         Self(Arc::new(Shared {
             port,
@@ -87,8 +87,8 @@ impl Pool {
         }))
     }
 
-    /// Finds a slot for a connection that was just accepted, evicting another if necessary. `None` if all are busy: the
-    /// caller should close the new connection.
+    /// Finds a slot for a newly accepted connection, evicting another if necessary. Returns `None` if all are busy, in
+    /// which case the caller should close the new connection.
     pub async fn admit(&self) -> Option<Slot> {
         loop {
             let released = self.0.released.notified();
@@ -115,11 +115,11 @@ impl Pool {
         }
     }
 
-    /// Reports a failed accept, and waits until another attempt makes sense.
+    /// Records a failed accept. If it may be due to a lack of resources, evicts a connection and pauses.
     pub async fn accept_failed(&self, error: &io::Error) {
         metrics::counter!("listener_accept_errors", "port" => self.0.port).increment(1);
         if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
-            // Concerns one connection only.
+            // These errors affect only one connection.
             return;
         }
         if self.may_warn() {
@@ -146,8 +146,8 @@ impl Pool {
         Some(Slot { pool: self.clone(), usage: Usage(entry) })
     }
 
-    /// A few young unused connections are clients that are about to make their first request, so an idle connection goes
-    /// before them. Otherwise a flood of connections that make one request each would evict every new client.
+    /// Chooses a connection to evict. A few young unused connections are probably clients about to send their first
+    /// request, so idle connections go first. Otherwise a flood of one-request connections would evict every new client.
     fn victim(&self) -> Option<Arc<Entry>> {
         let now = Instant::now();
         let table = self.0.table.lock();
@@ -196,6 +196,7 @@ impl Pool {
 }
 
 impl Slot {
+    /// Returns the handle for reporting this connection's state.
     pub fn usage(&self) -> &Usage {
         &self.usage
     }
@@ -209,7 +210,7 @@ impl Slot {
         }
     }
 
-    /// Counts that the server closes this connection for `reason`.
+    /// Records in the metrics that the server is closing this connection for `reason`.
     pub fn count_closed(&self, reason: &'static str) {
         self.pool.count_closed(reason);
     }
@@ -225,11 +226,12 @@ impl Drop for Slot {
 }
 
 impl Usage {
-    /// Unique within the pool.
+    /// Returns the connection's id, which is unique within the pool.
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
+    /// Updates the connection's state.
     pub fn set(&self, state: State) {
         *self.0.state.lock() = state;
     }
@@ -241,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection that lasts until it is evicted.
+    /// Opens a connection that lasts until it is evicted.
     async fn connect(pool: &Pool, state: State) -> JoinHandle<Option<()>> {
         let slot = pool.admit().await.expect("admitted");
         slot.usage().set(state);

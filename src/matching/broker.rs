@@ -1,15 +1,15 @@
-//! The queues that this node brokers: which polls wait, which tasks are offered, who gets what.
+//! Matches waiting polls with offered tasks, for the task queues that this node brokers.
 //!
 //! # Contract
-//! Plain state without I/O; the caller carries out the matches and reports what became of them.
-//! Within a queue the most urgent task goes to the poll that has waited longest. A match takes both
-//! out; [`Brokers::settle`] puts back what was not used up.
+//! This is in-memory state without I/O. The caller claims each match at its shard and reports the outcome.
+//! Within a queue, the most urgent task goes to the poll that has waited longest. A match removes both the task and the
+//! poll; [`Brokers::settle`] puts back whichever was not consumed.
 
-mod advice;
 mod capacity;
 mod describe;
-mod line;
+mod hints;
 mod memory;
+mod poll_queue;
 #[cfg(test)]
 mod tests;
 mod withdraw;
@@ -27,63 +27,63 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
-use super::OFFERED_IN_ALL_MAX;
-use super::fair::{Fair, Next, WEIGHT_MIN};
-use super::pace::{Meter, Scaling};
+use super::OFFERED_PER_QUEUE_MAX;
+use super::fair::{FairScheduler, Next, WEIGHT_MIN};
+use super::scaling::{Meter, PollerScaler};
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
 use crate::rate_limit::RateLimiter;
-use advice::Recall;
 use capacity::Capacity;
-use line::{Line, Waiting};
+use hints::Recall;
+use poll_queue::{PollQueue, Waiting};
 
-/// Tasks of one queue that are held for each shard that has some: as many as a shard offers at one time. It offers
-/// others when these have gone: one that is not held would keep others waiting, too, until all are offered
-/// again.
-const TASKS_OF_SHARD: usize = OFFERED_IN_ALL_MAX;
-/// For so many shards at least, and at most, there is room.
+/// Tasks that a queue holds per shard with a backlog. It equals the most that a shard offers, because a shard offers
+/// more only as earlier tasks are dispatched: a dropped offer would delay later tasks until the next periodic reoffer.
+const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
+/// Lower and upper bound on the number of shards for which a queue holds tasks.
 const SHARDS_MIN: usize = 2;
 const SHARDS_MAX: usize = 32;
-/// Fairness keys of one queue whose rate is remembered; beyond that all begin anew.
+/// Most per-key rate limiters in one queue. Beyond this, all of them are reset.
 const KEY_RATES_MAX: usize = 10_000;
-/// Pollers of one queue that are remembered for describe.
+/// Most pollers that a queue remembers for `DescribeTaskQueue`.
 const POLLERS_MAX: usize = 200;
-/// A sticky queue without polls for so long has lost its worker.
-const STICKY_IDLE: Duration = Duration::from_secs(10);
-/// Pollers are shown, and idle queues kept, for so long.
-const MEMORY: Duration = Duration::from_secs(300);
-/// How often a claim is made that nobody decides; then the task waits until its shard offers it again.
+/// A sticky queue that has not been polled for this long is considered to have lost its worker.
+const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long inactive pollers are still listed and idle queues are kept.
+const IDLE_RETENTION: Duration = Duration::from_secs(300);
+/// Most claims of one task without a decision. After that, the task is dropped until its shard offers it again.
 const CLAIMS_MAX: u32 = 8;
-/// Two times at which a rate is looked at again are the same when they differ by less.
-const SAME_TIME: Duration = Duration::from_millis(1);
-/// A queue that had a poll so long ago may have another soon.
-const LATELY: Duration = Duration::from_secs(20);
+/// Timers that are at most this far apart are merged.
+const TIMER_TOLERANCE: Duration = Duration::from_millis(1);
+/// A queue that was polled within this time is likely to be polled again soon.
+const RECENT_POLL_WINDOW: Duration = Duration::from_secs(20);
 
+/// The brokers of all task queues that are assigned to this node.
 #[derive(Debug, Default)]
 pub struct Brokers {
     queues: HashMap<QueueKey, Queue>,
-    /// Queues to look at again after so long: their rate holds a task back, or polls are to be recalled then.
+    /// Timers for the caller to start, with their delays: for a task that is rate limited, or for a recall.
     timers: Vec<(QueueKey, Duration)>,
-    /// Polls that are to end without a task: node id, poll id.
+    /// Polls to end with an empty response, as (node id, poll id).
     recalled: Vec<(u64, u64)>,
     undecided: Vec<Undecided>,
-    /// What operators set.
+    /// The task queue configurations that operators have set.
     configs: QueueConfigs,
-    /// Since when this node brokers the queues that are its own now.
+    /// When the assignment of queues to nodes last changed.
     since: Option<Instant>,
     capacity: Capacity,
     share: CacheShare,
     followup: Option<Followup>,
-    /// Matches that are not settled yet, by the node of their poll.
+    /// Number of unsettled matches, by the node of their poll.
     unsettled: HashMap<u64, usize>,
-    /// This node is stopping, and makes no more matches.
+    /// Whether this node is stopping, and so makes no more matches.
     closed: bool,
 }
 
-/// What the caller has to do after a registration.
+/// An action that the caller must take after a registration.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Followup {
-    /// There is no room for the queue: fail the poll.
+    /// The broker has no capacity for the queue: fail the poll.
     Reject { queue: QueueKey, node: u64, poll_id: u64 },
     /// Offers for the queue may have been dropped: ask all shards for them.
     RequestOffers(QueueKey),
@@ -91,48 +91,48 @@ pub enum Followup {
 
 #[derive(Debug)]
 struct Queue {
-    polls: Line,
-    tasks: Fair<TaskOrder, Offered>,
-    /// Polls and tasks that are being matched: a repeated registration of a poll is ignored, a repeated offer of a task
-    /// kept until it is known what became of the match.
+    polls: PollQueue,
+    tasks: FairScheduler<TaskOrder, Offered>,
+    /// Polls with a claim in flight. A repeated registration of one is ignored.
     claimed_polls: HashSet<(u64, u64)>,
+    /// Tasks with a claim in flight. A repeated offer of one is kept here until the claim is settled.
     claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
-    /// By identity: when it polled last.
+    /// The latest poll of each worker identity, with its time.
     pollers: HashMap<String, (UnixNanos, Poll)>,
-    /// Backlog of each shard as it said last, less what went since.
+    /// Each shard's last reported backlog, minus the tasks that were dispatched since.
     backlogs: HashMap<u64, Backlog>,
-    /// What operators set for it.
+    /// The configuration that operators have set.
     config: Option<Arc<TaskQueueConfig>>,
-    /// The limit that a worker asked for last.
-    asked_rate: Option<f64>,
-    /// How fast tasks may go: as operators say, else as a worker asked for.
+    /// The rate limit in the latest poll, in tasks per second.
+    requested_rate: Option<f64>,
+    /// Limits the dispatch rate to the configured limit, or else to the one that a worker requested.
     rate: Option<RateLimiter>,
-    /// How fast tasks of a fairness key may go, by key.
+    /// Limits the dispatch rate of each fairness key.
     key_rates: HashMap<String, RateLimiter>,
-    /// By priority: how many tasks come and go.
-    flows: BTreeMap<u32, Box<Flow>>,
-    /// When a rate held a task back last.
+    /// Add and dispatch rates, by priority.
+    throughput_by_priority: BTreeMap<u32, Box<Throughput>>,
+    /// When a rate limit last delayed a task.
     limited: Option<Instant>,
     /// When [`Brokers::wake`] will be called next.
     timer: Option<Instant>,
     recall: Option<Recall>,
-    scaling: Scaling,
-    /// Wall time at an instant, as the last poll told it.
+    scaling: PollerScaler,
+    /// The monotonic and wall-clock time of the last poll, for converting one to the other.
     clock: (Instant, UnixNanos),
     used: Instant,
     last_poll: Instant,
-    /// Somebody has polled since this node brokers the queue, whether that worker is still known or not.
+    /// Whether the queue has been polled since this node began to broker it, even by a worker that is now forgotten.
     polled: bool,
-    /// Its worker said goodbye, and does not poll any more.
-    shut: bool,
-    /// It said goodbye, and may poll for a while still.
+    /// Whether the sticky queue's worker has shut down and stopped polling.
+    abandoned: bool,
+    /// Whether the worker has announced its shutdown. It may still poll for a while.
     leaving: bool,
-    /// Shards may have tasks on offer that are not held here.
+    /// Whether shards may have offered tasks that this broker has dropped.
     lacks_offers: bool,
 }
 
 #[derive(Debug)]
-struct Flow {
+struct Throughput {
     added: Meter,
     dispatched: Meter,
 }
@@ -141,7 +141,7 @@ struct Flow {
 struct Backlog {
     /// By priority.
     levels: BTreeMap<u32, LevelBacklog>,
-    said: Instant,
+    reported_at: Instant,
 }
 
 #[derive(Debug, Clone)]
@@ -149,18 +149,18 @@ struct Offered {
     node: u64,
     group_id: u64,
     task: OfferedTask,
-    /// Claims that were not decided.
+    /// Number of claims so far that ended without a decision.
     claims: u32,
 }
 
-/// A task whose claim was not decided: its shard's node did not answer, or does not lead the shard any more.
+/// A task whose claim ended without a decision, because its shard's node did not respond or is no longer the leader.
 #[derive(Debug)]
 pub struct Undecided {
     queue: QueueKey,
     order: TaskOrder,
 }
 
-/// Priority, age, and what makes a task unique.
+/// The sort key of a task: priority, then age, then the fields that make it unique.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct TaskOrder {
     priority: u32,
@@ -172,18 +172,18 @@ struct TaskOrder {
     stamp: i32,
 }
 
-/// A task for a poll: to be claimed at the task's shard.
+/// A task paired with a poll. The caller must claim it at the task's shard.
 #[derive(Debug)]
 pub struct Match {
     pub queue: QueueKey,
     pub poll: Poll,
     pub task: OfferedTask,
-    /// Who offered it.
+    /// The node that offered the task.
     pub node: u64,
     pub group_id: u64,
-    /// Tasks that wait in the queue, as far as the worker is told; see `advice.rs`.
+    /// The backlog size to report to the worker; see `hints.rs`.
     pub backlog_count: i64,
-    /// Polls that the worker should have more or fewer; 0: no opinion.
+    /// The suggested change in the worker's number of pollers; 0 for no suggestion.
     pub poller_delta: i32,
     claims: u32,
     since: Instant,
@@ -191,12 +191,12 @@ pub struct Match {
 }
 
 impl Brokers {
-    /// A poll waits, or still waits. Call [`Brokers::take_followup`] afterwards.
+    /// Registers a poll and returns the new matches. Idempotent. Call [`Brokers::take_followup`] afterwards.
     pub fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
         let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
         let until = now + Duration::from_millis(register.left_ms);
         self.reserve(memory::poll_bytes(&key, &poll), now);
-        self.make_room(&key, now);
+        self.evict_for(&key, now);
         let Some(queue) = self.queue(&key, now) else {
             self.followup = Some(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
             return Vec::new();
@@ -204,8 +204,8 @@ impl Brokers {
         queue.note_poll(&poll, now, wall);
         let id = (poll.node_id, poll.poll_id);
         if !queue.claimed_polls.contains(&id) && !queue.polls.contains(id) {
-            // The latest poll says how fast its worker wants tasks, also when it does not care.
-            queue.asked_rate = poll.tasks_per_second_max;
+            // The latest poll sets the requested rate limit, and clears it if it has none.
+            queue.requested_rate = poll.tasks_per_second_max;
             queue.set_rate(now);
             queue.polls.push_back(Waiting { poll, since: now, until });
         }
@@ -213,12 +213,12 @@ impl Brokers {
         self.matches(&key, now)
     }
 
-    /// Takes what the last registration left to do.
+    /// Takes the action that the last registration requires, if any.
     pub fn take_followup(&mut self) -> Option<Followup> {
         self.followup.take()
     }
 
-    /// Takes over what operators set; whatever may go by now is matched.
+    /// Applies the operators' queue configurations, and returns the matches that the new limits allow.
     pub fn configure(&mut self, configs: &QueueConfigs, now: Instant) -> Vec<Match> {
         if Arc::ptr_eq(&self.configs, configs) {
             return Vec::new();
@@ -235,27 +235,27 @@ impl Brokers {
         changed.iter().flat_map(|key| self.matches(key, now)).collect()
     }
 
-    /// The members are others than before: queues may have come here whose workers register only now.
-    pub fn moved(&mut self, now: Instant) {
+    /// Records a membership change. Queues may have moved here whose workers have not registered yet.
+    pub fn note_reassignment(&mut self, now: Instant) {
         self.since = Some(now);
     }
 
-    /// Takes the queues that are to be given to [`Brokers::wake`], each with the pause before that.
+    /// Takes the timers to start. The caller passes each queue to [`Brokers::wake`] after its delay.
     pub fn take_timers(&mut self) -> Vec<(QueueKey, Duration)> {
         std::mem::take(&mut self.timers)
     }
 
-    /// Takes the polls that are to end without a task, as node id and poll id.
+    /// Takes the polls to end with an empty response, as (node id, poll id).
     pub fn take_recalled(&mut self) -> Vec<(u64, u64)> {
         std::mem::take(&mut self.recalled)
     }
 
-    /// Takes the tasks whose claims were not decided; each is to be given to [`Brokers::retry`] after a while.
+    /// Takes the tasks with undecided claims. The caller passes each to [`Brokers::retry`] after a pause.
     pub fn take_undecided(&mut self) -> Vec<Undecided> {
         std::mem::take(&mut self.undecided)
     }
 
-    /// A task whose claim was not decided may be claimed again, from whoever offered it last.
+    /// Makes a task with an undecided claim available again. Its next claim goes to the node that offered it last.
     pub fn retry(&mut self, undecided: Undecided, now: Instant) -> Vec<Match> {
         let Undecided { queue: key, order } = undecided;
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
@@ -265,7 +265,7 @@ impl Brokers {
         self.matches(&key, now)
     }
 
-    /// A queue's timer has fired: its rate may let tasks go again, or a recall may be due.
+    /// Handles a queue's timer: a rate limit may now allow more matches, or a recall may be due.
     pub fn wake(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
         queue.timer = queue.timer.filter(|at| *at > now);
@@ -283,25 +283,26 @@ impl Brokers {
         matches
     }
 
+    /// Removes polls that have ended on `node`.
     pub fn cancel(&mut self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
         if let Some(queue) = self.queues.get_mut(key) {
             queue.polls.remove(node, poll_ids);
-            // One that is being matched does not come back when its match comes to nothing.
+            // A poll with a claim in flight must not be requeued if the claim fails.
             queue.claimed_polls.retain(|(at, id)| *at != node || !poll_ids.contains(id));
-            // It took its last polls back: now it has gone.
-            queue.shut |= queue.leaving && queue.polls.is_empty() && queue.claimed_polls.is_empty();
+            // A departing worker is gone once its last poll is canceled.
+            queue.abandoned |= queue.leaving && queue.polls.is_empty() && queue.claimed_polls.is_empty();
         }
     }
 
-    /// A worker that polled the queue polls it no more. Another one of its process, which has the same identity, may poll
-    /// the activities of that name still.
+    /// Removes a worker from one queue's pollers. Another worker in the same process has the same identity, and may
+    /// still poll the activity queue of the same name.
     pub fn forget_poller(&mut self, key: &QueueKey, identity: &str) {
         if let Some(queue) = self.queues.get_mut(key) {
             queue.pollers.remove(identity);
         }
     }
 
-    /// A shard has tasks. Also returns those that a sticky queue without a worker cannot serve.
+    /// Adds a shard's offer. Returns the new matches, and the tasks of a sticky queue that has no worker.
     pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
         self.reserve(memory::offer_bytes(&key, &offer), now);
@@ -311,73 +312,74 @@ impl Brokers {
         };
         queue.used = now;
         for (priority, level) in &offer.backlog {
-            queue.flow(*priority, now).added.add(level.added, now);
+            queue.throughput(*priority, now).added.add(level.added, now);
         }
-        let backlog = queue.backlogs.entry(offer.group_id).or_insert(Backlog { levels: BTreeMap::new(), said: now });
-        backlog.said = now;
-        // A query comes alone, and says nothing of the backlog.
+        let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
+        let backlog = queue.backlogs.entry(offer.group_id).or_insert(empty);
+        backlog.reported_at = now;
+        // A query is offered on its own, without a backlog report.
         if offer.backlog.is_empty() {
-            queue.flow(0, now).added.add(1, now);
+            queue.throughput(0, now).added.add(1, now);
         } else {
             backlog.levels = offer.backlog;
         }
-        let deserted = queue.polls.is_empty()
+        let is_abandoned = queue.polls.is_empty()
             && queue.claimed_polls.is_empty()
-            && (queue.shut || now.duration_since(queue.last_poll) > STICKY_IDLE);
+            && (queue.abandoned || now.duration_since(queue.last_poll) > STICKY_IDLE_TIMEOUT);
         let mut orphans = Vec::new();
         for task in offer.tasks {
-            if deserted && task.sticky {
+            if is_abandoned && task.sticky {
                 orphans.push(task);
                 continue;
             }
             let order = TaskOrder::of(&task);
             let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
             match queue.claimed_tasks.get_mut(&order) {
-                Some(again) => *again = Some(offered),
+                Some(reoffered) => *reoffered = Some(offered),
                 None => queue.hold(order, offered),
             }
         }
         (self.matches(&key, now), orphans)
     }
 
-    /// What became of a match.
+    /// Applies the outcome of a match's claim, and returns the new matches.
     pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
         let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
         self.unsettled.entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
-        // The hint leaves only now, which after a slow commit is long after the match.
+        // The hint is sent only now, which is long after the match if the commit was slow.
         queue.note_hint(task.sticky, backlog_count, now);
         let (order, priority) = (TaskOrder::of(&task), task.priority);
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
-        let again = queue.claimed_tasks.remove(&order).flatten();
+        let reoffered = queue.claimed_tasks.remove(&order).flatten();
         let claims = claims + 1;
         if outcome != Outcome::Started {
             let of_key = queue.key_rates.get_mut(&task.fairness_key);
             queue.rate.iter_mut().chain(of_key).for_each(|limiter| limiter.refund());
         }
-        match (outcome, again) {
-            // The poll was gone when its task came, and the shard's word of that was faster than its answer; or the offer
-            // was on its way before, and the next claim of the task comes to nothing.
-            (Outcome::Started | Outcome::Retry, Some(again)) => queue.hold(order, again),
+        match (outcome, reoffered) {
+            // The task was offered again during the claim. If it was started, either its poll had ended and the new
+            // offer overtook the claim's response, or the offer predates the start and the next claim finds it stale.
+            (Outcome::Started | Outcome::Retry, Some(reoffered)) => queue.hold(order, reoffered),
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
-                tracing::debug!(peer = node, group_id, queue = key.name, "a claim was not decided");
-                // Until it is claimed again, offers of it are treated as while it was being claimed.
+                tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
+                // Until the retry, offers of this task are handled as if the claim were still in flight.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
                 self.undecided.push(Undecided { queue: key.clone(), order });
             }
             _ => {}
         }
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
-        // A shard whose last task has gone offers nothing, and so says nothing.
+        // Count the task here, because a shard with an empty backlog sends no further report.
         if matches!(outcome, Outcome::Started | Outcome::Stale)
-            && let Some(level) = queue.backlogs.get_mut(&group_id).and_then(|said| said.levels.get_mut(&priority))
+            && let Some(level) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&priority))
         {
             level.count = level.count.saturating_sub(1);
         }
         match outcome {
-            Outcome::Started => queue.flow(priority, now).dispatched.add(1, now),
+            Outcome::Started => queue.throughput(priority, now).dispatched.add(1, now),
             _ if !waits => {}
-            // The poll waited longest already: it stays first.
+            // This poll has waited longest, so it goes back to the front.
             Outcome::Stale | Outcome::NoPollers | Outcome::Unspecified | Outcome::Retry => {
                 queue.polls.push_front(Waiting { poll, since, until });
             }
@@ -385,27 +387,27 @@ impl Brokers {
         self.matches(&key, now)
     }
 
-    /// Marks a sticky queue as left by its worker and takes its tasks out: offering node, group, task.
-    pub fn shut(&mut self, key: &QueueKey) -> Vec<(u64, u64, OfferedTask)> {
+    /// Records that a sticky queue's worker has shut down. Removes and returns its tasks, as (node, group, task).
+    pub fn abandon(&mut self, key: &QueueKey) -> Vec<(u64, u64, OfferedTask)> {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
-        queue.shut = true;
+        queue.abandoned = true;
         queue.leaving = true;
         queue.tasks.take().into_iter().map(|offered| (offered.node, offered.group_id, offered.task)).collect()
     }
 
-    /// Forgets polls that are over and queues that nobody uses.
+    /// Removes expired polls, stale backlog reports and idle queues.
     pub fn expire(&mut self, now: Instant) {
         let mut unused = Vec::new();
         for (key, queue) in &mut self.queues {
             queue.polls.expire(now);
-            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.said) < super::REPEAT * 3);
-            // Shards offer again and again: what none of them speaks of any more is gone.
+            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < super::REFRESH_INTERVAL * 3);
+            // Shards repeat their offers, so tasks that no shard reports any more are gone.
             if queue.backlogs.is_empty() {
-                // Unless a shard with very many queues is slow to get round to this one.
+                // A shard with very many queues may only be slow to repeat this offer, so ask again at the next poll.
                 queue.lacks_offers |= !queue.tasks.take().is_empty();
             }
             let idle = queue.polls.is_empty() && queue.tasks.is_empty() && queue.claimed_tasks.is_empty();
-            if idle && now.duration_since(queue.used) >= MEMORY {
+            if idle && now.duration_since(queue.used) >= IDLE_RETENTION {
                 unused.push(key.clone());
             }
         }
@@ -420,26 +422,26 @@ impl Brokers {
 impl Queue {
     fn new(now: Instant) -> Self {
         Self {
-            polls: Line::default(),
-            tasks: Fair::default(),
+            polls: PollQueue::default(),
+            tasks: FairScheduler::default(),
             claimed_polls: HashSet::new(),
             claimed_tasks: HashMap::new(),
             pollers: HashMap::new(),
             backlogs: HashMap::new(),
             config: None,
-            asked_rate: None,
+            requested_rate: None,
             rate: None,
             key_rates: HashMap::new(),
-            flows: BTreeMap::new(),
+            throughput_by_priority: BTreeMap::new(),
             limited: None,
             timer: None,
             recall: None,
-            scaling: Scaling::new(now),
+            scaling: PollerScaler::new(now),
             clock: (now, 0),
             used: now,
             last_poll: now,
             polled: false,
-            shut: false,
+            abandoned: false,
             leaving: false,
             lacks_offers: false,
         }
@@ -450,7 +452,7 @@ impl Queue {
         self.clock = (now, wall);
         self.last_poll = now;
         self.polled = true;
-        self.shut = false;
+        self.abandoned = false;
         if self.pollers.len() < POLLERS_MAX || self.pollers.contains_key(&poll.identity) {
             self.pollers.insert(poll.identity.clone(), (wall, poll.clone()));
         } else if let Some(oldest) = self.pollers.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| id.clone()) {
@@ -459,26 +461,26 @@ impl Queue {
         }
     }
 
-    /// Queries, which go before all levels, count as tasks that ask for none.
-    fn flow(&mut self, priority: u32, now: Instant) -> &mut Flow {
+    /// Returns the meters of a priority. Queries (priority 0) are counted under the default priority.
+    fn throughput(&mut self, priority: u32, now: Instant) -> &mut Throughput {
         let level = if priority == 0 { describe::LEVEL_DEFAULT } else { priority };
-        self.flows
+        self.throughput_by_priority
             .entry(level)
-            .or_insert_with(|| Box::new(Flow { added: Meter::new(now), dispatched: Meter::new(now) }))
+            .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
     }
 
     fn configure(&mut self, config: Option<Arc<TaskQueueConfig>>, now: Instant) {
         self.config = config;
         self.key_rates.clear();
-        // Another limit begins with what it lets go at once.
+        // A new limit starts with its full burst.
         self.rate = None;
         self.set_rate(now);
     }
 
-    /// What operators set goes before what a worker asked for.
+    /// Returns the rate limit and its source. An operator's limit takes precedence over a worker's.
     fn effective_rate(&self) -> (Option<f64>, RateLimitSource) {
         let set = self.config.as_ref().and_then(|config| rate_of(config.queue_rate_limit.as_ref()));
-        match (set, self.asked_rate) {
+        match (set, self.requested_rate) {
             (Some(set), _) => (Some(set), RateLimitSource::Api),
             (None, Some(asked)) => (Some(asked), RateLimitSource::Worker),
             (None, None) => (None, RateLimitSource::System),
@@ -493,7 +495,7 @@ impl Queue {
         }
     }
 
-    /// The most urgent task that its fairness key lets go, taken out.
+    /// Removes and returns the most urgent task whose fairness key is within its rate limit.
     fn next(&mut self, now: Instant) -> Next<TaskOrder, Offered> {
         let config = self.config.clone().unwrap_or_default();
         let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
@@ -506,7 +508,7 @@ impl Queue {
         let next = self.tasks.next(weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
             let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
-            // The tasks of a key need not agree about its weight.
+            // Tasks with the same key may have different weights.
             rate.set_rate(per_second, now);
             rate.delay(now)
         });
@@ -514,7 +516,7 @@ impl Queue {
             && let Some(rate) = rates.get_mut(&offered.task.fairness_key)
             && let Err(pause) = rate.take(now)
         {
-            tracing::debug!(?pause, "a fairness key goes over its rate");
+            tracing::debug!(?pause, "fairness key exceeded its rate limit");
         }
         if rates.len() > KEY_RATES_MAX {
             rates.clear();
@@ -522,7 +524,7 @@ impl Queue {
         next
     }
 
-    /// Pairs polls with tasks; also how long the rate holds the next task back, when nobody knows yet.
+    /// Pairs polls with tasks. Also returns a timer delay if the next task is rate limited and no timer covers it.
     fn matches(&mut self, key: &QueueKey, now: Instant) -> (Vec<Match>, Option<Duration>) {
         let mut matches = Vec::new();
         while !self.tasks.is_empty() {
@@ -531,17 +533,17 @@ impl Queue {
                 continue;
             }
             let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
-                Some(pause) => Next::Held(pause),
+                Some(pause) => Next::Throttled(pause),
                 None => self.next(now),
             };
             let (order, offered) = match next {
                 Next::Task(order, offered) => (order, offered),
-                Next::Held(pause) => {
+                Next::Throttled(pause) => {
                     self.polls.push_front(waiting);
                     self.limited = Some(now);
                     return (matches, self.set_timer(pause, now));
                 }
-                Next::Nothing => {
+                Next::Empty => {
                     self.polls.push_front(waiting);
                     break;
                 }
@@ -549,7 +551,7 @@ impl Queue {
             if let Some(rate) = &mut self.rate
                 && let Err(pause) = rate.take(now)
             {
-                tracing::debug!(?pause, queue = key.name, "a queue goes over its rate");
+                tracing::debug!(?pause, queue = key.name, "task queue exceeded its rate limit");
             }
             self.claimed_polls.insert((waiting.poll.node_id, waiting.poll.poll_id));
             self.claimed_tasks.insert(order, None);
@@ -570,10 +572,10 @@ impl Queue {
         (matches, None)
     }
 
-    /// Returns the pause if a new timer is needed for it, and `None` if one fires by then anyway.
+    /// Returns `pause` if a new timer is needed, or `None` if an existing timer fires by then.
     fn set_timer(&mut self, pause: Duration, now: Instant) -> Option<Duration> {
         let at = now + pause;
-        if self.timer.is_some_and(|known| known <= at + SAME_TIME) {
+        if self.timer.is_some_and(|known| known <= at + TIMER_TOLERANCE) {
             return None;
         }
         self.timer = Some(at);
@@ -581,16 +583,16 @@ impl Queue {
     }
 
     fn hold(&mut self, order: TaskOrder, offered: Offered) {
-        // The later offer knows better who leads the shard.
+        // A later offer replaces an earlier one, because it is more likely to come from the current leader.
         let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
         self.tasks.insert(priority, &fairness_key, order, offered);
-        if self.tasks.len() > TASKS_OF_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX) {
+        if self.tasks.len() > TASKS_PER_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX) {
             self.tasks.pop_last();
         }
     }
 
-    /// What waits in each shard, by priority.
-    fn said(&self) -> impl Iterator<Item = (&u32, &LevelBacklog)> {
+    /// Returns the non-empty backlog of each shard and priority, as last reported.
+    fn reported(&self) -> impl Iterator<Item = (&u32, &LevelBacklog)> {
         self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
     }
 }
@@ -602,7 +604,7 @@ fn config_of(configs: &QueueConfigs, key: &QueueKey) -> Option<Arc<TaskQueueConf
     configs.get(&(key.namespace_id.clone(), key.kind, key.name.clone())).cloned()
 }
 
-/// The rate that is set, if one is.
+/// Returns the configured rate per second, if any.
 fn rate_of(limit: Option<&RateLimitConfig>) -> Option<f64> {
     limit.and_then(|limit| limit.rate_limit.as_ref()).map(|rate| f64::from(rate.requests_per_second))
 }

@@ -1,31 +1,35 @@
-//! The tasks of one queue in the order in which they go: strictly by priority, and within a priority fairly
-//! among the fairness keys, by their weights.
+//! The fair scheduler, which orders the tasks of one queue: strictly by priority, and within a priority by weighted
+//! fair sharing among fairness keys.
 //!
 //! # Contract
-//! Each key of a level has a *pass*, which grows by 1/weight with every task of it that goes; the key with the
-//! smallest pass is next, and within a key the oldest task. A key that had nothing to do begins where the
-//! level is: it neither catches up nor waits for the others. Where all tasks have one key, the oldest goes first.
-//! What is not held here is not weighed: shards offer the oldest tasks of every key (`shard/backlog.rs`).
+//! This is stride scheduling. Each key of a priority has a *pass*, which grows by 1/weight with each dispatched task.
+//! The key with the smallest pass goes next, with its oldest task. A new or idle key starts at the priority's current
+//! pass, so it gains no credit for its idle time and does not wait for the others. With a single key, the order is
+//! FIFO. Only the tasks held here are scheduled, so shards offer the oldest tasks of every key (`shard/backlog.rs`).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Keys without tasks that are remembered for what they had.
-const IDLE_MAX: usize = 1_000;
-/// Least weight that counts.
+/// Most keys without tasks whose pass is remembered.
+const IDLE_KEYS_MAX: usize = 1_000;
+/// Smaller weights are raised to this.
 pub const WEIGHT_MIN: f64 = 0.001;
 
-/// A task that may go, or how long all of them have to wait.
+/// The result of asking the scheduler for a task.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next<K, V> {
+    /// The next task, with its sort key.
     Task(K, V),
-    Held(Duration),
-    Nothing,
+    /// All tasks are rate limited, and the first becomes available after this delay.
+    Throttled(Duration),
+    /// There are no tasks.
+    Empty,
 }
 
+/// Tasks of type `V`, ordered by priority, then by fairness key, then by their sort key `K`.
 #[derive(Debug)]
-pub struct Fair<K, V> {
+pub struct FairScheduler<K, V> {
     /// By priority: the smallest number goes first.
     levels: BTreeMap<u32, Level<K, V>>,
     len: usize,
@@ -35,25 +39,25 @@ pub struct Fair<K, V> {
 struct Level<K, V> {
     /// By fairness key.
     keys: BTreeMap<String, Tasks<K, V>>,
-    /// The pass of the key that went last.
+    /// The pass of the key that was dispatched last.
     clock: f64,
     len: usize,
 }
 
 #[derive(Debug)]
 struct Tasks<K, V> {
-    /// Boxed, because a tree's node has room for eleven and most keys have one.
+    /// Boxed, because a B-tree node allocates eleven entries and most keys have only one task.
     tasks: BTreeMap<K, Box<V>>,
     pass: f64,
 }
 
-impl<K, V> Default for Fair<K, V> {
+impl<K, V> Default for FairScheduler<K, V> {
     fn default() -> Self {
         Self { levels: BTreeMap::new(), len: 0 }
     }
 }
 
-impl<K: Ord + Clone, V> Fair<K, V> {
+impl<K: Ord + Clone, V> FairScheduler<K, V> {
     pub fn len(&self) -> usize {
         self.len
     }
@@ -62,7 +66,7 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         self.len == 0
     }
 
-    /// Whether the task is new.
+    /// Inserts a task, replacing any with the same sort key. Returns whether the task is new.
     pub fn insert(&mut self, priority: u32, fairness_key: &str, order: K, task: V) -> bool {
         let level = self.levels.entry(priority).or_insert_with(|| Level { keys: BTreeMap::new(), clock: 0.0, len: 0 });
         let clock = level.clock;
@@ -79,7 +83,8 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         is_new
     }
 
-    /// Takes the next task out. `hold` says how long a fairness key, with this task of it, has to wait, if it has.
+    /// Removes and returns the next task. Given a fairness key and its oldest task, `weight` returns the key's weight,
+    /// and `hold` returns how long the key must wait if it is rate limited.
     pub fn next(
         &mut self,
         weight: impl Fn(&str, &V) -> f64,
@@ -87,13 +92,13 @@ impl<K: Ord + Clone, V> Fair<K, V> {
     ) -> Next<K, V> {
         let mut wait: Option<Duration> = None;
         for level in self.levels.values_mut() {
-            // Most of the time the first may go, and the others, of which there may be thousands, need no order.
-            let first = level.turns().min_by(by_turn).filter(|(name, _, (_, task))| hold(name, task).is_none());
+            // The first key is usually not rate limited, which avoids sorting what may be thousands of keys.
+            let first = level.candidates().min_by(by_pass).filter(|(name, _, (_, task))| hold(name, task).is_none());
             let mut chosen = first.map(|(name, ..)| name.clone());
             if chosen.is_none() {
-                let mut turns: Vec<_> = level.turns().collect();
-                turns.sort_by(by_turn);
-                for (name, _, (_, task)) in turns {
+                let mut candidates: Vec<_> = level.candidates().collect();
+                candidates.sort_by(by_pass);
+                for (name, _, (_, task)) in candidates {
                     match hold(name, task) {
                         None => {
                             chosen = Some(name.clone());
@@ -109,10 +114,10 @@ impl<K: Ord + Clone, V> Fair<K, V> {
                 return Next::Task(order, task);
             }
         }
-        wait.map_or(Next::Nothing, Next::Held)
+        wait.map_or(Next::Empty, Next::Throttled)
     }
 
-    /// Takes out a task of the last priority: the latest of the key that has the most.
+    /// Drops one task of the lowest priority: the newest task of the key with the most tasks.
     pub fn pop_last(&mut self) {
         let Some(mut level) = self.levels.last_entry() else { return };
         let most = level.get_mut().keys.values_mut().max_by_key(|key| key.tasks.len());
@@ -125,8 +130,8 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         }
     }
 
-    /// Keeps `len` tasks: the most urgent priorities, and in each the oldest of every key in turn. Returns whether there
-    /// were more.
+    /// Keeps at most `len` tasks: the most urgent priorities, and within each an equal number of every key's oldest
+    /// tasks. Returns whether any were dropped.
     pub fn truncate(&mut self, len: usize) -> bool {
         if self.len <= len {
             return false;
@@ -150,39 +155,39 @@ impl<K: Ord + Clone, V> Fair<K, V> {
         true
     }
 
-    /// Number of priorities, plus that of their fairness keys.
+    /// Returns the number of priorities plus the number of their fairness keys.
     pub fn branches(&self) -> usize {
         self.levels.values().map(|level| 1 + level.keys.len()).sum()
     }
 
-    /// All tasks, in no order.
+    /// Returns all tasks, in no particular order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.levels.values().flat_map(|level| level.keys.values()).flat_map(|key| key.tasks.values()).map(Box::as_ref)
     }
 
-    /// Takes all tasks out.
+    /// Removes and returns all tasks.
     pub fn take(&mut self) -> Vec<V> {
         let levels = std::mem::take(self).levels;
         let keys = levels.into_values().flat_map(|level| level.keys.into_values());
         keys.flat_map(|key| key.tasks.into_values()).map(|task| *task).collect()
     }
 
-    /// The first task of each key, in no order.
+    /// Returns the sort key of each fairness key's oldest task, in no particular order.
     pub fn heads(&self) -> impl Iterator<Item = &K> {
         self.levels.values().flat_map(|level| level.keys.values()).filter_map(|key| key.tasks.keys().next())
     }
 }
 
 /// A key with its pass and its oldest task.
-type Turn<'a, K, V> = (&'a String, f64, (&'a K, &'a V));
+type Candidate<'a, K, V> = (&'a String, f64, (&'a K, &'a V));
 
-fn by_turn<K: Ord, V>(a: &Turn<'_, K, V>, b: &Turn<'_, K, V>) -> Ordering {
+fn by_pass<K: Ord, V>(a: &Candidate<'_, K, V>, b: &Candidate<'_, K, V>) -> Ordering {
     a.1.total_cmp(&b.1).then_with(|| a.2.0.cmp(b.2.0))
 }
 
 impl<K: Ord + Clone, V> Level<K, V> {
-    /// The keys that have tasks.
-    fn turns(&self) -> impl Iterator<Item = Turn<'_, K, V>> {
+    /// Returns the keys that have tasks.
+    fn candidates(&self) -> impl Iterator<Item = Candidate<'_, K, V>> {
         self.keys.iter().filter_map(|(name, key)| {
             key.tasks.first_key_value().map(|(order, task)| (name, key.pass, (order, &**task)))
         })
@@ -195,8 +200,8 @@ impl<K: Ord + Clone, V> Level<K, V> {
         self.clock = self.clock.max(key.pass);
         key.pass += 1.0 / weight(name, &task).max(WEIGHT_MIN);
         let clock = self.clock;
-        // Keys that owe nothing are forgotten: there may be very many over time.
-        let remembers = self.keys.len() <= self.len + IDLE_MAX;
+        // Forget empty keys that are not ahead of the clock, because very many keys can appear over time.
+        let remembers = self.keys.len() <= self.len + IDLE_KEYS_MAX;
         self.keys.retain(|_, key| !key.tasks.is_empty() || (remembers && key.pass > clock));
         Some((order, *task))
     }
@@ -206,7 +211,7 @@ impl<K: Ord + Clone, V> Level<K, V> {
 mod tests {
     use super::*;
 
-    fn served(fair: &mut Fair<u32, f64>, count: usize) -> Vec<u32> {
+    fn served(fair: &mut FairScheduler<u32, f64>, count: usize) -> Vec<u32> {
         let mut order = Vec::new();
         while order.len() < count {
             match fair.next(|_, weight| *weight, |_, _| None) {
@@ -218,32 +223,32 @@ mod tests {
     }
 
     #[test]
-    fn one_key_goes_by_age_and_priorities_are_strict() {
-        let mut fair = Fair::default();
+    fn orders_by_priority_then_age_within_one_key() {
+        let mut fair = FairScheduler::default();
         for (priority, task) in [(3, 30), (3, 10), (5, 1), (1, 99), (3, 20)] {
             assert!(fair.insert(priority, "", task, 1.0));
         }
-        assert!(!fair.insert(3, "", 20, 1.0), "it is known already");
+        assert!(!fair.insert(3, "", 20, 1.0), "a duplicate is not new");
         assert_eq!(fair.len(), 5);
         assert_eq!(served(&mut fair, 9), [99, 10, 20, 30, 1]);
         assert!(fair.is_empty());
     }
 
     #[test]
-    fn keys_take_turns_by_weight() {
-        let mut fair = Fair::default();
+    fn shares_dispatches_by_weight() {
+        let mut fair = FairScheduler::default();
         for n in 0..90 {
             fair.insert(3, "heavy", n, 2.0);
             fair.insert(3, "light", 1_000 + n, 1.0);
         }
         let first = served(&mut fair, 60);
         let heavy = first.iter().filter(|task| **task < 1_000).count();
-        assert!((39..=41).contains(&heavy), "two of three are of the key that weighs twice as much: {heavy}");
+        assert!((39..=41).contains(&heavy), "the key with twice the weight gets two thirds: {heavy}");
     }
 
     #[test]
-    fn a_newcomer_neither_catches_up_nor_waits() {
-        let mut fair = Fair::default();
+    fn a_new_key_gets_an_equal_share_immediately() {
+        let mut fair = FairScheduler::default();
         (0..100).for_each(|n| assert!(fair.insert(3, "old", n, 1.0)));
         served(&mut fair, 50);
         (0..100).for_each(|n| assert!(fair.insert(3, "new", 1_000 + n, 1.0)));
@@ -253,15 +258,15 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_held_back_lets_the_others_go() {
-        let mut fair = Fair::default();
+    fn a_throttled_key_does_not_block_other_keys() {
+        let mut fair = FairScheduler::default();
         fair.insert(1, "slow", 1, 1.0);
         fair.insert(3, "fast", 2, 1.0);
         let pause = Duration::from_millis(5);
         let hold = |key: &str, _: &f64| (key == "slow").then_some(pause);
         assert_eq!(fair.next(|_, _| 1.0, hold), Next::Task(2, 1.0));
-        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Held(pause));
+        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Throttled(pause));
         fair.pop_last();
-        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Nothing);
+        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Empty);
     }
 }

@@ -1,30 +1,21 @@
-//! Task queues: brokers match waiting polls with the tasks that shards offer; polls wait on the node
-//! that the client called.
-//!
-//! ```text
-//! polls.rs    the polls that wait on this node, and what is delivered to them
-//! broker.rs   the queues that this node brokers: polls × offers → claims
-//! fair.rs     the order of tasks: by priority, then fairly among fairness keys
-//! stop.rs     withdrawing polls and moving queues when a node stops
-//! pace.rs     how fast tasks may go, and advice on the number of polls
-//! ```
+//! Task queues. Brokers match waiting polls with the tasks that shards offer. A poll waits on the node that its worker
+//! called, which need not be the queue's broker.
 //!
 //! # Contract
-//! Everything here is soft state. A queue's broker is the first live member in rendezvous order; two
-//! brokers at once are safe, because a match is only a claim, and the shard that owns the task decides.
-//! Polls are registered again, and shards offer again, on every change of the live members and every
-//! ten seconds, so that whatever is lost comes back.
-//! A `Deliver` without a task comes from a broker, and ends its poll with an empty response (`broker/advice.rs`).
+//! All state here is soft. A queue's broker is the first live member in rendezvous order. Two brokers for one queue are
+//! safe, because a match is only a claim, which the shard that owns the task decides.
 //!
-//! # Depends on
-//! `peer` (notices, claims), `shard` (local claims).
+//! Polls are re-registered and tasks are offered again whenever the live members change, and every ten seconds. This
+//! recovers from any lost message.
+//!
+//! A `Deliver` without a task is a recall: the broker ends the poll with an empty response (`broker/hints.rs`).
 
 mod broker;
 mod fair;
 mod local_shards;
-mod pace;
 mod polls;
 mod rendezvous;
+mod scaling;
 mod stop;
 
 use std::collections::{HashMap, VecDeque};
@@ -50,33 +41,33 @@ use crate::memory::CacheShare;
 use crate::metadata::MetaView;
 use crate::transport::{Change, Peers};
 
-/// A delivery that is older has arrived, or its connection would have been found dead before.
-const DOUBT: Duration = Duration::from_secs(4);
-/// Deliveries to one node that are remembered.
+/// A delivery older than this has arrived, because a dead connection would have been detected by then.
+const DELIVERY_CONFIRM_TIME: Duration = Duration::from_secs(4);
+/// Most unconfirmed deliveries that are remembered per node.
 const DELIVERED_MAX: usize = 20_000;
-/// How often polls are registered and backlogs offered again.
-pub const REPEAT: Duration = Duration::from_secs(10);
-/// Polls that are registered again at a time, and the pause before the next ones.
-const REGISTERED_AT_ONCE: usize = 1_024;
+/// How often polls are re-registered and backlogs are offered again.
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Polls are re-registered in batches of this size, with [`REGISTER_PAUSE`] between batches.
+const REGISTER_BATCH: usize = 1_024;
 const REGISTER_PAUSE: Duration = Duration::from_millis(25);
-/// Between two claims of a task that were not decided.
+/// Pause before an undecided claim is retried.
 const CLAIM_PAUSE: Duration = Duration::from_millis(250);
 /// How long a broker waits for the outcome of a claim.
-const CLAIM_TIME: Duration = Duration::from_secs(5);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts that a node takes back at one time with retries; beyond that the node that delivered is told once.
+/// Most task starts that a node undoes concurrently with retries. Beyond this, it notifies the delivering node once.
 const UNDOS_MAX: usize = 10_000;
 /// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
-pub const OFFERED_IN_ALL_MAX: usize = 16 * 512;
+pub const OFFERED_PER_QUEUE_MAX: usize = 16 * 512;
 
-/// The task queues as one node sees them. Cheap to clone.
+/// A node's handle to the task queues. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Queues {
     inner: Arc<Inner>,
 }
 
-/// What takes deliveries back, the oldest first.
-type Doubtful = VecDeque<(Instant, Box<Undelivered>)>;
+/// The undo messages of deliveries that may not have arrived, with their send times, oldest first.
+type UnconfirmedDeliveries = VecDeque<(Instant, Box<Undelivered>)>;
 
 #[derive(Debug)]
 struct Inner {
@@ -87,7 +78,7 @@ struct Inner {
     withdrawn: RwLock<bool>,
     /// Claims that shards on this node are deciding, and started tasks whose events are being read.
     starts: InFlight,
-    /// Starts that are being taken back because their poll on this node is over.
+    /// Task starts that are being undone because their poll on this node has ended.
     undos: InFlight,
     undo_sender: OnceLock<mpsc::Sender<(Box<Undelivered>, Operation)>>,
     peers: Peers,
@@ -96,13 +87,14 @@ struct Inner {
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
     brokers: Mutex<broker::Brokers>,
-    /// By node: workflow tasks and queries that were delivered a moment ago.
-    delivered: Mutex<HashMap<u64, Doubtful>>,
-    /// Hears in which namespaces (by id) there are tasks for the server's own workers.
-    own_work: OnceLock<mpsc::Sender<String>>,
+    /// Recently delivered workflow tasks and queries, by destination node.
+    delivered: Mutex<HashMap<u64, UnconfirmedDeliveries>>,
+    /// Receives the ids of namespaces that have tasks for the server's internal workers.
+    internal_work: OnceLock<mpsc::Sender<String>>,
 }
 
 impl Queues {
+    /// Creates the task queues of node `me`, whose brokers stay within `memory`. The caller spawns [`Queues::run`].
     pub fn new(
         me: u64,
         peers: Peers,
@@ -126,42 +118,42 @@ impl Queues {
             polls,
             brokers: Mutex::new(broker::Brokers::new(memory)),
             delivered: Mutex::default(),
-            own_work: OnceLock::new(),
+            internal_work: OnceLock::new(),
         };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Names the namespaces, by id, in which tasks are offered to the server's own workers. To be called once.
-    pub fn own_work(&self) -> mpsc::Receiver<String> {
+    /// Returns a channel of the ids of namespaces that have tasks for the server's internal workers. Call it once.
+    pub fn internal_work(&self) -> mpsc::Receiver<String> {
         const NAMESPACES_MAX: usize = 256;
         let (sender, receiver) = mpsc::channel(NAMESPACES_MAX);
-        drop(self.inner.own_work.set(sender));
+        drop(self.inner.internal_work.set(sender));
         receiver
     }
 
-    /// Yields the starts that no poll on this node took. The receiver has each undone by the current leader of its
-    /// shard, and keeps the operation until then. To be called once.
+    /// Returns a channel of the task starts that no poll on this node received. The receiver must have each one undone
+    /// by its shard's current leader, and hold the operation until then. Call it once.
     pub fn undos(&self) -> mpsc::Receiver<(Box<Undelivered>, Operation)> {
         let (sender, receiver) = mpsc::channel(UNDOS_MAX);
         drop(self.inner.undo_sender.set(sender));
         receiver
     }
 
-    /// Keeps polls registered, tasks offered, and to what operators set; runs until the node stops.
+    /// Refreshes registrations and offers, and applies queue configuration changes. Runs until the node stops.
     pub async fn run(self, mut meta: watch::Receiver<Arc<MetaView>>) {
-        let mut every = tokio::time::interval(REPEAT);
+        let mut every = tokio::time::interval(REFRESH_INTERVAL);
         let mut connections = self.inner.peers.changes();
         meta.mark_changed();
         loop {
             tokio::select! {
                 _ = every.tick() => {}
-                // Offers and registrations may be lost with a connection, or were refused while there was none.
+                // Offers and registrations may have been lost with a connection, or dropped while there was none.
                 Some(change) = connections.recv() => {
                     match change {
                         Change::Connected => {}
-                        Change::Lost(node) => self.take_back(node),
+                        Change::Lost(node) => self.undo_unconfirmed(node),
                         Change::Unsent(notices) => {
-                            self.take_back_unsent(notices);
+                            self.undo_unsent(notices);
                             continue;
                         }
                     }
@@ -182,7 +174,7 @@ impl Queues {
         }
     }
 
-    /// The members that answer, as of now. Polls move to their new brokers.
+    /// Sets the members that currently respond, and moves polls to their new brokers.
     pub fn set_members(&self, mut members: Vec<u64>) {
         if !members.contains(&self.inner.me) {
             members.push(self.inner.me);
@@ -198,6 +190,7 @@ impl Queues {
         self.choose_brokers();
     }
 
+    /// Returns the polls that wait on this node.
     pub fn polls(&self) -> &polls::Polls {
         &self.inner.polls
     }
@@ -213,79 +206,79 @@ impl Queues {
         parked
     }
 
-    /// Ends the polls on this node that the predicate names.
+    /// Ends the polls on this node that `matches` selects, with an empty response.
     pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::entity::Poll) -> bool) {
         for (queue, poll_id) in self.inner.polls.end(matches) {
             self.cancel(&queue, poll_id);
         }
     }
 
-    /// Polls of a queue by this instance of a worker that are still on their way here get nothing.
+    /// Records that a worker instance has shut down. Its polls of `queue` that arrive later get an empty response.
     pub fn worker_gone(&self, queue: &QueueKey, instance: &str) {
         self.inner.polls.worker_gone(queue, instance);
     }
 
-    /// A shard on this node offers tasks.
+    /// Sends an offer from a shard on this node to the queue's broker.
     pub fn offer(&self, offer: Offer) {
         let Some(queue) = &offer.queue else { return };
-        self.tell(self.broker_of(queue), notice::Kind::Offer(offer));
+        self.send_notice(self.broker_of(queue), notice::Kind::Offer(offer));
     }
 
-    /// A shard on this node has evicted queues of these namespaces: brokers have to ask for those that are polled.
+    /// Notifies all brokers that a local shard evicted queues of these namespaces, so they must request the polled ones.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
         let members = self.inner.members.read().live.clone();
         for node in members {
-            self.tell(node, notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
+            self.send_notice(node, notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
         }
     }
 
-    /// A started task for a poll, from a shard on this node.
+    /// Sends a task that a local shard has started to node `to`, where its poll waits. Undoes the start if it cannot.
     pub fn deliver(&self, to: u64, delivery: Box<Deliver>) {
         if to == self.inner.me {
-            self.take_delivery(self.inner.me, delivery);
+            self.handle_delivery(self.inner.me, delivery);
         } else {
             let back = polls::give_back(&delivery);
-            // The polls of a node that died are known for a while.
+            // Brokers keep the polls of a crashed node for a while.
             if self.inner.peers.is_silent(to) {
                 return self.inner.shards.undelivered(back);
             }
             let is_activity = matches!(delivery.task, Some(deliver::Task::Activity(_)));
             match self.inner.peers.notify(to, notice(notice::Kind::Deliver(delivery))) {
                 Ok(()) if is_activity => {}
-                Ok(()) => self.remember(to, back),
+                Ok(()) => self.track_unconfirmed(to, back),
                 Err(error) => {
-                    tracing::debug!(peer = to, %error, "a started task could not be delivered, its start is taken back");
+                    tracing::debug!(peer = to, %error, "failed to deliver a started task; undoing its start");
                     self.inner.shards.undelivered(back);
                 }
             }
         }
     }
 
-    /// Remembers a delivery for as long as it may be lost with its connection. Not that of an activity: a worker may have
-    /// it for all that, and an attempt must not run twice; its timeouts find out.
-    fn remember(&self, to: u64, back: Box<Undelivered>) {
+    /// Remembers a delivery for as long as it could be lost with its connection. Not used for activities: the worker may
+    /// have received the task, and an attempt must not run twice, so a lost activity is left to its timeouts.
+    fn track_unconfirmed(&self, to: u64, back: Box<Undelivered>) {
         let now = Instant::now();
         let mut delivered = self.inner.delivered.lock();
         let delivered = delivered.entry(to).or_default();
-        while delivered.len() >= DELIVERED_MAX || delivered.front().is_some_and(|(at, _)| now - *at > DOUBT) {
+        while delivered.len() >= DELIVERED_MAX || delivered.front().is_some_and(|(at, _)| now - *at > DELIVERY_CONFIRM_TIME) {
             delivered.pop_front();
         }
         delivered.push_back((now, back));
     }
 
-    /// Takes the starts back that may not have reached a node. Should a worker have one of these tasks nevertheless, its
-    /// completion is refused, as if it had come too late.
-    fn take_back(&self, node: u64) {
+    /// Undoes the starts of tasks that may not have reached `node`. If a worker did receive one, its completion is
+    /// rejected as if the task had timed out.
+    fn undo_unconfirmed(&self, node: u64) {
         let delivered = self.inner.delivered.lock().remove(&node).unwrap_or_default();
         for (at, back) in delivered {
-            if at.elapsed() <= DOUBT {
+            if at.elapsed() <= DELIVERY_CONFIRM_TIME {
                 self.inner.shards.undelivered(back);
             }
         }
     }
 
-    /// What never left reached no worker: activities, too, may be started again. Other notices are repeated anyway.
-    fn take_back_unsent(&self, notices: Vec<Notice>) {
+    /// Undoes the starts of tasks that were never sent, which is safe even for activities. Other notices are repeated.
+    fn undo_unsent(&self, notices: Vec<Notice>) {
         for notice in notices {
             if let Some(notice::Kind::Deliver(delivery)) = notice.kind
                 && delivery.task.is_some()
@@ -295,8 +288,8 @@ impl Queues {
         }
     }
 
-    /// Tells a node, which may be this one. What is lost on the way comes again within `REPEAT`, or times out.
-    fn tell(&self, node: u64, kind: notice::Kind) {
+    /// Sends a notice to a node, which may be this one. A lost notice is resent within `REFRESH_INTERVAL`, or a timeout covers it.
+    fn send_notice(&self, node: u64, kind: notice::Kind) {
         if node == self.inner.me {
             self.notice(node, kind);
         } else {
@@ -304,13 +297,13 @@ impl Queues {
         }
     }
 
-    /// A message about queues from a node.
+    /// Handles a task queue notice from node `from`.
     pub fn notice(&self, from: u64, kind: notice::Kind) {
         match kind {
-            notice::Kind::PollRegister(register) => self.take_registration(register),
-            notice::Kind::PollCancel(cancel) => self.take_cancel(from, cancel),
-            notice::Kind::Offer(offer) => self.take_offer(from, offer),
-            notice::Kind::Deliver(delivery) => self.take_delivery(from, delivery),
+            notice::Kind::PollRegister(register) => self.handle_registration(register),
+            notice::Kind::PollCancel(cancel) => self.handle_cancel(from, cancel),
+            notice::Kind::Offer(offer) => self.handle_offer(from, offer),
+            notice::Kind::Deliver(delivery) => self.handle_delivery(from, delivery),
             notice::Kind::Undelivered(undelivered) => self.inner.shards.undelivered(undelivered),
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
@@ -318,7 +311,7 @@ impl Queues {
             notice::Kind::QueuesEvicted(evicted) => {
                 let polled = self.inner.brokers.lock().note_evicted(&evicted.namespace_ids, Instant::now());
                 for queue in polled {
-                    self.tell(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
+                    self.send_notice(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
                 }
             }
             notice::Kind::LeaderHint(_)
@@ -328,40 +321,40 @@ impl Queues {
         }
     }
 
-    /// Who polls a queue that this node brokers, and what waits there.
+    /// Returns the pollers and backlog of a queue that this node brokers.
     pub fn describe(&self, queue: &QueueKey) -> QueueDescription {
         self.inner.brokers.lock().describe(queue, Instant::now(), self.inner.clock.wall())
     }
 
-    /// The node that brokers a queue.
+    /// Returns the node that brokers a queue.
     pub fn broker_of(&self, queue: &QueueKey) -> u64 {
         rendezvous::first(queue, &self.inner.members.read().brokers).unwrap_or(self.inner.me)
     }
 
-    /// Nobody polls this sticky queue any more: its tasks go to the normal queue at once.
-    pub fn shut(&self, queue: &QueueKey) {
-        let orphans = self.inner.brokers.lock().shut(queue);
+    /// Records that a sticky queue's worker has shut down, which moves its tasks to the normal queue immediately.
+    pub fn abandon(&self, queue: &QueueKey) {
+        let orphans = self.inner.brokers.lock().abandon(queue);
         for (node, group_id, task) in orphans {
             self.report(node, group_id, queue, task, Outcome::NoPollers);
         }
     }
 
-    /// A worker polls this queue no more, if this node brokers it.
+    /// Removes a worker from the pollers of a queue that this node brokers.
     pub fn forget_poller(&self, queue: &QueueKey, identity: &str) {
         self.inner.brokers.lock().forget_poller(queue, identity);
     }
 
-    /// Registers all polls again; many are spread over time, so that they do not flood the connections to brokers.
+    /// Re-registers all polls. Large numbers are spread over time, so that they do not flood the broker connections.
     fn register_all(&self) {
         let mut ids = self.inner.polls.ids();
-        let rest = ids.split_off(ids.len().min(REGISTERED_AT_ONCE));
+        let rest = ids.split_off(ids.len().min(REGISTER_BATCH));
         self.register_again(&ids);
         if rest.is_empty() {
             return;
         }
         let queues = self.clone();
         self.inner.tasks.spawn(async move {
-            for ids in rest.chunks(REGISTERED_AT_ONCE) {
+            for ids in rest.chunks(REGISTER_BATCH) {
                 tokio::time::sleep(REGISTER_PAUSE).await;
                 queues.register_again(ids);
             }
@@ -378,20 +371,20 @@ impl Queues {
         let Some(queue) = &registration.queue else { return };
         let withdrawn = self.inner.withdrawn.read();
         if !*withdrawn {
-            self.tell(self.broker_of(queue), notice::Kind::PollRegister(registration));
+            self.send_notice(self.broker_of(queue), notice::Kind::PollRegister(registration));
         }
     }
 
-    /// A poll on this node is over.
+    /// Notifies the broker that a poll on this node has ended.
     fn cancel(&self, queue: &QueueKey, poll_id: u64) {
         let cancel = PollCancel { queue: Some(queue.clone()), poll_ids: vec![poll_id] };
-        self.tell(self.broker_of(queue), notice::Kind::PollCancel(cancel));
+        self.send_notice(self.broker_of(queue), notice::Kind::PollCancel(cancel));
     }
 
-    fn take_registration(&self, register: PollRegister) {
+    fn handle_registration(&self, register: PollRegister) {
         let mut brokers = self.inner.brokers.lock();
-        // A registration that its worker's shutdown overtook would list the worker again. Checked under the lock that
-        // `forget_poller` takes, so that the shutdown cannot come between the check and the registration.
+        // A registration that arrives after its worker's shutdown would list the worker again. Check under the lock
+        // that `forget_poller` takes, so that the shutdown cannot come between the check and the registration.
         if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
             && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
         {
@@ -403,33 +396,33 @@ impl Queues {
         self.claim_all(matches);
         match followup {
             Some(broker::Followup::Reject { queue, node, poll_id }) => {
-                self.tell(node, notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }));
+                self.send_notice(node, notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }));
             }
             Some(broker::Followup::RequestOffers(queue)) => {
                 let members = self.inner.members.read().live.clone();
                 for node in members {
-                    self.tell(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
+                    self.send_notice(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
                 }
             }
             None => {}
         }
     }
 
-    fn take_cancel(&self, node: u64, cancel: PollCancel) {
+    fn handle_cancel(&self, node: u64, cancel: PollCancel) {
         if let Some(queue) = &cancel.queue {
             self.inner.brokers.lock().cancel(queue, node, &cancel.poll_ids);
         }
     }
 
-    fn take_offer(&self, from: u64, offer: Offer) {
+    fn handle_offer(&self, from: u64, offer: Offer) {
         let Some(queue) = offer.queue.clone() else { return };
         let group_id = offer.group_id;
         if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
             && !offer.tasks.is_empty()
-            && let Some(own_work) = self.inner.own_work.get()
+            && let Some(internal_work) = self.inner.internal_work.get()
         {
-            // What is not heard now is offered again.
-            drop(own_work.try_send(queue.namespace_id.clone()));
+            // If the channel is full, the next offer triggers another notification.
+            drop(internal_work.try_send(queue.namespace_id.clone()));
         }
         let (matches, orphans) = self.inner.brokers.lock().offer(from, offer, Instant::now());
         self.claim_all(matches);
@@ -438,29 +431,29 @@ impl Queues {
         }
     }
 
-    fn take_delivery(&self, from: u64, delivery: Box<Deliver>) {
+    fn handle_delivery(&self, from: u64, delivery: Box<Deliver>) {
         if delivery.task.is_none() {
             return self.inner.polls.recall(delivery.poll_id);
         }
         let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
-        tracing::debug!(poll = delivery.poll_id, "the poll is gone, the start of its task is taken back");
+        tracing::debug!(poll = delivery.poll_id, "poll ended before its task arrived; undoing the start");
         self.give_back(from, polls::give_back(&delivery));
     }
 
-    /// Takes back the start of a task whose poll on this node is over. That poll can never get the task, so the undo is
-    /// safe to retry, and it has to be: `shard_node` may have lost the leadership since it delivered.
+    /// Undoes the start of a task whose poll on this node has ended. That poll can never get the task, so the undo is
+    /// safe to retry. Retries are needed because `shard_node` may have lost leadership since it delivered the task.
     fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
         // A query lives only in the memory of the node that delivered it.
         let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
         if let Some(sender) = sender {
             if self.inner.undos.count() < UNDOS_MAX
-                && let Ok(room) = sender.try_reserve()
+                && let Ok(permit) = sender.try_reserve()
             {
-                return room.send((undelivered, self.inner.undos.begin()));
+                return permit.send((undelivered, self.inner.undos.begin()));
             }
             metrics::counter!("task_undos_not_retried").increment(1);
         }
-        self.tell(shard_node, notice::Kind::Undelivered(undelivered));
+        self.send_notice(shard_node, notice::Kind::Undelivered(undelivered));
     }
 
     fn claim_all(&self, matches: Vec<broker::Match>) {
@@ -470,7 +463,7 @@ impl Queues {
         };
         for (node, poll_id) in recalled {
             metrics::counter!("task_queue_polls_recalled").increment(1);
-            self.tell(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
+            self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
         }
         for (queue, pause) in timers {
             let queues = self.clone();
@@ -486,7 +479,7 @@ impl Queues {
         }
     }
 
-    /// Lets a task wait whose claim was not decided, and has it claimed again.
+    /// Retries an undecided claim after a pause.
     fn claim_later(&self, undecided: broker::Undecided) {
         let queues = self.clone();
         self.inner.tasks.spawn(async move {
@@ -496,7 +489,7 @@ impl Queues {
         });
     }
 
-    /// Asks the task's shard to start it for the poll, and settles what becomes of both.
+    /// Asks the task's shard to start it for the matched poll, and settles the match with the outcome.
     async fn claim(self, matched: broker::Match) {
         let claim = Claim {
             queue: Some(matched.queue.clone()),
@@ -508,8 +501,8 @@ impl Queues {
         };
         let mut outcome = self.ask(matched.node, claim.clone()).await;
         if outcome == Outcome::Unspecified {
-            // It may be started, and no other poll would be given it: whoever leads the shard now knows.
-            let give_up = Instant::now() + CLAIM_TIME;
+            // The task may have started, and then no other poll can get it. Ask the current leader, which knows.
+            let give_up = Instant::now() + CLAIM_TIMEOUT;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;
                 let group = self.inner.shards.group(matched.group_id);
@@ -530,7 +523,7 @@ impl Queues {
         self.claim_all(matches);
     }
 
-    /// Has a shard on this node decide a claim.
+    /// Submits a claim to a shard on this node and returns the outcome.
     pub async fn decide(&self, claim: Claim) -> Outcome {
         // Begun before the check, so that a stopping node either waits for this claim or is seen by it.
         let _deciding = self.begin_start();
@@ -546,13 +539,13 @@ impl Queues {
         self.inner.starts.begin()
     }
 
-    /// Has the leader of a shard decide a claim. Unspecified: nobody knows whether the task was started.
+    /// Sends a claim to a shard's leader. Returns `Unspecified` if it is unknown whether the task was started.
     async fn ask(&self, node: u64, claim: Claim) -> Outcome {
         if node == self.inner.me {
             return self.decide(claim).await;
         }
         let request = Request { timeout_ms: 0, kind: Some(request::Kind::Claim(claim)) };
-        match self.inner.peers.call(node, request, CLAIM_TIME).await.map(|response| response.kind) {
+        match self.inner.peers.call(node, request, CLAIM_TIMEOUT).await.map(|response| response.kind) {
             Ok(Some(response::Kind::Claimed(result))) => result.outcome(),
             Err(error) if error.outcome_unknown() => Outcome::Unspecified,
             _ => Outcome::Retry,
@@ -567,7 +560,7 @@ impl Queues {
             outcome: outcome.into(),
             ..ClaimResult::default()
         };
-        self.tell(node, notice::Kind::ClaimResult(result));
+        self.send_notice(node, notice::Kind::ClaimResult(result));
     }
 }
 
@@ -639,7 +632,7 @@ mod tests {
     async fn a_delivery_without_a_task_ends_its_poll() {
         let (queues, key) = queues();
         let begun = Instant::now();
-        let parked = queues.park(key, Poll::default(), begun + REPEAT);
+        let parked = queues.park(key, Poll::default(), begun + REFRESH_INTERVAL);
         let recall = Deliver { poll_id: queues.polls().ids()[0], ..Deliver::default() };
         queues.notice(2, notice::Kind::Deliver(Box::new(recall)));
         assert!(matches!(parked.wait().await, Ok(None)));
@@ -652,7 +645,7 @@ mod tests {
         queues.withdraw().await;
         let began = Instant::now();
         let poll = Poll { identity: "late".into(), ..Poll::default() };
-        let parked = queues.park(key.clone(), poll, began + REPEAT);
+        let parked = queues.park(key.clone(), poll, began + REFRESH_INTERVAL);
         assert!(queues.describe(&key).pollers.is_empty());
         assert!(parked.wait().await.expect("not an error").is_none());
         assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
@@ -661,7 +654,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_poll_that_the_broker_rejects_fails() {
         let (queues, key) = queues();
-        let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REPEAT);
+        let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL);
         queues.notice(2, notice::Kind::PollRejected(PollCancel { queue: Some(key), poll_ids: queues.polls().ids() }));
         assert!(parked.wait().await.is_err());
     }

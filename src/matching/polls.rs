@@ -1,8 +1,8 @@
 //! The polls that wait on this node.
 //!
 //! # Contract
-//! A poll ends exactly once: by a delivery, by its time, or by its client going away (the [`Parked`]
-//! is dropped). A delivery for a poll that is over is handed back, so that its start is taken back.
+//! A poll ends exactly once: with a delivery, at its deadline, or when its client disconnects (the [`Parked`] is
+//! dropped). A task that is delivered to an ended poll is returned, so that its start can be undone.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,23 +18,24 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Queues;
 
-/// Polls that one node holds.
+/// Most polls that wait on one node.
 const POLLS_MAX: usize = 200_000;
-/// Workers that said goodbye, as far as a node remembers them, and for how long.
-const GONE_MAX: usize = 10_000;
-const GONE_TIME: Duration = Duration::from_secs(30);
+/// How many worker shutdowns a node remembers, and for how long.
+const SHUTDOWNS_MAX: usize = 10_000;
+const SHUTDOWN_RETENTION: Duration = Duration::from_secs(30);
 
-/// Tasks that polls got and a node remembers.
+/// How many delivered tasks a node remembers, to recognize duplicates.
 const SERVED_MAX: usize = 20_000;
 
+/// The polls that wait on this node, by id.
 #[derive(Debug, Default)]
 pub struct Polls {
     waiting: Arc<Mutex<HashMap<u64, Waiting>>>,
-    /// Queues that instances of workers said goodbye to, and when.
+    /// When each worker instance announced its shutdown, by queue and instance key.
     gone: Mutex<HashMap<(QueueKey, String), Instant>>,
     last_id: AtomicU64,
-    /// Which tasks polls got lately, by what takes their start back, encoded (as a value it takes 2 KiB): a claim that is
-    /// made again is answered again.
+    /// Recent deliveries, as poll id and encoded undo (decoded, it takes 2 KiB). A retried claim delivers its task
+    /// again, and this detects the duplicate.
     served: Mutex<VecDeque<(u64, Vec<u8>)>>,
 }
 
@@ -46,26 +47,29 @@ struct Waiting {
     deliver: oneshot::Sender<Option<Delivered>>,
 }
 
-/// What a poll gets.
+/// A started task that was delivered to a poll.
 #[derive(Debug)]
 pub struct Delivered {
+    /// The task.
     pub task: deliver::Task,
+    /// The Raft group of the shard that started the task.
     pub group_id: u64,
-    /// The node that delivered: the shard's leader.
+    /// The node that delivered the task, which was the shard's leader.
     pub from: u64,
+    /// The backlog size to report to the worker.
     pub backlog_count_hint: i64,
-    /// Polls that the worker should have more or fewer of the queue; 0: no opinion.
+    /// The suggested change in the worker's number of pollers; 0 for no suggestion.
     pub poller_delta: i32,
     poll_id: u64,
     give_back: Box<Undelivered>,
 }
 
-/// A poll was rejected because a node holds as many polls or task queues as it may.
+/// A poll was rejected because a node has reached its limit on polls or task queues.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("too many task queues are being polled, or too many polls are waiting; retry later")]
 pub struct PollRejected;
 
-/// A poll that waits; dropping it ends it.
+/// A waiting poll. Dropping it cancels the poll.
 #[derive(Debug)]
 pub struct Parked {
     queues: Queues,
@@ -77,7 +81,7 @@ pub struct Parked {
 }
 
 impl Polls {
-    /// `first_id` is another at each start of the node: brokers may still name polls of the process before.
+    /// `first_id` must differ at each start of the node, because brokers may still hold polls of the previous process.
     pub(super) fn new(first_id: u64) -> Self {
         Self { last_id: AtomicU64::new(first_id), ..Self::default() }
     }
@@ -88,7 +92,7 @@ impl Polls {
         let (deliver, delivered) = oneshot::channel();
         let mut waiting = self.waiting.lock();
         if self.is_gone(&queue, &poll.worker_instance_key) {
-            // It was under way when its worker said goodbye, who waits for it to end.
+            // The poll was in transit when its worker shut down, and the worker is waiting for it to end.
             drop(deliver.send(None));
         } else if waiting.len() < POLLS_MAX {
             // Beyond the limit the sender is dropped, which rejects the poll.
@@ -102,14 +106,14 @@ impl Polls {
         self.waiting.lock().keys().copied().collect()
     }
 
-    /// Registrations for those of the polls that still wait.
+    /// Returns registrations for those of the given polls that are still waiting.
     pub(super) fn registrations(&self, ids: &[u64]) -> Vec<PollRegister> {
         let now = Instant::now();
         let waiting = self.waiting.lock();
         ids.iter().filter_map(|id| waiting.get(id)).map(|w| registration(&w.queue, &w.poll, w.until, now)).collect()
     }
 
-    /// Fails polls for which the broker has no room.
+    /// Fails polls for which the broker has no capacity.
     pub(super) fn reject(&self, ids: &[u64]) {
         let mut waiting = self.waiting.lock();
         for id in ids {
@@ -127,10 +131,10 @@ impl Polls {
     /// Hands a started task to its poll.
     ///
     /// # Errors
-    /// The delivery when the poll is over.
+    /// Returns the delivery if the poll has ended, unless it is a duplicate of the task that the poll received.
     pub(super) fn deliver(&self, from: u64, mut delivery: Box<Deliver>) -> Result<(), Box<Deliver>> {
         let Some(waiting) = self.waiting.lock().remove(&delivery.poll_id) else {
-            // Its worker has this very start: taken back, the attempt would run twice.
+            // If the worker already has this task, undoing the start would run the attempt twice.
             let undo = encoded_undo(&delivery);
             let known = self.served.lock().iter().any(|(id, known)| *id == delivery.poll_id && *known == undo);
             return if known { Ok(()) } else { Err(delivery) };
@@ -158,50 +162,51 @@ impl Polls {
         })
     }
 
-    /// The poll did not get it after all.
+    /// Forgets a delivery that did not reach the worker.
     fn not_served(&self, poll_id: u64) {
         self.served.lock().retain(|(id, _)| *id != poll_id);
     }
 
-    /// From now on polls of this queue by this instance of a worker get nothing. What waits is to be ended afterwards.
+    /// Makes later polls of `queue` by this worker instance return empty. The caller then ends the waiting ones.
     pub(super) fn worker_gone(&self, queue: &QueueKey, instance: &str) {
         let mut gone = self.gone.lock();
-        if gone.len() >= GONE_MAX {
-            gone.retain(|_, since| since.elapsed() <= GONE_TIME);
+        if gone.len() >= SHUTDOWNS_MAX {
+            gone.retain(|_, since| since.elapsed() <= SHUTDOWN_RETENTION);
         }
-        // Beyond the limit a late poll ends when its time is up.
-        if gone.len() < GONE_MAX {
+        // Beyond the limit, a late poll waits until its deadline.
+        if gone.len() < SHUTDOWNS_MAX {
             gone.insert((queue.clone(), instance.to_string()), Instant::now());
         }
     }
 
     pub(super) fn is_gone(&self, queue: &QueueKey, instance: &str) -> bool {
         let gone = self.gone.lock();
-        // Most of the time nobody is.
+        // The map is usually empty, so avoid allocating a key.
         let since = if gone.is_empty() { None } else { gone.get(&(queue.clone(), instance.to_string())) };
-        since.is_some_and(|since| since.elapsed() <= GONE_TIME)
+        since.is_some_and(|since| since.elapsed() <= SHUTDOWN_RETENTION)
     }
 
-    /// Ends the polls that the predicate names, as if their time were up; their broker has to hear of it.
+    /// Ends the selected polls with an empty response. Returns their queues and ids, so that brokers can be notified.
     pub(super) fn end(&self, matches: impl Fn(&QueueKey, &Poll) -> bool) -> Vec<(QueueKey, u64)> {
         let mut waiting = self.waiting.lock();
         let ended: Vec<u64> = waiting.iter().filter(|(_, w)| matches(&w.queue, &w.poll)).map(|(id, _)| *id).collect();
         let ended = ended.into_iter().filter_map(|id| {
             let Waiting { queue, deliver, .. } = waiting.remove(&id)?;
-            // The receiver may be gone: then the poll is over anyway.
+            // If the receiver was dropped, the poll has already ended.
             drop(deliver.send(None));
             Some((queue, id))
         });
         ended.collect()
     }
 
+    /// Returns the number of waiting polls.
     pub fn len(&self) -> usize {
         self.waiting.lock().len()
     }
 }
 
 impl Parked {
-    /// Whether a task may still be delivered to it.
+    /// Returns whether the poll can still receive a task.
     pub(super) fn waits(&self) -> bool {
         self.queues.inner.polls.waiting.lock().contains_key(&self.id)
     }
@@ -210,10 +215,10 @@ impl Parked {
         registration(&self.queue, &self.poll, self.until, Instant::now())
     }
 
-    /// Waits for a task; `None` when the poll's time is up first.
+    /// Waits for a task. Returns `None` if the poll times out or is ended without one.
     ///
     /// # Errors
-    /// This node or the queue's broker has no room for the poll.
+    /// Fails if this node or the queue's broker has no capacity for the poll.
     pub async fn wait(mut self) -> Result<Option<Delivered>, PollRejected> {
         match timeout_at(self.until, &mut self.delivered).await {
             Ok(Ok(delivered)) => Ok(delivered),
@@ -222,7 +227,7 @@ impl Parked {
                 Err(PollRejected)
             }
             Err(_) => {
-                // Take the poll out; a delivery that was faster is not lost.
+                // Remove the poll first, then check for a delivery that raced with the timeout.
                 self.queues.inner.polls.waiting.lock().remove(&self.id);
                 Ok(self.delivered.try_recv().ok().flatten())
             }
@@ -235,9 +240,9 @@ impl Drop for Parked {
         if self.queues.inner.polls.waiting.lock().remove(&self.id).is_some() {
             self.queues.cancel(&self.queue, self.id);
         }
-        // From here on a delivery fails, and whoever brings it gives it back.
+        // From here on a delivery fails, and its sender undoes the start.
         self.delivered.close();
-        // The client went away between the delivery and the answer.
+        // The client disconnected after the delivery but before the response.
         if let Ok(Some(delivered)) = self.delivered.try_recv() {
             self.queues.decline(delivered);
         }
@@ -245,14 +250,14 @@ impl Drop for Parked {
 }
 
 impl Queues {
-    /// Gives back a task that will not reach its worker, so that it is offered again.
+    /// Returns a task that will not reach its worker, so that it is offered again.
     pub fn decline(&self, delivered: Delivered) {
         self.inner.polls.not_served(delivered.poll_id);
         self.give_back(delivered.from, delivered.give_back);
     }
 }
 
-/// What the shard has to hear when nobody took the delivery.
+/// Builds the message that makes the shard undo a delivery.
 pub(super) fn give_back(delivery: &Deliver) -> Box<Undelivered> {
     Box::new(Undelivered { entity: delivery.entity.clone(), undo: delivery.undo.clone(), query_id: delivery.query_id })
 }

@@ -1,9 +1,9 @@
-//! Which member brokers a queue: the one with the highest hash of (queue, member).
+//! Assigns queues to brokers by rendezvous hashing: the member with the highest hash of (queue, member) wins.
 
 use bristlecone_proto::node::QueueKey;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The first of the members in the queue's own order; `None` when there are none.
+/// Returns the member that ranks first for `queue`, or `None` if there are no members.
 pub fn first(queue: &QueueKey, members: &[u64]) -> Option<u64> {
     let namespace = xxh3_64_with_seed(queue.namespace_id.as_bytes(), queue.kind.unsigned_abs().into());
     let queue = xxh3_64_with_seed(queue.name.as_bytes(), namespace);

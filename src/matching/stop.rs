@@ -1,14 +1,14 @@
-//! Task queues during an orderly stop, on the stopping node and on the others.
+//! Task queues during a graceful stop, on the stopping node and on its peers.
 //!
 //! # Contract
 //! When [`Queues::withdraw`] returns, every task that was started for a poll on this node has arrived here, and no
-//! other will be started. It asks all live members twice, because a match passes through two of them:
+//! other will be started. It sends two requests to all live members, because a match passes through two nodes:
 //!
-//! 1. `withdraw_polls`: as brokers they drop this node's polls, and wait for the claims under way.
-//! 2. `flush_deliveries`: as shard leaders they finish their deliveries, and confirm that those have arrived.
+//! 1. `withdraw_polls`: as brokers, they drop this node's polls and wait for the claims in flight.
+//! 2. `flush_deliveries`: as shard leaders, they finish their deliveries and confirm that those have arrived.
 //!
-//! A shard that is about to lose its quorum starts no task: the entry could commit after the restart, when its poll is
-//! long gone. For the same reason a stopping node also waits for the starts that other members are taking back.
+//! A shard that is about to lose its quorum starts no task, because the entry could commit after the restart, long
+//! after its poll has ended. For the same reason, a stopping node waits for the starts that other members are undoing.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use bristlecone_proto::node::{Done, StopPhase, request};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{CLAIM_TIME, Queues};
+use super::{CLAIM_TIMEOUT, Queues};
 use crate::in_flight::wait_until;
 
-/// How long a poll waits that arrives after the withdrawal. SDKs poll again at once after an empty response, so an
-/// immediate one would make them spin until they have seen the GOAWAY.
+/// How long a poll waits if it arrives after the withdrawal. SDKs poll again immediately after an empty response, so
+/// responding without a delay would make them spin until they see the GOAWAY.
 const LATE_POLL_TIME: Duration = Duration::from_millis(200);
 /// How long after a stopping member was last seen a leader may still append entries that only it could commit.
 const DEPARTURE_TIME: Duration = Duration::from_secs(3);
 
-/// The members as task queues see them.
+/// The cluster members, as far as they matter to task queues.
 #[derive(Debug)]
 pub(super) struct Members {
-    /// Those that respond, in ascending order; always includes this node.
+    /// The members that respond, in ascending order. Always includes this node.
     pub live: Vec<u64>,
-    /// The live ones that have not withdrawn.
+    /// The live members that have not withdrawn.
     pub brokers: Vec<u64>,
     /// When a live member was last seen to have withdrawn, if that was recent.
     departure: Option<Instant>,
@@ -50,21 +50,21 @@ impl Queues {
         self.inner.brokers.lock().close();
         self.choose_brokers();
         let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));
-        tokio::join!(own_claims, self.ask_others(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
-        tokio::join!(self.ask_others(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
+        tokio::join!(own_claims, self.call_peers(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
+        tokio::join!(self.call_peers(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
     }
 
-    /// Ends every waiting poll with an empty response. For a node that has withdrawn: brokers are not told.
+    /// Ends every waiting poll with an empty response. Brokers are not notified, so the node must have withdrawn.
     pub fn end_all_polls(&self) {
         self.inner.polls.end(|_, _| true);
     }
 
-    /// Waits until the tasks that this node started have arrived at their polls' nodes, and the starts that it takes
-    /// back are undone. The caller bounds the wait.
+    /// Waits until the tasks that this node started have arrived at their polls' nodes, and its pending undos have
+    /// completed. The caller bounds the wait.
     pub async fn flush(&self) {
         self.inner.starts.barrier().await;
         // The request follows this node's deliveries, and also collects any that a slow withdrawal left behind.
-        self.ask_others(request::Kind::FlushDeliveries(Done {})).await;
+        self.call_peers(request::Kind::FlushDeliveries(Done {})).await;
         self.inner.undos.barrier().await;
     }
 
@@ -82,19 +82,19 @@ impl Queues {
         self.inner.starts.barrier().await;
         // Deliveries travel on this node's own connections, and the response on another one.
         let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
-        let (_, ()) = tokio::join!(to_caller, self.ask_others(request::Kind::Ping(Done {})));
+        let (_, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
         // An undo may need the caller's vote. One that these deliveries cause is awaited by the caller's next flush.
         self.inner.undos.barrier().await;
     }
 
-    /// Records the phase that another node announced. Its queues move at once when it withdraws.
+    /// Records the stop phase that another node announced. Its queues move as soon as it withdraws.
     pub fn note_stop_phase(&self, node: u64, phase: StopPhase) {
         if self.inner.peers.set_stop_phase(node, phase) {
             self.choose_brokers();
         }
     }
 
-    /// Whether some member is about to exit, or did a moment ago.
+    /// Returns whether a member is about to exit or has just exited.
     pub fn is_member_departing(&self) -> bool {
         self.inner.members.read().departure.is_some()
     }
@@ -118,13 +118,13 @@ impl Queues {
             changed
         };
         if changed {
-            self.inner.brokers.lock().moved(Instant::now());
+            self.inner.brokers.lock().note_reassignment(Instant::now());
             self.register_all();
             self.inner.shards.reoffer();
         }
     }
 
-    /// Whether an orderly stop is about to leave a shard without a quorum.
+    /// Returns whether a graceful stop is about to leave a shard without a quorum.
     pub(super) fn is_losing_quorum(&self, group_id: u64) -> bool {
         if !self.is_member_departing() {
             return false;
@@ -134,21 +134,21 @@ impl Queues {
         voters.iter().filter(|voter| members.brokers.contains(voter)).count() <= voters.len() / 2
     }
 
-    /// Until when a new poll may wait.
+    /// Returns the deadline for a new poll, which is shortened once this node has withdrawn.
     pub(super) fn limit_wait(&self, until: Instant) -> Instant {
         if *self.inner.withdrawn.read() { until.min(Instant::now() + LATE_POLL_TIME) } else { until }
     }
 
-    async fn ask_others(&self, question: request::Kind) {
-        let deadline = Instant::now() + CLAIM_TIME * 2;
+    async fn call_peers(&self, kind: request::Kind) {
+        let deadline = Instant::now() + CLAIM_TIMEOUT * 2;
         let live = self.inner.members.read().live.clone();
         let others = live.into_iter().filter(|node| *node != self.inner.me).map(|node| {
-            let answer = self.inner.peers.ask(node, question.clone(), deadline);
+            let response = self.inner.peers.ask(node, kind.clone(), deadline);
             async move {
-                // A member that has crashed or hangs holds up the stop only until its silence shows.
+                // A crashed or hung member delays the stop only until it is detected as silent.
                 tokio::select! {
                     biased;
-                    _ = answer => {}
+                    _ = response => {}
                     () = wait_until(|| self.inner.peers.is_silent(node)) => {}
                 }
             }

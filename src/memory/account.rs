@@ -1,9 +1,9 @@
-//! Bytes in use of one kind, and who may take more.
+//! Accounts, which track one kind of memory use and decide whether a tenant may use more.
 //!
 //! # Contract
-//! A tenant may hold a share of what the other tenants leave, so one tenant never gets everything and a newcomer always
-//! finds room. The last part of an account is closed to large and long-lived charges of all tenants together, which
-//! keeps it open for small requests and completions. [`Priority`] sets both limits.
+//! A tenant may hold a fraction of what the other tenants leave free, so no tenant gets everything and a new tenant is
+//! always admitted. The last part of an account is closed to all large and long-lived charges, which reserves it for
+//! small requests and completions. [`Priority`] sets both limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,13 +26,15 @@ pub const LARGE_BYTES: usize = 128 << 10;
 pub struct Tenant(Option<u64>);
 
 impl Tenant {
-    /// Not known yet, or the node itself. Only the limit for the whole account applies.
+    /// The node itself, or a tenant that is not known yet. Only the limit for the whole account applies.
     pub const NONE: Self = Self(None);
 
+    /// Returns the tenant for a namespace.
     pub fn of(namespace_id: &str) -> Self {
         Self::numbered(xxhash_rust::xxh3::xxh3_64(namespace_id.as_bytes()))
     }
 
+    /// Returns the tenant for a connection, a shard or another numbered owner.
     pub fn numbered(number: u64) -> Self {
         Self(Some(number))
     }
@@ -47,7 +49,7 @@ impl Tenant {
 pub struct Exhausted {
     account: &'static str,
     bytes: usize,
-    /// Other tenants would still find room.
+    /// Whether only this tenant's share is used up, rather than the whole account.
     is_share: bool,
 }
 
@@ -97,20 +99,23 @@ impl Account {
     /// Charges bytes that are about to be allocated.
     ///
     /// # Errors
-    /// They exceed the tenant's share, or what is left of the account for this priority.
+    /// Fails if the bytes exceed the tenant's share, or what remains of the account for this priority.
     pub fn try_charge(&self, tenant: Tenant, bytes: usize, priority: Priority) -> Result<Charge, Exhausted> {
         let mut charge = self.charge(tenant, 0);
         charge.try_resize(bytes, priority).map(|()| charge)
     }
 
-    /// Charges bytes that cannot be refused, even beyond the capacity.
+    /// Charges bytes unconditionally, even beyond the capacity.
     pub fn charge(&self, tenant: Tenant, bytes: usize) -> Charge {
         let mut charge = Charge { account: self.clone(), tenant, bytes: 0 };
         charge.resize(bytes);
         charge
     }
 
-    /// Like [`Account::try_charge`], but charges nothing.
+    /// Checks whether a charge would fit, without making it.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Account::try_charge`].
     pub fn check(&self, tenant: Tenant, bytes: usize, priority: Priority) -> Result<(), Exhausted> {
         self.0.check(&self.0.usage.lock(), tenant, bytes, bytes, priority)
     }
@@ -119,15 +124,17 @@ impl Account {
         self.0.name
     }
 
+    /// Returns the account's capacity in bytes.
     pub fn capacity(&self) -> usize {
         self.0.capacity
     }
 
+    /// Returns the bytes currently charged, which can exceed the capacity.
     pub fn used(&self) -> usize {
         self.0.usage.lock().total
     }
 
-    /// The bytes that a tenant holds, and the number of tenants that hold any.
+    /// Returns the bytes that a tenant holds, and the number of tenants that hold any.
     pub fn held(&self, tenant: Tenant) -> (usize, usize) {
         let usage = self.0.usage.lock();
         (usage.of(tenant), usage.by_tenant.len())
@@ -147,7 +154,7 @@ impl Account {
 }
 
 impl Inner {
-    /// Whether `bytes` more fit, as part of a charge of `whole` bytes.
+    /// Checks whether `bytes` more fit, as part of a charge of `whole` bytes.
     fn check(
         &self,
         usage: &Usage,
@@ -175,7 +182,7 @@ impl Usage {
         tenant.0.and_then(|tenant| self.by_tenant.get(&tenant)).copied().unwrap_or(0)
     }
 
-    /// Notes that a charge of the tenant changes its size.
+    /// Records that one of the tenant's charges has changed size.
     fn change(&mut self, tenant: Tenant, from: usize, to: usize) {
         self.total = self.total - from + to;
         self.peak = self.peak.max(self.total);
@@ -189,10 +196,12 @@ impl Usage {
 }
 
 impl Charge {
+    /// Returns the size of the charge in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
+    /// Returns the tenant that holds the charge.
     pub fn tenant(&self) -> Tenant {
         self.tenant
     }
@@ -208,7 +217,7 @@ impl Charge {
     /// Sets the size. Shrinking always succeeds.
     ///
     /// # Errors
-    /// The growth does not fit; the charge is unchanged.
+    /// Fails if the growth does not fit. The charge is then unchanged.
     pub fn try_resize(&mut self, bytes: usize, priority: Priority) -> Result<(), Exhausted> {
         let mut usage = self.account.0.usage.lock();
         if bytes > self.bytes {
@@ -222,7 +231,7 @@ impl Charge {
     /// Moves the charge to another tenant.
     ///
     /// # Errors
-    /// It does not fit there; the charge is unchanged.
+    /// Fails if the charge does not fit for that tenant. The charge is then unchanged.
     pub fn assign(&mut self, tenant: Tenant, priority: Priority) -> Result<(), Exhausted> {
         let mut usage = self.account.0.usage.lock();
         usage.change(self.tenant, self.bytes, 0);
@@ -262,13 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn one_tenant_leaves_room_for_every_kind_of_call_of_another() {
+    fn one_tenant_cannot_starve_another() {
         let account = account();
         let (hostile, honest) = (Tenant::of("hostile"), Tenant::of("honest"));
         let held = fill(&account, hostile, SMALL, Priority::Completion);
-        let refused = account.try_charge(hostile, SMALL, Priority::Completion).expect_err("its share is used up");
-        assert!(refused.is_share);
-        assert_eq!(Rejection::from(refused).code, reply::code::RESOURCE_EXHAUSTED);
+        let rejected = account.try_charge(hostile, SMALL, Priority::Completion).expect_err("its share is used up");
+        assert!(rejected.is_share);
+        assert_eq!(Rejection::from(rejected).code, reply::code::RESOURCE_EXHAUSTED);
         for priority in [Priority::Waiter, Priority::Start, Priority::Poll, Priority::Normal] {
             assert_eq!(account.check(honest, 4 * MIB, priority), Ok(()), "{priority:?}");
         }
@@ -288,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn many_tenants_with_large_or_waiting_calls_leave_room_for_small_ones() {
+    fn large_and_waiting_calls_cannot_starve_small_ones() {
         let account = account();
         let mut held = Vec::new();
         for tenant in (0..1_000).map(Tenant::numbered) {
@@ -300,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_change_leaves_the_charge_as_it_was() {
+    fn a_rejected_change_leaves_the_charge_unchanged() {
         let (account, tenant) = (account(), Tenant::of("n"));
         let mut charge = account.try_charge(Tenant::NONE, 60 * MIB, Priority::Normal).expect("no share applies");
         assert!(charge.assign(tenant, Priority::Normal).is_err());

@@ -1,9 +1,10 @@
 //! Bounds soft state that changes too often to be charged entry by entry.
 //!
 //! # Contract
-//! The owner reports an upper bound of each growth, which takes no lock. Once the sum could exceed its room, the owner
-//! weighs everything and evicts the excess. Room is always a fraction of the size, so weighing has a constant amortized
-//! cost. An account can be exceeded by about an eighth, and by more until a large owner notices that others have grown.
+//! The owner reports an upper bound for each growth, which takes no lock. Once the sum exceeds its headroom, the owner
+//! measures the whole cache and evicts the excess. The headroom is at least an eighth of the size, so measuring has a
+//! constant amortized cost. An account can be exceeded by about an eighth, and by more until a large owner notices
+//! that others have grown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use super::{Account, Charge, Tenant};
 pub struct CacheShare {
     account: Account,
     charge: Charge,
-    /// Bytes that may be added before the cache has to be weighed; `None` when that is due.
-    room: Option<usize>,
+    /// Bytes that may be added before the cache must be measured again. `None` if a measurement is due.
+    headroom: Option<usize>,
 }
 
 impl Default for CacheShare {
@@ -28,70 +29,70 @@ impl Default for CacheShare {
 }
 
 impl CacheShare {
-    /// The share of `owner`, a number that no other owner in the account has.
+    /// Creates the share of `owner`, a number that must be unique within the account.
     pub fn new(account: &Account, owner: u64) -> Self {
         // An account counts only the tenants that hold something.
-        Self { account: account.clone(), charge: account.charge(Tenant::numbered(owner), 1), room: None }
+        Self { account: account.clone(), charge: account.charge(Tenant::numbered(owner), 1), headroom: None }
     }
 
-    /// A share of `capacity` bytes outside of any budget.
+    /// Creates a share of `capacity` bytes that is not part of any budget.
     pub fn alone(capacity: usize) -> Self {
         Self::new(&Account::new("none", capacity, Arc::default()), 0)
     }
 
-    /// Notes that at most `bytes` were added.
+    /// Records that at most `bytes` were added.
     pub fn grow(&mut self, bytes: usize) {
-        self.room = self.room.and_then(|room| room.checked_sub(bytes));
+        self.headroom = self.headroom.and_then(|headroom| headroom.checked_sub(bytes));
     }
 
-    /// Makes weighing due.
+    /// Forces a new measurement.
     pub fn invalidate(&mut self) {
-        self.room = None;
+        self.headroom = None;
     }
 
-    /// Whether the cache has to be weighed.
+    /// Returns whether the owner must measure the cache and call [`CacheShare::settle`].
     pub fn is_due(&self) -> bool {
-        self.room.is_none()
+        self.headroom.is_none()
     }
 
-    /// The account's capacity in bytes, divided equally among its owners.
+    /// Returns the account's capacity in bytes, divided equally among its owners.
     pub fn equal_part(&self) -> usize {
         self.account.capacity() / self.account.held(self.charge.tenant()).1.max(1)
     }
 
-    /// Bytes that this owner may hold: an equal part, or all that the others leave if that is more.
+    /// Returns the bytes that this owner may hold: an equal part, or all that the others leave free if that is more.
     pub fn limit(&self) -> usize {
         let others = self.account.used().saturating_sub(self.charge.bytes());
         self.equal_part().max(self.account.capacity().saturating_sub(others))
     }
 
-    /// The bytes that a cache of `bytes` has to evict, if it is too large. That leaves it room to grow.
+    /// Returns how much a cache of `bytes` must evict to reach three quarters of its limit, if it exceeds the limit.
     pub fn excess(&self, bytes: usize) -> Option<usize> {
         let limit = self.limit();
         (bytes > limit).then(|| bytes - limit / 4 * 3)
     }
 
-    /// Bytes when the cache was last weighed.
+    /// Returns the size of the cache in bytes at its last measurement.
     pub fn bytes(&self) -> usize {
         self.charge.bytes()
     }
 
-    /// Charges the weight of the cache after `evictions` entries were dropped or shrunk.
+    /// Charges the measured size of the cache, after `evictions` entries were dropped or shrunk.
     pub fn settle(&mut self, bytes: usize, evictions: u64) {
         self.charge.resize(bytes.max(1));
         let owners = self.account.held(self.charge.tenant()).1.max(1);
         let free = self.account.capacity().saturating_sub(self.account.used());
-        self.room = Some((free / owners).max(bytes / 8));
+        self.headroom = Some((free / owners).max(bytes / 8));
         if evictions > 0 {
             counter!("memory_budget_evictions", "account" => self.account.name()).increment(evictions);
         }
     }
 }
 
-/// Chooses cache entries of `excess` bytes to evict. Each is given as its namespace id, its value (the least valuable
-/// of a namespace goes first), its bytes and its key. The next is always from the namespace that holds the most bytes.
+/// Chooses cache entries to evict that total at least `excess` bytes. Each entry is given as (namespace id, value,
+/// bytes, key). The next victim is always the least valuable entry of the namespace that holds the most bytes.
 ///
-/// An entry that turns out to be in use must not be replaced by a further one: that could be of a small namespace.
+/// If a victim turns out to be in use, do not evict another in its place: that one could belong to a small namespace.
 pub fn victims<'a, V: Ord, K: Clone + 'a>(
     entries: impl Iterator<Item = (&'a str, V, usize, &'a K)>,
     excess: usize,

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The API port and the internal port run each call [`within`] a [`CallMemory`], which follows it like a tracing span.
-//! The functions here charge to that call. Outside of one, in the node's own background work, they do nothing.
+//! The functions here charge to that call. Outside a call, in the node's background work, they do nothing.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::{Budget, Charge, Exhausted, Priority, Tenant};
 
-/// A response of up to so many bytes is never rejected: its call was admitted only because there was room for one.
+/// A response up to this size is never rejected, because admission checked that one would fit.
 const RESPONSE_BYTES_ASSURED: usize = 32 << 10;
 
 tokio::task_local! {
@@ -32,6 +32,7 @@ struct State {
 }
 
 impl CallMemory {
+    /// Creates the empty charges of a new call.
     pub fn new(budget: &Arc<Budget>, priority: Priority) -> Self {
         let (request, response) = (budget.requests.charge(Tenant::NONE, 0), budget.responses.charge(Tenant::NONE, 0));
         Self(Arc::new(Mutex::new(State {
@@ -43,7 +44,8 @@ impl CallMemory {
         })))
     }
 
-    /// For a request of another node, charged by force until it is [`assign`]ed; see [`charge_request`].
+    /// Creates the charges of a request from another node. The limits are checked only when the call is [`assign`]ed.
+    /// See [`charge_request`] for the two sizes.
     pub fn forwarded(budget: &Arc<Budget>, decoded_bytes: usize, other_bytes: usize) -> Self {
         let memory = Self::new(budget, Priority::Completion);
         {
@@ -54,13 +56,13 @@ impl CallMemory {
         memory
     }
 
-    /// The charge for the response, to be kept until it is sent.
+    /// Takes the charge for the response. The caller holds it until the response is sent.
     pub fn take_response(&self) -> Charge {
         self.0.lock().response.take()
     }
 }
 
-/// Runs the work of a call.
+/// Runs `work` with `memory` as the current call.
 pub fn within<F: Future>(memory: Option<CallMemory>, work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(memory, work)
 }
@@ -69,7 +71,7 @@ pub fn within<F: Future>(memory: Option<CallMemory>, work: F) -> impl Future<Out
 /// of it and the task that serves it.
 ///
 /// # Errors
-/// The account for requests has no room.
+/// Fails if the charge does not fit in the requests account.
 pub fn charge_request(decoded_bytes: usize, other_bytes: usize) -> Result<(), Exhausted> {
     with_current(|call| {
         call.decoded_bytes = Some(decoded_bytes);
@@ -77,16 +79,16 @@ pub fn charge_request(decoded_bytes: usize, other_bytes: usize) -> Result<(), Ex
     })
 }
 
-/// The estimate that was given to [`charge_request`].
+/// Returns the estimate that was given to [`charge_request`], if any.
 pub fn decoded_bytes() -> Option<usize> {
     CURRENT.try_with(|call| call.as_ref()?.0.lock().decoded_bytes).ok().flatten()
 }
 
-/// Counts the call against its namespace, once that is known; a later assignment is ignored. `priority` replaces the
-/// one that the call began with.
+/// Attributes the call to its namespace, once that is known. Later assignments are ignored. `priority` replaces the
+/// call's initial priority.
 ///
 /// # Errors
-/// The namespace holds its share of requests, or of responses that it has not read.
+/// Fails if the namespace has used up its share for requests, or for responses that its clients have not read.
 pub fn assign(namespace_id: &str, priority: Option<Priority>) -> Result<(), Exhausted> {
     with_current(|call| {
         if call.request.tenant() != Tenant::NONE {
@@ -104,15 +106,15 @@ pub fn assign(namespace_id: &str, priority: Option<Priority>) -> Result<(), Exha
 /// Charges an intermediate result, which the call keeps until it responds.
 ///
 /// # Errors
-/// The account for responses has no room; the result has to be dropped.
+/// Fails if the charge does not fit in the responses account. The caller must then drop the result.
 pub fn hold(bytes: usize) -> Result<(), Exhausted> {
     with_current(|call| call.resize_response(call.response.bytes() + bytes))
 }
 
-/// Charges memory that the call needs only until the returned charge is dropped. Small amounts are part of every call.
+/// Charges temporary memory until the returned charge is dropped. Small amounts are not charged and return `None`.
 ///
 /// # Errors
-/// The account for requests has no room.
+/// Fails if the charge does not fit in the requests account.
 pub fn scratch(bytes: usize) -> Result<Option<Charge>, Exhausted> {
     let mut charge = None;
     if bytes > super::LARGE_BYTES {
@@ -127,14 +129,14 @@ pub fn scratch(bytes: usize) -> Result<Option<Charge>, Exhausted> {
 /// Charges the response before it is encoded, in place of the intermediate results.
 ///
 /// # Errors
-/// The account for responses has no room.
+/// Fails if the charge does not fit in the responses account.
 pub fn charge_response(bytes: usize) -> Result<(), Exhausted> {
     with_current(|call| call.resize_response(bytes))
 }
 
 impl State {
     fn resize_response(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        // An eager task repeats its request, and has been started: it must not be dropped.
+        // A response with an eager task echoes its request. The task has started, so the response must not be dropped.
         if bytes <= RESPONSE_BYTES_ASSURED + self.decoded_bytes.unwrap_or(0) {
             self.response.resize(bytes);
             return Ok(());

@@ -1,16 +1,9 @@
 //! The memory budget of a node.
 //!
-//! ```text
-//! plan.rs      how the limit is divided            account.rs   bytes in use, and who may take more
-//! priority.rs  which calls are rejected first      call.rs      the charges of the call that is being served
-//! weigh.rs     heap size of a decoded message      schema.rs    field sizes, from the protobuf descriptors
-//! cache.rs     soft state that evicts instead of rejecting
-//! ```
-//!
 //! # Contract
-//! Memory that a client can make a node spend is charged to an [`Account`] first, and the [`Charge`] is dropped with
-//! the memory. A charge that does not fit is rejected at once with `RESOURCE_EXHAUSTED`. Nothing waits for an account,
-//! so the budget cannot deadlock. Committed work is never rejected for good: it is charged by force, or retried.
+//! Memory that a client can make a node allocate is charged to an [`Account`] first, and the [`Charge`] is dropped with
+//! the memory. A charge that does not fit is rejected immediately with `RESOURCE_EXHAUSTED`. Nothing waits for an
+//! account, so the budget cannot deadlock. Committed work is never lost: it is charged unconditionally, or retried.
 //!
 //! The budget belongs to a node, not to the process, and reads no clock: the simulation runs many nodes in one process.
 
@@ -42,12 +35,13 @@ const RESIDENT_INTERVAL: Duration = Duration::from_millis(250);
 /// Resident size, in percent of the limit, at which memory pressure begins and ends.
 const PRESSURE_BEGIN_PERCENT: usize = 88;
 const PRESSURE_END_PERCENT: usize = 80;
-/// The unit in which searches take memory. Smaller ones are bounded by their number.
+/// The unit in which searches reserve memory. Smaller searches are limited only by their number.
 const SEARCH_UNIT_BYTES: usize = 256 << 10;
 
 /// The accounts of one node.
 #[derive(Debug)]
 pub struct Budget {
+    /// How the node's memory limit is divided.
     pub plan: Plan,
     /// Request bodies that are still arriving, by connection.
     pub uploads: Account,
@@ -74,6 +68,7 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Creates empty accounts with the capacities in `plan`.
     pub fn new(plan: Plan) -> Arc<Self> {
         let pressure = Arc::new(AtomicBool::new(false));
         let account = |name, capacity| Account::new(name, capacity, Arc::clone(&pressure));
@@ -94,14 +89,15 @@ impl Budget {
         })
     }
 
-    /// Waits for a turn to read a page of history, whose size is unknown until it is read. The holder of a turn must
-    /// wait for nothing but the disk.
+    /// Waits for a permit to read a page of history, whose size is unknown until it is read. While holding the permit,
+    /// the caller must wait only for the disk.
     pub async fn history_read(&self) -> Option<SemaphorePermit<'_>> {
         self.history_reads.acquire().await.ok()
     }
 
-    /// Waits until a search with a filter and plans of `bytes` fits; `None` if it is too small to count. One that is
-    /// larger than all memory for searches runs alone. The holder must wait for nothing but a thread and the disk.
+    /// Reserves `bytes` for a search's filter and plans, waiting until they fit. Returns `None` if the search is too
+    /// small to count. A search larger than the whole search budget runs alone. While holding the reservation, the
+    /// caller must wait only for a thread and the disk.
     pub async fn search(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, Charge)> {
         let bytes = bytes.min(self.plan.searches());
         let units = u32::try_from(bytes / SEARCH_UNIT_BYTES).ok().filter(|units| *units > 0)?;
@@ -109,13 +105,13 @@ impl Budget {
         Some((permit, self.responses.charge(Tenant::NONE, bytes)))
     }
 
-    /// Whether the process is close to its limit, whatever the accounts say.
+    /// Returns whether the resident size of the process is close to the limit, regardless of the accounts.
     pub fn is_under_pressure(&self) -> bool {
         self.pressure.load(Ordering::Relaxed)
     }
 
-    /// Compares the resident size of the process with the limit, for ever. This catches what the accounts estimate too
-    /// low or do not cover: under pressure large requests are rejected and entity caches shrink.
+    /// Periodically compares the resident size of the process with the limit, and never returns. This catches memory
+    /// that the accounts underestimate or miss. Under pressure, large requests are rejected and entity caches shrink.
     pub async fn watch_resident_size(self: Arc<Self>) {
         loop {
             tokio::time::sleep(RESIDENT_INTERVAL).await;
@@ -159,7 +155,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn large_searches_take_turns_and_small_ones_pass() {
+    async fn large_searches_wait_and_small_ones_do_not() {
         let budget = Budget::new(Plan::of(512 << 20).expect("enough"));
         let first = budget.search(usize::MAX).await;
         assert_eq!(budget.responses.used(), budget.plan.searches());
@@ -176,7 +172,7 @@ mod tests {
         assert!(!admits(1 << 20, Priority::Start));
         assert!(admits(1 << 10, Priority::Start) && admits(1 << 20, Priority::Completion));
         budget.note_resident_size(430 << 20);
-        assert!(budget.is_under_pressure(), "it ends at a lower level than it begins");
+        assert!(budget.is_under_pressure(), "pressure ends at a lower level than it begins");
         budget.note_resident_size(300 << 20);
         assert!(admits(1 << 20, Priority::Start));
     }

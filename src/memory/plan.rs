@@ -12,14 +12,15 @@ const CONNECTION_BYTES: usize = 48 << 10;
 /// A limit for development servers and the simulation, which must not depend on the machine.
 const DEVELOPMENT_LIMIT: usize = 4095 * MIB;
 
-/// A limit that a node cannot work with.
+/// The memory limit is too small for a node to run.
 #[derive(Debug, thiserror::Error)]
 #[error("a memory limit of {} MiB is too small: a node needs at least {} MiB", .0 / MIB, LIMIT_MIN / MIB)]
 pub struct LimitTooSmall(usize);
 
-/// The shares of a memory limit, all in bytes. What they leave is headroom for the allocator and for short-lived copies.
+/// The shares of a memory limit, in bytes. The remainder is headroom for the allocator and for short-lived copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Plan {
+    /// The node's total memory limit.
     pub limit: usize,
     /// RocksDB's memtables and block cache.
     pub store: usize,
@@ -29,15 +30,23 @@ pub struct Plan {
     pub replication: usize,
     /// Client connections.
     pub connections: usize,
-    // The capacities of the accounts of the same names in `Budget`.
+    /// Capacity of [`Budget::uploads`](super::Budget::uploads).
     pub uploads: usize,
+    /// Capacity of [`Budget::requests`](super::Budget::requests).
     pub requests: usize,
+    /// Capacity of [`Budget::responses`](super::Budget::responses).
     pub responses: usize,
+    /// Capacity of [`Budget::entities`](super::Budget::entities).
     pub entities: usize,
+    /// Capacity of [`Budget::pinned`](super::Budget::pinned).
     pub pinned: usize,
+    /// Capacity of [`Budget::workers`](super::Budget::workers).
     pub workers: usize,
+    /// Capacity of [`Budget::backlogs`](super::Budget::backlogs).
     pub backlogs: usize,
+    /// Capacity of [`Budget::brokers`](super::Budget::brokers).
     pub brokers: usize,
+    /// Capacity of [`Budget::deadlines`](super::Budget::deadlines).
     pub deadlines: usize,
 }
 
@@ -45,12 +54,12 @@ impl Plan {
     /// Divides a limit in bytes.
     ///
     /// # Errors
-    /// The limit is below 256 MiB.
+    /// Fails if the limit is below 256 MiB.
     pub fn of(limit: usize) -> Result<Self, LimitTooSmall> {
         if limit < LIMIT_MIN { Err(LimitTooSmall(limit)) } else { Ok(Self::divide(limit)) }
     }
 
-    /// For a server that is mostly idle: small storage caches, generous accounts.
+    /// Returns the plan for a mostly idle development server: small storage caches and generous accounts.
     pub fn development() -> Self {
         Self { store: 32 * MIB, ..Self::divide(DEVELOPMENT_LIMIT) }
     }
@@ -70,39 +79,40 @@ impl Plan {
             pinned: share(5),
             // All heartbeats of a namespace travel between nodes in one frame.
             workers: share(1).min(64 * MIB),
-            // Weighing these takes time linear in their size.
+            // Capped, because measuring these caches takes time linear in their size.
             backlogs: share(3).min(256 * MIB),
             brokers: share(3).min(256 * MIB),
             deadlines: share(1),
         }
     }
 
-    /// The part of [`Plan::store`] for memtables. They are flushed long before they could fill a larger one.
+    /// Returns the part of [`Plan::store`] for memtables. It is capped, because they are flushed long before they could
+    /// use more.
     pub fn memtables(&self) -> usize {
         (self.store / 3).min(128 * MIB)
     }
 
-    /// Bytes in flight to one follower of one group, assuming a node that leads four groups of three replicas.
+    /// Returns the most bytes in flight to one follower of one group, assuming a leader of four three-replica groups.
     pub fn append_window(&self) -> usize {
         self.replication / 8
     }
 
-    /// Client connections that are kept open.
+    /// Returns the maximum number of open client connections.
     pub fn connections_max(&self) -> usize {
         self.connections / CONNECTION_BYTES
     }
 
-    /// Pages of history that are read at the same time.
+    /// Returns the maximum number of concurrent history page reads.
     pub(super) fn history_reads(&self) -> usize {
         (self.limit / (128 * MIB)).clamp(4, 64)
     }
 
-    /// The part of [`Plan::responses`] for the filters and plans of running searches.
+    /// Returns the part of [`Plan::responses`] for the filters and plans of running searches.
     pub(super) fn searches(&self) -> usize {
         self.responses / 3
     }
 
-    /// The shares that size a component instead of backing an account.
+    /// Returns the shares that size a component instead of backing an account.
     pub(super) fn fixed_shares(&self) -> [(&'static str, usize); 4] {
         [("store", self.store), ("log", self.log), ("replication", self.replication), ("connections", self.connections)]
     }
@@ -125,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_limit_takes_the_largest_request() {
-        let refused = Plan::of(LIMIT_MIN - MIB).expect_err("too small").to_string();
-        assert_eq!(refused, "a memory limit of 255 MiB is too small: a node needs at least 256 MiB");
+    fn the_smallest_limit_admits_the_largest_request() {
+        let rejected = Plan::of(LIMIT_MIN - MIB).expect_err("too small").to_string();
+        assert_eq!(rejected, "a memory limit of 255 MiB is too small: a node needs at least 256 MiB");
         let budget = Budget::new(Plan::of(LIMIT_MIN).expect("enough"));
         for (account, copies) in [(&budget.uploads, 1), (&budget.requests, 4), (&budget.responses, 2)] {
             let bytes = copies * (4 * MIB + (32 << 10));

@@ -1,8 +1,8 @@
-//! Which calls are rejected first when memory is short.
+//! The order in which calls are rejected when memory is short.
 
 use bristlecone_proto::entity::{Input, input::Kind};
 
-/// From the first to be rejected to the last. Calls that finish work go last, because they free memory.
+/// A call's priority, listed in rejection order. Calls that finish work are rejected last, because they free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     /// Holds its memory until a worker acts: updates, queries, long polls of clients.
@@ -11,13 +11,14 @@ pub enum Priority {
     Start,
     /// A worker asks for a task.
     Poll,
+    /// Any other call.
     Normal,
     /// Reports on a task, ends a run, or delivers an outbox message.
     Completion,
 }
 
 impl Priority {
-    /// Of an input for an entity.
+    /// Returns the priority of an input to an entity.
     pub fn of_input(input: &Input) -> Self {
         match &input.kind {
             _ if input.origin.is_some() => Self::Completion,
@@ -44,12 +45,12 @@ impl Priority {
         }
     }
 
-    /// Of a reader of a history that waits for events after this one; 0 means that it does not wait.
+    /// Returns the priority of a history read that waits for events after the given one. 0 means that it does not wait.
     pub fn of_reader(wait_after_event_id: i64) -> Self {
         if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
     }
 
-    /// Percentages: how full the whole account may become, and how much a tenant may hold of what the others leave.
+    /// Returns two percentages: how full the account may become, and how much a tenant may hold of what others leave.
     pub(super) fn limits(self, is_large: bool) -> (usize, usize) {
         match (self, is_large) {
             (Self::Completion, false) => (100, 80),

@@ -1,4 +1,4 @@
-//! All message types as the request check and `weigh.rs` need them: field numbers, and the heap bytes that a field costs.
+//! The protobuf schema that the request check and `weigh.rs` use: field numbers, and the heap bytes of each field.
 //!
 //! # Contract
 //! Sizes are computed from the descriptors and follow the layout of the generated structs closely; tests compare them.
@@ -17,6 +17,7 @@ const VEC_FIRST_CAPACITY: usize = 4;
 /// Entries in a node of a `BTreeMap`. Nodes are at least half full.
 const MAP_NODE_CAPACITY: usize = 11;
 
+/// The schema, built from the descriptors on first use.
 pub static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::of_descriptors);
 
 /// Every message type of the API and of the server's own protocols.
@@ -49,6 +50,7 @@ pub enum Role {
     NexusFailure,
 }
 
+/// One field of a message type.
 #[derive(Debug)]
 pub struct Field {
     number: u32,
@@ -60,21 +62,24 @@ pub struct Field {
     pub next_bytes: usize,
 }
 
+/// The kind of value in a field.
 #[derive(Debug, Clone, Copy)]
 pub enum Content {
     Number,
     Text,
     Bytes,
-    /// The index for [`Schema::shape`].
+    /// A nested message, with its index for [`Schema::shape`].
     Message(usize),
 }
 
 impl Schema {
+    /// Looks up a message type by package and name.
     pub fn named(&self, package: &str, name: &str) -> Option<&Shape> {
         let found = self.shapes.binary_search_by(|shape| (&*shape.package, &*shape.name).cmp(&(package, name)));
         found.ok().map(|index| self.shape(index))
     }
 
+    /// Returns the message type at `index`, or the opaque type if there is none.
     pub fn shape(&self, index: usize) -> &Shape {
         self.shapes.get(index).unwrap_or(&self.opaque)
     }
@@ -99,6 +104,7 @@ impl Schema {
 }
 
 impl Shape {
+    /// Looks up a field by number.
     pub fn field(&self, number: u32) -> Option<&Field> {
         // Most types number their fields from 1 without gaps.
         let direct = self.fields.get((number as usize).wrapping_sub(1)).filter(|field| field.number == number);
@@ -160,7 +166,7 @@ impl<'a> Types<'a> {
         Field { number: field.number().cast_unsigned(), content, repeated, first_bytes, next_bytes }
     }
 
-    /// Bytes of one value of the field's type.
+    /// Returns the size of one value of the field's type.
     fn element_size(&mut self, field: &FieldDescriptorProto) -> usize {
         match field.r#type() {
             Type::Message => self.struct_size(key_of(field)),

@@ -1,25 +1,25 @@
-//! Estimates the heap size of a decoded message. The encoded length will not do: two bytes can decode to a kilobyte.
+//! Estimates the heap size of a decoded message. The encoded length is not enough: two bytes can decode to a kilobyte.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{Message, Name};
 
 use super::schema::{Content, SCHEMA, Shape};
 
-/// The decoder goes no deeper.
+/// The decoder's recursion limit.
 const DEPTH_MAX: usize = 100;
 
-/// Bytes that the message takes in memory. Encodes it, so it takes time linear in its size.
+/// Estimates the bytes that a message takes in memory. This encodes the message, so it takes time linear in its size.
 pub fn weigh<M: Message + Name>(message: &M) -> usize {
     weigh_encoded::<M>(&message.encode_to_vec())
 }
 
-/// Bytes that an encoded message will take once it is decoded, provided that it does not point into a larger buffer.
+/// Estimates the bytes that an encoded message will take once decoded, assuming that it retains no larger buffer.
 pub fn weigh_encoded<M: Name>(bytes: &[u8]) -> usize {
     let shape = SCHEMA.named(M::PACKAGE, M::NAME).unwrap_or(&SCHEMA.opaque);
     size_of::<M>() + bytes.len() + containers(shape, bytes, 0)
 }
 
-/// What vectors, maps and boxes take beyond their encoded content. Stops at malformed bytes, as the decoder does.
+/// Returns the overhead of vectors, maps and boxes beyond their encoded content. Stops at malformed bytes.
 fn containers(shape: &Shape, mut rest: &[u8], depth: usize) -> usize {
     let (mut bytes, mut previous) = (0, 0);
     while !rest.is_empty()
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_elements_weigh_what_they_take() {
+    fn counts_the_overhead_of_empty_elements() {
         let many = Payloads { payloads: vec![Payload::default(); 10_000] };
         assert!(weigh(&many) >= 10_000 * size_of::<Payload>());
         let fields = (0..1_000).map(|key| (key.to_string(), Payload::default())).collect();

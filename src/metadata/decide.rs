@@ -1,4 +1,4 @@
-//! What a change of the metadata comes to: pure, on the view that the change will be applied to.
+//! Turns a metadata change into the rows to write. Pure: it reads only the view that the change will be applied to.
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
@@ -17,14 +17,17 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 use super::view::MetaView;
 use super::{endpoints, rules, size};
 
-/// Members that a cluster has at most, the removed ones not counted.
+/// Most members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
-/// Task queues with a configuration at most.
+/// Most task queues with a configuration.
 const QUEUE_CONFIGS_MAX: usize = 10_000;
-/// Namespaces at most.
+/// Most namespaces in a cluster.
 const NAMESPACES_MAX: usize = 10_000;
 
-/// The rows that the change writes, and the answer once they are applied. An empty batch changes nothing.
+/// Returns the rows that `call` writes, and the reply to send once they are applied. No rows means no change.
+///
+/// # Errors
+/// Returns the rejection for the client if the change is invalid, conflicts with `view`, or exceeds a limit.
 pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<(BatchBuilder, MetaReply), Rejection> {
     let mut rows = BatchBuilder::new();
     let mut reply = MetaReply { cluster: Some(view.cluster.clone()), ..MetaReply::default() };
@@ -44,11 +47,11 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             reply.namespace = Some(rules::create(view, &mut rows, create, now)?);
         }
         meta_call::Kind::DeleteRule(delete) => reply.namespace = Some(rules::delete(view, &mut rows, &delete)?),
-        meta_call::Kind::CreateEndpoint(asked) => {
-            reply.endpoint = Some(endpoints::create(view, &mut rows, asked, now)?);
+        meta_call::Kind::CreateEndpoint(requested) => {
+            reply.endpoint = Some(endpoints::create(view, &mut rows, requested, now)?);
         }
-        meta_call::Kind::UpdateEndpoint(asked) => {
-            reply.endpoint = Some(endpoints::update(view, &mut rows, asked, now)?);
+        meta_call::Kind::UpdateEndpoint(requested) => {
+            reply.endpoint = Some(endpoints::update(view, &mut rows, requested, now)?);
         }
         meta_call::Kind::DeleteEndpoint(id) => endpoints::delete(view, &mut rows, &id)?,
         meta_call::Kind::DeleteNamespace(delete) => {
@@ -68,7 +71,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
     Ok((rows, reply))
 }
 
-/// What is set for the queue after the change; nothing is kept of a queue for which nothing is set.
+/// Updates a queue's configuration and returns the result. An empty configuration is deleted.
 fn update_queue_config(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -79,7 +82,7 @@ fn update_queue_config(
     let request = update.request.unwrap_or_default();
     let known = view.queue_config(&queue);
     if known.is_none() && view.queue_configs().len() >= QUEUE_CONFIGS_MAX {
-        let text = format!("the cluster has configurations of {QUEUE_CONFIGS_MAX} task queues, its limit");
+        let text = format!("the cluster has reached its limit of {QUEUE_CONFIGS_MAX} task queue configurations");
         return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
     }
     let mut config = known.map(|config| (**config).clone()).unwrap_or_default();
@@ -101,7 +104,7 @@ fn update_queue_config(
         config.fairness_weight_overrides.remove(key);
     }
     config.fairness_weight_overrides.extend(request.set_fairness_weight_overrides);
-    if update.overrides_max.is_some_and(|most| config.fairness_weight_overrides.len() as u64 > most) {
+    if update.overrides_max.is_some_and(|limit| config.fairness_weight_overrides.len() as u64 > limit) {
         return Err(reply::invalid_argument("fairness weight overrides update rejected: exceeding maximum key size"));
     }
     let row = Key::QueueConfig {
@@ -117,8 +120,8 @@ fn update_queue_config(
     Ok(config)
 }
 
-/// The first rows of a cluster.
-pub fn found(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
+/// Returns the initial metadata rows of a new cluster.
+pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
     rows.put_row(META_SLOT, &Key::Cluster, cluster);
     rows.put_row(META_SLOT, &Key::Member { node: first.node_id }, first);
@@ -128,7 +131,7 @@ pub fn found(cluster: &record::Cluster, first: &record::Member, shards: &[record
     rows
 }
 
-/// Creates a namespace (version 0 in the record) or replaces it (the version that the change was made from).
+/// Creates a namespace if its version is 0. Otherwise replaces it, provided that the stored version is the same.
 fn put_namespace(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -140,42 +143,42 @@ fn put_namespace(
     }
     let known = view.namespace_by_id(&namespace.id);
     match known {
-        // A change that comes late must not bring back what was removed.
+        // A delayed update must not recreate a removed namespace.
         None if namespace.version != 0 => return Err(reply::namespace_not_found(&namespace.name)),
         None => {
             if view.namespaces().count() >= NAMESPACES_MAX {
                 return Err(reply::plain(
                     reply::code::RESOURCE_EXHAUSTED,
-                    format!("the cluster has {NAMESPACES_MAX} namespaces, its limit"),
+                    format!("the cluster has reached its limit of {NAMESPACES_MAX} namespaces"),
                 ));
             }
             return Ok(create_namespace(rows, namespace));
         }
         Some(known) if known.record.version != namespace.version => {
-            return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace was changed meanwhile, try again"));
+            return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace was changed concurrently; retry"));
         }
         Some(known) if known.record.name != namespace.name => {
-            return Err(reply::invalid_argument("a namespace is not renamed this way"));
+            return Err(reply::invalid_argument("an update cannot rename a namespace"));
         }
         Some(_) => {}
     }
-    Ok(put_next(rows, namespace))
+    Ok(put_next_version(rows, namespace))
 }
 
 /// Writes the rows of a new namespace. The caller has checked that its name and id are free.
 pub fn create_namespace(rows: &mut BatchBuilder, namespace: record::Namespace) -> record::Namespace {
     rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), namespace.id.as_bytes());
-    put_next(rows, namespace)
+    put_next_version(rows, namespace)
 }
 
-/// The next version of a namespace.
-pub(super) fn put_next(rows: &mut BatchBuilder, mut namespace: record::Namespace) -> record::Namespace {
+/// Increments a namespace's version, writes its row, and returns it.
+pub(super) fn put_next_version(rows: &mut BatchBuilder, mut namespace: record::Namespace) -> record::Namespace {
     namespace.version += 1;
     rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new(&namespace.id) }, &namespace);
     namespace
 }
 
-/// Frees the name of a deleted namespace.
+/// Renames a deleted namespace, which frees its original name.
 fn rename_namespace(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -183,12 +186,12 @@ fn rename_namespace(
 ) -> Result<record::Namespace, Rejection> {
     let namespace = known_namespace(view, &rename.id)?;
     if namespace.state() != NamespaceState::Deleted {
-        return Err(reply::failed_precondition("the namespace was undeleted meanwhile"));
+        return Err(reply::failed_precondition("the namespace was undeleted concurrently"));
     }
     put_named(view, rows, namespace, rename.new_name)
 }
 
-/// Under its former name only: histories and pending children know it by that. Repeated, it changes nothing.
+/// Restores a deleted namespace under its original name, which histories and pending children refer to. Idempotent.
 fn undelete_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<record::Namespace, Rejection> {
     let mut namespace = known_namespace(view, id)?;
     if namespace.deleted.is_none() {
@@ -204,7 +207,7 @@ fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejec
     view.namespace_by_id(id).map(|known| known.record.clone()).ok_or_else(|| reply::not_found("Namespace not found."))
 }
 
-/// The next version of a namespace, under a name that no other has.
+/// Writes the next version of a namespace under `name`, unless another namespace has that name.
 fn put_named(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -218,18 +221,18 @@ fn put_named(
     namespace.name = name;
     let id = namespace.id.clone().into_bytes();
     rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), &id);
-    Ok(put_next(rows, namespace))
+    Ok(put_next_version(rows, namespace))
 }
 
-/// Nothing is left of a deleted namespace: it is not known any more.
+/// Removes the record of a deleted namespace whose data is gone. Idempotent.
 fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), Rejection> {
     let Some(known) = view.namespace_by_id(id) else { return Ok(()) };
     if known.record.state() != NamespaceState::Deleted {
-        return Err(reply::failed_precondition("only a deleted namespace is removed"));
+        return Err(reply::failed_precondition("only a deleted namespace can be removed"));
     }
     rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
     rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
-    // Nobody can name its queues any more, and there may only be so many.
+    // Its queue configurations would be unreachable, but would still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
         let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());
         rows.delete(&Key::QueueConfig { namespace, kind, queue: queue.as_str().into() }.encode(META_SLOT));
@@ -246,14 +249,14 @@ fn allocate_node(
     if let Some(member) = view.node_for_request(&request.request_key).and_then(|node| view.member(node)) {
         return Ok((**member).clone());
     }
-    let mut member = request.member.ok_or_else(|| reply::invalid_argument("a joining node must say who it is"))?;
+    let mut member = request.member.ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
     if let Some(taken) = view.present_members().find(|known| {
         known.internal_address == member.internal_address || (!member.name.is_empty() && known.name == member.name)
     }) {
         return Err(reply::plain(
             reply::code::ALREADY_EXISTS,
             format!(
-                "node {} already has the name {} and the address {}; if it is lost for ever, remove it first: \
+                "node {} already has the name {} and the address {}; if it is permanently lost, remove it first: \
                  bristlecone cluster remove {}",
                 taken.node_id, taken.name, taken.internal_address, taken.node_id
             ),
@@ -262,7 +265,7 @@ fn allocate_node(
     if view.present_members().count() >= MEMBERS_MAX {
         return Err(reply::plain(
             reply::code::RESOURCE_EXHAUSTED,
-            format!("the cluster has {MEMBERS_MAX} members, its limit"),
+            format!("the cluster has reached its limit of {MEMBERS_MAX} members"),
         ));
     }
     let mut cluster = view.cluster.clone();
@@ -293,7 +296,7 @@ fn set_member_state(
     let wanted = request.state();
     if known.state() == State::Removed && wanted != State::Removed {
         return Err(reply::failed_precondition(format!(
-            "node {} was removed; a removed node never comes back: join it anew with an empty data directory",
+            "node {} was removed, which is permanent; join it as a new node with an empty data directory",
             request.node_id
         )));
     }
@@ -306,8 +309,8 @@ fn set_member_state(
     Ok(member)
 }
 
-/// The node that took the operator's request checked it against its own view, which a concurrent request may have
-/// made obsolete. Changes are serialized only here.
+/// Rechecks a member state change. The node that received the operator's request checked it against its own view,
+/// which a concurrent request may have made stale. Changes are serialized only here.
 fn check_concurrent_changes(view: &MetaView, member: &record::Member, relies_on: &[u64]) -> Result<(), Rejection> {
     let is_removed = |node: &&u64| view.member(**node).is_none_or(|other| other.state() == State::Removed);
     if let Some(removed) = relies_on.iter().find(is_removed) {
@@ -322,7 +325,7 @@ fn check_concurrent_changes(view: &MetaView, member: &record::Member, relies_on:
     Ok(())
 }
 
-/// A member reports its addresses and version after a start.
+/// Stores the addresses, version, locality and name that a member reports at startup.
 fn update_member(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -352,7 +355,7 @@ mod member_tests {
     fn active(count: u64) -> MetaView {
         (1..=count).fold(MetaView::default(), |view, node_id| {
             let member = record::Member { node_id, state: State::Active.into(), ..record::Member::default() };
-            let rows = found(&record::Cluster::default(), &member, &[]).finish().expect("small");
+            let rows = bootstrap_rows(&record::Cluster::default(), &member, &[]).finish().expect("small");
             view.after(node_id, &rows).expect("own rows")
         })
     }
@@ -364,7 +367,7 @@ mod member_tests {
     }
 
     #[test]
-    fn of_two_removals_that_rely_on_each_other_only_the_first_happens() {
+    fn rejects_the_second_of_two_conflicting_removals() {
         let view = set(&active(3), 2, State::Removed, &[1, 3]).expect("the first one");
         assert_eq!(set(&view, 3, State::Removed, &[1, 2]).err(), Some(reply::code::ABORTED));
         assert!(set(&view, 2, State::Removed, &[1, 3]).is_ok(), "a retry is idempotent");

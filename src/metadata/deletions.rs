@@ -1,7 +1,7 @@
-//! Tells waiting calls that their namespace has been deleted.
+//! Notifies long polls when their namespace is deleted.
 //!
 //! # Contract
-//! A node may hold hundreds of thousands of such calls, so no other change of the metadata wakes them.
+//! A node may hold hundreds of thousands of long polls, so no other metadata change wakes them.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::view::MetaView;
 
-/// Follows a node's view of the metadata; clones share the signal.
+/// Watches a node's metadata view for namespace deletions. Clones share the signal.
 #[derive(Debug, Clone)]
 pub struct Deletions {
     view: watch::Receiver<Arc<MetaView>>,
@@ -33,11 +33,11 @@ impl Deletions {
     /// Signals each deletion, until the view is no longer updated.
     pub(super) async fn announce(mut self) {
         let mut before = self.view.borrow_and_update().clone();
-        // For a deletion before this task first ran.
+        // Covers a deletion that happened before this task started.
         self.signal.send_replace(());
         while self.view.changed().await.is_ok() {
             let now = self.view.borrow_and_update().clone();
-            // A namespace can be registered and deleted between two looks.
+            // A namespace can be both registered and deleted between two observed views.
             let mut ids = before.namespace_ids().chain(now.namespace_ids());
             if ids.any(|id| !is_live(&now, id) && (is_live(&before, id) || before.namespace_by_id(id).is_none())) {
                 self.signal.send_replace(());

@@ -1,11 +1,8 @@
-//! Nexus endpoints: names that hold in the whole cluster, each for a task queue of a namespace or for a URL.
+//! Nexus endpoints: cluster-wide names, each of which targets a namespace's task queue or a URL.
 //!
 //! # Contract
-//! An endpoint is kept as the API's message, except that the namespace of its target is named by its id: namespaces are
-//! renamed when they are deleted. [`shown`] makes it what clients get.
-//!
-//! # Used by
-//! `decide.rs` (changes), the API's edge (reading).
+//! An endpoint is stored as the API's message, except that its target namespace is stored by id, because namespaces are
+//! renamed when they are deleted. [`to_api`] converts it to the form that clients see.
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
@@ -19,28 +16,31 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
 
-/// Endpoints of a cluster at most.
+/// Most endpoints in a cluster.
 const ENDPOINTS_MAX: usize = 10_000;
 
-/// The new endpoint, as it is shown.
+/// Creates an endpoint and returns it in its API form.
+///
+/// # Errors
+/// Fails if the name is taken, the target namespace does not exist, or the cluster has reached its endpoint limit.
 pub fn create(
     view: &MetaView,
     rows: &mut BatchBuilder,
-    asked: Endpoint,
+    requested: Endpoint,
     now: UnixNanos,
 ) -> Result<Endpoint, Rejection> {
-    let spec = to_keep(view, asked.spec)?;
+    let spec = to_stored(view, requested.spec)?;
     if find(view, &spec.name).is_some() {
         return Err(name_taken("creating", &spec.name));
     }
     if view.endpoints().len() >= ENDPOINTS_MAX {
-        let text = format!("the cluster has {ENDPOINTS_MAX} Nexus endpoints, its limit");
+        let text = format!("the cluster has reached its limit of {ENDPOINTS_MAX} Nexus endpoints");
         return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
     }
     let endpoint = Endpoint {
         version: 1,
-        url_prefix: format!("/nexus/endpoints/{}/services", asked.id),
-        id: asked.id,
+        url_prefix: format!("/nexus/endpoints/{}/services", requested.id),
+        id: requested.id,
         spec: Some(spec),
         created_time: Some(timestamp(now)),
         last_modified_time: None,
@@ -48,21 +48,24 @@ pub fn create(
     Ok(put(view, rows, &endpoint))
 }
 
-/// The endpoint with another spec, as it is shown.
+/// Replaces an endpoint's spec and returns the endpoint in its API form.
+///
+/// # Errors
+/// Fails if the endpoint or the target namespace does not exist, the version does not match, or the name is taken.
 pub fn update(
     view: &MetaView,
     rows: &mut BatchBuilder,
-    asked: Endpoint,
+    requested: Endpoint,
     now: UnixNanos,
 ) -> Result<Endpoint, Rejection> {
-    let spec = to_keep(view, asked.spec)?;
-    let known = view.endpoints().get(&asked.id).ok_or_else(|| {
-        reply::not_found(format!("error updating Nexus endpoint. endpoint ID {} not found", asked.id))
+    let spec = to_stored(view, requested.spec)?;
+    let known = view.endpoints().get(&requested.id).ok_or_else(|| {
+        reply::not_found(format!("error updating Nexus endpoint. endpoint ID {} not found", requested.id))
     })?;
-    if known.version != asked.version {
+    if known.version != requested.version {
         return Err(reply::failed_precondition(format!(
             "nexus endpoint version mismatch. received: {} expected {}",
-            asked.version, known.version
+            requested.version, known.version
         )));
     }
     if find(view, &spec.name).is_some_and(|named| named.id != known.id) {
@@ -75,6 +78,10 @@ pub fn update(
     Ok(put(view, rows, &endpoint))
 }
 
+/// Deletes an endpoint.
+///
+/// # Errors
+/// `NOT_FOUND`: no endpoint has this id.
 pub fn delete(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), Rejection> {
     if !view.endpoints().contains_key(id) {
         return Err(reply::not_found(format!("error deleting nexus endpoint with ID: {id}")));
@@ -83,14 +90,17 @@ pub fn delete(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), 
     Ok(())
 }
 
-/// A namespace to which endpoints lead is not deleted.
+/// Checks that no endpoint targets a namespace, before that namespace is deleted.
+///
+/// # Errors
+/// `FAILED_PRECONDITION`: an endpoint targets the namespace.
 pub fn check_no_target(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
-    let leads_there = |endpoint: &&Endpoint| {
+    let targets_namespace = |endpoint: &&Endpoint| {
         let target = endpoint.spec.as_ref().and_then(|spec| spec.target.as_ref());
         matches!(target.and_then(|target| target.variant.as_ref()),
             Some(Variant::Worker(worker)) if worker.namespace == namespace_id)
     };
-    match view.endpoints().values().map(AsRef::as_ref).find(leads_there) {
+    match view.endpoints().values().map(AsRef::as_ref).find(targets_namespace) {
         Some(endpoint) => Err(reply::failed_precondition(format!(
             "cannot delete a namespace that is a target of a Nexus endpoint {}",
             name(endpoint)
@@ -99,14 +109,14 @@ pub fn check_no_target(view: &MetaView, namespace_id: &str) -> Result<(), Reject
     }
 }
 
-/// The endpoint of this name, as it is kept.
+/// Returns the endpoint with this name, in its stored form.
 pub fn find<'a>(view: &'a MetaView, wanted: &str) -> Option<&'a Endpoint> {
     view.endpoints().values().map(AsRef::as_ref).find(|endpoint| name(endpoint) == wanted)
 }
 
-/// The endpoint as clients get it. Of a namespace that is gone, the id is all that is known.
-pub fn shown(view: &MetaView, kept: &Endpoint) -> Endpoint {
-    let mut endpoint = kept.clone();
+/// Converts a stored endpoint to its API form. If the target namespace was removed, its id is shown instead of a name.
+pub fn to_api(view: &MetaView, stored: &Endpoint) -> Endpoint {
+    let mut endpoint = stored.clone();
     if let Some(worker) = endpoint.spec.as_mut().and_then(worker_of)
         && let Some(namespace) = view.namespace_by_id(&worker.namespace)
     {
@@ -115,8 +125,8 @@ pub fn shown(view: &MetaView, kept: &Endpoint) -> Endpoint {
     endpoint
 }
 
-/// The spec with the id of its target's namespace, which has to exist.
-fn to_keep(view: &MetaView, spec: Option<EndpointSpec>) -> Result<EndpointSpec, Rejection> {
+/// Replaces the name of the spec's target namespace with its id. Fails if the namespace is missing or deleted.
+fn to_stored(view: &MetaView, spec: Option<EndpointSpec>) -> Result<EndpointSpec, Rejection> {
     let mut spec = spec.unwrap_or_default();
     if let Some(worker) = worker_of(&mut spec) {
         let namespace = view.namespace(&worker.namespace).map(|namespace| &namespace.record);
@@ -148,7 +158,7 @@ fn name_taken(doing: &str, name: &str) -> Rejection {
 
 fn put(view: &MetaView, rows: &mut BatchBuilder, endpoint: &Endpoint) -> Endpoint {
     rows.put_row(META_SLOT, &Key::NexusEndpoint { endpoint: Id::new(&endpoint.id) }, endpoint);
-    shown(view, endpoint)
+    to_api(view, endpoint)
 }
 
 #[cfg(test)]
@@ -162,11 +172,11 @@ mod tests {
 
     use crate::metadata::decide::decide;
 
-    /// Metadata that changes as the meta group's would.
+    /// A view to which changes are applied as the meta group would apply them.
     struct Registry(MetaView);
 
     impl Registry {
-        /// With the namespace `shop`, whose id is `1`.
+        /// Creates a registry with the namespace `shop`, whose id is `1`.
         fn new() -> Self {
             let mut registry = Self(MetaView::default());
             registry.call(meta_call::Kind::PutNamespace(shop(0, NamespaceState::Registered))).expect("a namespace");
@@ -181,13 +191,13 @@ mod tests {
         }
 
         fn create(&mut self, id: &str, spec: EndpointSpec) -> Result<Endpoint, (i32, String)> {
-            let asked = Endpoint { id: id.into(), spec: Some(spec), ..Endpoint::default() };
-            self.call(meta_call::Kind::CreateEndpoint(asked)).map(|reply| reply.endpoint.expect("it is told"))
+            let requested = Endpoint { id: id.into(), spec: Some(spec), ..Endpoint::default() };
+            self.call(meta_call::Kind::CreateEndpoint(requested)).map(|reply| reply.endpoint.expect("an endpoint"))
         }
 
         fn update(&mut self, id: &str, version: i64, spec: EndpointSpec) -> Result<Endpoint, (i32, String)> {
-            let asked = Endpoint { id: id.into(), version, spec: Some(spec), ..Endpoint::default() };
-            self.call(meta_call::Kind::UpdateEndpoint(asked)).map(|reply| reply.endpoint.expect("it is told"))
+            let requested = Endpoint { id: id.into(), version, spec: Some(spec), ..Endpoint::default() };
+            self.call(meta_call::Kind::UpdateEndpoint(requested)).map(|reply| reply.endpoint.expect("an endpoint"))
         }
 
         fn delete_shop(&mut self, allow_targets: bool) -> Result<(), (i32, String)> {
@@ -195,9 +205,9 @@ mod tests {
             self.call(meta_call::Kind::DeleteNamespace(DeleteNamespace { namespace, allow_targets })).map(|_| ())
         }
 
-        /// The endpoint as a client would get it.
+        /// Returns the endpoint as a client would see it.
         fn get(&self, id: &str) -> Option<Endpoint> {
-            self.0.endpoints().get(id).map(|endpoint| shown(&self.0, endpoint))
+            self.0.endpoints().get(id).map(|endpoint| to_api(&self.0, endpoint))
         }
     }
 
@@ -220,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_comes_changes_and_goes() {
+    fn creates_updates_and_deletes_an_endpoint() {
         let mut registry = Registry::new();
         let created = registry.create("a", queue("pay", "shop")).expect("created");
         assert_eq!((created.version, created.spec.as_ref()), (1, Some(&queue("pay", "shop"))));
@@ -256,17 +266,17 @@ mod tests {
         };
         assert_eq!(registry.create("c", url("pay")), taken("creating"));
         assert_eq!(registry.update("b", 1, url("pay")), taken("updating"));
-        assert!(registry.update("a", 1, url("pay")).is_ok(), "its own name is no other's");
+        assert!(registry.update("a", 1, url("pay")).is_ok(), "an endpoint may keep its name");
         assert!(registry.update("a", 2, url("bill")).is_ok());
         assert!(registry.update("b", 1, url("pay")).is_ok());
     }
 
     #[test]
-    fn a_namespace_stays_as_long_as_endpoints_lead_to_it() {
+    fn deleting_a_target_namespace_needs_an_override() {
         let mut registry = Registry::new();
         registry.create("a", queue("pay", "shop")).expect("created");
-        let kept = "cannot delete a namespace that is a target of a Nexus endpoint pay".to_owned();
-        assert_eq!(registry.delete_shop(false), Err((code::FAILED_PRECONDITION, kept)));
+        let stored = "cannot delete a namespace that is a target of a Nexus endpoint pay".to_owned();
+        assert_eq!(registry.delete_shop(false), Err((code::FAILED_PRECONDITION, stored)));
         assert_eq!(registry.delete_shop(true), Ok(()));
         let text = "could not verify namespace referenced by target exists: Namespace shop is not found.";
         assert_eq!(registry.create("b", queue("ship", "shop")), Err((code::FAILED_PRECONDITION, text.into())));
@@ -280,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_change_does_not_bring_a_namespace_back() {
+    fn a_delayed_update_does_not_recreate_a_namespace() {
         let mut registry = Registry::new();
         registry.delete_shop(false).expect("deleted");
         registry.call(meta_call::Kind::RemoveNamespace("1".into())).expect("removed");

@@ -1,17 +1,9 @@
-//! The cluster's metadata: members, shard map, namespaces; one Raft group of its own.
-//!
-//! ```text
-//! view.rs       what this node's replica says, decoded        decide.rs     what a change comes to (pure)
-//! rules.rs      workflow rules of namespaces (pure)           placement.rs  where replicas and leaders belong (pure)
-//! endpoints.rs  Nexus endpoints (pure)                        service.rs    changes, through the group's leader
-//! ```
+//! Cluster metadata: members, the shard map, namespaces, Nexus endpoints and task queue configurations. It is
+//! replicated by a dedicated Raft group, the meta group.
 //!
 //! # Contract
-//! Every node holds a replica (voters up to five, the rest learners), so routing never asks anybody. A
-//! change is acknowledged when every live member has applied it, or after two seconds.
-//!
-//! # Depends on
-//! `raft`, `storage` (rows in the meta slot), `crate::query` (the language of rules).
+//! Every node holds a replica (up to five are voters, the rest learners), so routing needs no remote lookup. A change
+//! is acknowledged when every live member has applied it, or two seconds after it commits.
 
 pub mod decide;
 mod deletions;
@@ -25,10 +17,10 @@ mod view;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
 pub use view::{MetaView, NamespaceEntry, QueueConfigs};
 
-/// The namespace that Temporal's servers keep for themselves: clients expect to find it among the others.
+/// Temporal's internal namespace. Clients expect to find it in the list of namespaces.
 pub const SYSTEM_NAMESPACE: &str = "temporal-system";
-/// A deleted namespace is renamed to its name, this, and the start of its id.
+/// A deleted namespace is renamed to its original name, this infix, and a prefix of its id.
 pub const DELETED_INFIX: &str = "-deleted-";
 
-/// Voters of the meta group at most.
+/// Most voters in the meta group.
 pub const META_VOTERS_MAX: usize = 5;

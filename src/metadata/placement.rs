@@ -1,9 +1,9 @@
-//! Where replicas and leaders of shards belong: pure, on the metadata and on who answers.
+//! Decides where shard replicas and leaders belong. A pure function of the metadata and of which nodes are alive.
 //!
 //! # Contract
-//! One change at a time and only changes that help: replicas move away from members that leave, missing
-//! replicas go to the member that holds fewest, a replica beyond the replication factor goes away, and
-//! leaders are spread evenly. Applied to its own result it comes to rest.
+//! Each call makes one improving change: it moves a replica off a leaving member, adds a missing replica on the member
+//! with the fewest, removes a replica beyond the replication factor, or balances replicas or leaders. Applying the
+//! changes repeatedly converges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +12,22 @@ use bristlecone_proto::record::member::State;
 
 use super::view::MetaView;
 
-/// The next shard record to write, if any is to be changed.
+/// Returns the next shard record to write, or `None` if the placement needs no change.
 ///
-/// `alive` are the nodes that answer; a member that does not answer keeps its replicas (it may come
-/// back) but gets no new ones, and no leader belongs there unless it is `expected` back soon: then its shards
-/// stay with whoever was elected, instead of changing hands twice more.
+/// `alive` holds the nodes that respond. An unresponsive member keeps its replicas, because it may return, but gets no
+/// new ones. It also stops being a preferred leader, unless it is `expected` back soon. In that case its shards stay
+/// with their elected leaders, which saves two leadership transfers.
 pub fn next_change(view: &MetaView, alive: &BTreeSet<u64>, expected: &BTreeSet<u64>) -> Option<Shard> {
     let members: BTreeMap<u64, State> = view.present_members().map(|m| (m.node_id, m.state())).collect();
-    let homes: BTreeSet<u64> = members
+    let eligible: BTreeSet<u64> = members
         .iter()
         .filter(|(node, state)| matches!(state, State::Active | State::Draining) && alive.contains(node))
         .map(|(node, _)| *node)
         .collect();
     let held = replicas_by_node(view, &members);
     view.shards()
-        .find_map(|shard| place_replicas(shard, &members, &homes, &held, factor(view)))
-        .or_else(|| even_out_replicas(view, &homes, &held))
+        .find_map(|shard| place_replicas(shard, &members, &eligible, &held, factor(view)))
+        .or_else(|| even_out_replicas(view, &eligible, &held))
         .or_else(|| place_leaders(view, &members, &(alive | expected)))
 }
 
@@ -48,13 +48,13 @@ fn replicas_by_node(view: &MetaView, members: &BTreeMap<u64, State>) -> BTreeMap
 fn place_replicas(
     shard: &Shard,
     members: &BTreeMap<u64, State>,
-    homes: &BTreeSet<u64>,
+    eligible: &BTreeSet<u64>,
     held: &BTreeMap<u64, usize>,
     factor: usize,
 ) -> Option<Shard> {
     let stays = |node: &u64| matches!(members.get(node), Some(State::Active | State::Draining | State::Joining));
     let staying = shard.replicas.iter().filter(|node| stays(node)).count();
-    let newcomer = homes
+    let newcomer = eligible
         .iter()
         .filter(|node| !shard.replicas.contains(node))
         .min_by_key(|node| (held.get(node).copied().unwrap_or(0), **node));
@@ -64,15 +64,15 @@ fn place_replicas(
         changed.replicas.sort_unstable();
         return Some(changed);
     }
-    // Those that leave go only once enough others hold the shard, or nobody else can take it.
+    // Remove a leaving replica only if another replica stays, or if its node is no longer a member.
     let leaver = shard.replicas.iter().find(|node| !stays(node));
     if let Some(leaver) = leaver.filter(|leaver| staying >= factor || !members.contains_key(leaver) || staying > 0) {
         changed.replicas.retain(|node| node != leaver);
         return Some(changed);
     }
     if staying > factor {
-        // Who does not answer goes first: the others are what the shard lives on.
-        let load = |node: &u64| (!homes.contains(node), held.get(node).copied().unwrap_or(0), *node);
+        // Remove an unresponsive replica first, because the shard's quorum depends on the others.
+        let load = |node: &u64| (!eligible.contains(node), held.get(node).copied().unwrap_or(0), *node);
         let surplus = shard.replicas.iter().max_by_key(|node| load(node))?;
         changed.replicas.retain(|node| node != surplus);
         return Some(changed);
@@ -81,16 +81,16 @@ fn place_replicas(
 }
 
 /// Moves a replica from the fullest to the emptiest member when they differ by two or more.
-fn even_out_replicas(view: &MetaView, homes: &BTreeSet<u64>, held: &BTreeMap<u64, usize>) -> Option<Shard> {
+fn even_out_replicas(view: &MetaView, eligible: &BTreeSet<u64>, held: &BTreeMap<u64, usize>) -> Option<Shard> {
     let count = |node: &u64| held.get(node).copied().unwrap_or(0);
-    let emptiest = homes.iter().min_by_key(|node| (count(node), **node))?;
-    let fullest = homes.iter().max_by_key(|node| (count(node), **node))?;
+    let emptiest = eligible.iter().min_by_key(|node| (count(node), **node))?;
+    let fullest = eligible.iter().max_by_key(|node| (count(node), **node))?;
     if count(fullest) < count(emptiest) + 2 {
         return None;
     }
     let shard = view.shards().find(|s| s.replicas.contains(fullest) && !s.replicas.contains(emptiest))?;
     let mut changed = (**shard).clone();
-    // The newcomer is added; the surplus goes in a later step, when it is.
+    // Only add the new replica here. A later step removes the surplus one.
     changed.replicas.push(*emptiest);
     changed.replicas.sort_unstable();
     Some(changed)
@@ -140,7 +140,7 @@ mod tests {
             .collect();
         let mut view = MetaView::default();
         for member in &members {
-            let rows = decide::found(&record, member, &shards).finish().expect("small");
+            let rows = decide::bootstrap_rows(&record, member, &shards).finish().expect("small");
             view = view.after(1, &rows).expect("own rows");
         }
         view
@@ -158,7 +158,7 @@ mod tests {
             );
             view = view.after(2, &rows.finish().expect("small")).expect("own rows");
         }
-        panic!("placement does not come to rest");
+        panic!("placement does not converge");
     }
 
     fn leaders(view: &MetaView) -> BTreeMap<u64, usize> {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaving_member_ends_with_nothing() {
+    fn a_leaving_member_loses_all_replicas() {
         let view = settle(cluster(&[State::Active, State::Active, State::Leaving, State::Active], 6, 3), &[1, 2, 3, 4]);
         assert!(view.shards().all(|shard| shard.replicas == [1, 2, 4]));
     }

@@ -1,11 +1,8 @@
-//! Workflow rules of a namespace: how they come and go, and what they say, read for the state machine.
+//! A namespace's workflow rules: creating and deleting them, and compiling them for the state machine.
 //!
 //! # Contract
-//! A rule is kept as it was given, whether it makes sense or not: one that cannot be read never applies. Its conditions
-//! are written in the language of listings, without `IN`, `NOT`, `IS` and functions, on the fields of [`field`].
-//!
-//! # Used by
-//! `decide.rs` (changes), `view.rs` (reading).
+//! A rule is stored as given, even if it is invalid. An invalid rule never applies. Conditions use the visibility query
+//! language without `IN`, `NOT`, `IS` and functions, on the fields that `field` lists.
 
 use std::collections::BTreeMap;
 
@@ -21,16 +18,20 @@ use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use prost::Message;
 
-use super::decide::put_next;
+use super::decide::put_next_version;
 use super::view::MetaView;
 use crate::query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 
-/// Bytes of one rule: all rules of a namespace stand in one row.
+/// Largest encoded size of one rule. All rules of a namespace are stored in one row.
 const RULE_BYTES_MAX: usize = 64 << 10;
-/// Comparisons in one rule: a step may evaluate every rule for thousands of activities.
+/// Most comparisons in one rule. A step may evaluate every rule for thousands of activities.
 const COMPARISONS_MAX: usize = 500;
 
-/// The namespace with one rule more; as it is, when the same call has created the rule already.
+/// Adds a rule and returns the updated namespace. A retry with the same request id changes nothing.
+///
+/// # Errors
+/// - `NOT_FOUND`: the namespace does not exist.
+/// - `INVALID_ARGUMENT`: the rule id is empty or taken, the rule is too large, or the namespace has too many rules.
 pub fn create(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -58,27 +59,31 @@ pub fn create(
     if known.is_some_and(|known| !created.request_id.is_empty() && known.request_id == created.request_id) {
         return Ok(namespace);
     }
-    let most = usize::try_from(create.rules_max).unwrap_or(usize::MAX);
-    if rules.len() >= most {
-        forget_expired(rules, now);
+    let limit = usize::try_from(create.rules_max).unwrap_or(usize::MAX);
+    if rules.len() >= limit {
+        remove_first_expired(rules, now);
     }
-    if rules.len() >= most {
-        return Err(reply::invalid_argument(format!("Workflow Rule limit exceeded. Max: {most}")));
+    if rules.len() >= limit {
+        return Err(reply::invalid_argument(format!("Workflow Rule limit exceeded. Max: {limit}")));
     }
     if rules.contains_key(&id) {
         return Err(reply::invalid_argument("Workflow Rule with this ID already exists."));
     }
     rules.insert(id, created);
-    Ok(put_next(rows, namespace))
+    Ok(put_next_version(rows, namespace))
 }
 
-/// The namespace without the rule.
+/// Deletes a rule and returns the updated namespace.
+///
+/// # Errors
+/// Fails if the namespace or the rule does not exist.
 pub fn delete(view: &MetaView, rows: &mut BatchBuilder, delete: &DeleteRule) -> Result<record::Namespace, Rejection> {
     let mut namespace = namespace(view, &delete.namespace_id)?;
     namespace.workflow_rules.remove(&delete.rule_id).ok_or_else(not_found)?;
-    Ok(put_next(rows, namespace))
+    Ok(put_next_version(rows, namespace))
 }
 
+/// Returns the rejection for an unknown rule id.
 pub fn not_found() -> Rejection {
     reply::invalid_argument("Workflow Rule with this ID not Found.")
 }
@@ -88,8 +93,8 @@ fn namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> 
     Ok(known.record.clone())
 }
 
-/// The rule that expired first makes room.
-fn forget_expired(rules: &mut BTreeMap<String, record::WorkflowRule>, now: UnixNanos) {
+/// Removes the rule that expired first, if any has expired.
+fn remove_first_expired(rules: &mut BTreeMap<String, record::WorkflowRule>, now: UnixNanos) {
     let expired = rules.iter().filter_map(|(id, rule)| Some((expires(rule).filter(|at| *at < now)?, id.clone())));
     if let Some((_, id)) = expired.min() {
         rules.remove(&id);
@@ -100,68 +105,68 @@ fn expires(rule: &record::WorkflowRule) -> Option<UnixNanos> {
     rule.rule.as_ref()?.spec.as_ref()?.expiration_time.as_ref().map(nanos)
 }
 
-/// The rule as the state machine goes by it.
-pub fn read(kept: &record::WorkflowRule) -> Option<Rule> {
-    let rule = kept.rule.as_ref()?;
+/// Compiles a stored rule for the state machine. Returns `None` if the record has no spec.
+pub fn read(stored: &record::WorkflowRule) -> Option<Rule> {
+    let rule = stored.rule.as_ref()?;
     let spec = rule.spec.as_ref()?;
     let activity = match &spec.trigger {
-        Some(Trigger::ActivityStart(start)) => condition(&start.predicate, About::Activity),
+        Some(Trigger::ActivityStart(start)) => condition(&start.predicate, Subject::Activity),
         None => Condition::Invalid,
     };
     Some(Rule {
         id: spec.id.clone(),
         identity: rule.created_by_identity.clone(),
         description: rule.description.clone(),
-        expires: expires(kept),
+        expires: expires(stored),
         pauses: spec.actions.iter().any(|action| matches!(action.variant, Some(Variant::ActivityPause(_)))),
-        workflow: (!spec.visibility_query.is_empty()).then(|| condition(&spec.visibility_query, About::Workflow)),
+        workflow: (!spec.visibility_query.is_empty()).then(|| condition(&spec.visibility_query, Subject::Workflow)),
         activity,
     })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum About {
+enum Subject {
     Workflow,
     Activity,
 }
 
-fn condition(text: &str, about: About) -> Condition {
+fn condition(text: &str, subject: Subject) -> Condition {
     match Query::parse_predicate(text).map(|query| query.condition) {
-        Ok(Some(condition)) => expression(&condition, about),
+        Ok(Some(condition)) => expression(&condition, subject),
         Ok(None) | Err(_) => Condition::Invalid,
     }
 }
 
-fn expression(expression: &Expr, about: About) -> Condition {
-    let each = |parts: &[Expr]| parts.iter().map(|part| self::expression(part, about)).collect();
+fn expression(expression: &Expr, subject: Subject) -> Condition {
+    let each = |parts: &[Expr]| parts.iter().map(|part| self::expression(part, subject)).collect();
     match expression {
         Expr::And(all) => Condition::And(each(all)),
         Expr::Or(any) => Condition::Or(each(any)),
         Expr::Not(_) => Condition::Invalid,
-        Expr::Test(test) => tested(test, about).unwrap_or(Condition::Invalid),
+        Expr::Test(test) => comparison(test, subject).unwrap_or(Condition::Invalid),
     }
 }
 
-/// Names are written in their case. Those of the API's description stand beside those of its original server.
-fn field(name: &str, about: About) -> Option<Field> {
-    Some(match (about, name) {
-        (About::Workflow, "WorkflowId") => Field::WorkflowId,
-        (About::Workflow, "WorkflowType") => Field::WorkflowType,
-        (About::Workflow, "ExecutionStatus") => Field::ExecutionStatus,
-        (About::Workflow, "StartTime") => Field::StartTime,
-        (About::Activity, "ActivityId") => Field::ActivityId,
-        (About::Activity, "ActivityType") => Field::ActivityType,
-        (About::Activity, "ActivityState" | "ActivityStatus") => Field::ActivityState,
-        (About::Activity, "Attempts" | "ActivityAttempt") => Field::Attempts,
-        (About::Activity, "BackoffInterval") => Field::BackoffInterval,
-        (About::Activity, "TaskQueue") => Field::TaskQueue,
-        (About::Activity, "StartedTime") => Field::StartedTime,
+/// Resolves a field name, case-sensitively. Accepts the names in the API's documentation and those of Temporal's server.
+fn field(name: &str, subject: Subject) -> Option<Field> {
+    Some(match (subject, name) {
+        (Subject::Workflow, "WorkflowId") => Field::WorkflowId,
+        (Subject::Workflow, "WorkflowType") => Field::WorkflowType,
+        (Subject::Workflow, "ExecutionStatus") => Field::ExecutionStatus,
+        (Subject::Workflow, "StartTime") => Field::StartTime,
+        (Subject::Activity, "ActivityId") => Field::ActivityId,
+        (Subject::Activity, "ActivityType") => Field::ActivityType,
+        (Subject::Activity, "ActivityState" | "ActivityStatus") => Field::ActivityState,
+        (Subject::Activity, "Attempts" | "ActivityAttempt") => Field::Attempts,
+        (Subject::Activity, "BackoffInterval") => Field::BackoffInterval,
+        (Subject::Activity, "TaskQueue") => Field::TaskQueue,
+        (Subject::Activity, "StartedTime") => Field::StartedTime,
         _ => return None,
     })
 }
 
-fn tested(test: &Test, about: About) -> Option<Condition> {
-    let field = field(&test.name, about)?;
+fn comparison(test: &Test, subject: Subject) -> Option<Condition> {
+    let field = field(&test.name, subject)?;
     let compare = match test.operator {
         Operator::Equal => Compare::Equal,
         Operator::NotEqual => Compare::NotEqual,
@@ -184,7 +189,7 @@ fn tested(test: &Test, about: About) -> Option<Condition> {
     let equality = matches!(compare, Compare::Equal | Compare::NotEqual);
     let is = match field {
         Field::StartTime | Field::StartedTime if !prefix => Predicate::Number(compare, time(literal)?),
-        Field::Attempts | Field::BackoffInterval if !prefix => Predicate::Number(compare, whole(literal)?),
+        Field::Attempts | Field::BackoffInterval if !prefix => Predicate::Number(compare, integer(literal)?),
         Field::ExecutionStatus if equality => Predicate::Text(compare, text(literal)?),
         Field::WorkflowId
         | Field::WorkflowType
@@ -201,14 +206,14 @@ fn tested(test: &Test, about: About) -> Option<Condition> {
     Some(Condition::Test(field, is))
 }
 
-/// Only times lie between others.
+/// Compiles `BETWEEN`, which is supported only for times.
 fn between(field: Field, test: &Test) -> Option<Condition> {
     let [from, to] = test.literals.as_slice() else { return None };
     let is = Predicate::Between { from: time(from)?, to: time(to)?, not: test.operator == Operator::NotBetween };
     matches!(field, Field::StartTime | Field::StartedTime).then_some(Condition::Test(field, is))
 }
 
-/// RFC 3339, or nanoseconds.
+/// Parses a time literal, given as RFC 3339 text or as nanoseconds.
 fn time(literal: &Literal) -> Option<i64> {
     match literal {
         Literal::Text(text) => parse_datetime(text),
@@ -217,14 +222,14 @@ fn time(literal: &Literal) -> Option<i64> {
     }
 }
 
-fn whole(literal: &Literal) -> Option<i64> {
+fn integer(literal: &Literal) -> Option<i64> {
     match literal {
         Literal::Int(int) => Some(*int),
         Literal::Text(_) | Literal::Float(_) | Literal::Bool(_) => None,
     }
 }
 
-/// Nothing is compared with the empty text.
+/// Returns a string literal. Comparing with the empty string is invalid.
 fn text(literal: &Literal) -> Option<String> {
     match literal {
         Literal::Text(text) if !text.is_empty() => Some(text.clone()),
@@ -267,18 +272,18 @@ mod tests {
         MetaView::default().after(1, &rows.finish().expect("small")).expect("a namespace")
     }
 
-    /// The ids of the rules afterwards, and how many rows are written.
+    /// Creates a rule. Returns the resulting rule ids and the number of rows written.
     fn create_in(view: &MetaView, rule: record::WorkflowRule, now: i64) -> Result<(Vec<String>, usize), String> {
-        let asked = CreateRule { namespace_id: "1".into(), rule: Some(rule), rules_max: 2 };
+        let requested = CreateRule { namespace_id: "1".into(), rule: Some(rule), rules_max: 2 };
         let mut rows = BatchBuilder::new();
-        match create(view, &mut rows, asked, now) {
+        match create(view, &mut rows, requested, now) {
             Ok(namespace) => Ok((namespace.workflow_rules.into_keys().collect(), rows.len())),
             Err(rejection) => Err(rejection.message),
         }
     }
 
     #[test]
-    fn the_limit_counts_what_has_not_expired() {
+    fn the_limit_counts_only_unexpired_rules() {
         let rules = [rule("a", "Attempts > 1", None), rule("b", "Attempts > 1", Some(5 * SECOND))];
         let create = |id: &str, now: i64| create_in(&view(&rules), rule(id, "Attempts > 1", None), now);
         assert_eq!(create("c", 5 * SECOND), Err("Workflow Rule limit exceeded. Max: 2".into()));
@@ -295,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_is_deleted_is_gone() {
+    fn deletes_a_rule() {
         let rules = view(&[rule("a", "Attempts > 1", None)]);
         let delete = |id: &str| {
             let wanted = DeleteRule { namespace_id: "1".into(), rule_id: id.into() };
@@ -306,11 +311,11 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_read() {
+    fn compiles_conditions() {
         use Condition::{And, Invalid, Or, Test};
         let number = |field, compare, number| Test(field, Predicate::Number(compare, number));
         let text = |field, compare, text: &str| Test(field, Predicate::Text(compare, text.into()));
-        let of_activity = |text: &str| condition(text, About::Activity);
+        let of_activity = |text: &str| condition(text, Subject::Activity);
         assert_eq!(
             of_activity("ActivityType = 'Pay' AND (Attempts >= 3 OR TaskQueue starts_with \"slow\")"),
             And(vec![
@@ -326,7 +331,7 @@ mod tests {
             Test(Field::StartedTime, Predicate::Between { from: SECOND, to: 2 * SECOND, not: true })
         );
         assert_eq!(
-            condition("ExecutionStatus != 'Paused'", About::Workflow),
+            condition("ExecutionStatus != 'Paused'", Subject::Workflow),
             text(Field::ExecutionStatus, Compare::NotEqual, "Paused")
         );
         assert_eq!(
@@ -356,14 +361,14 @@ mod tests {
 
     #[test]
     fn a_rule_without_a_trigger_never_applies() {
-        let mut kept = rule("a", "Attempts > 1", None);
-        assert!(read(&kept).is_some_and(|rule| rule.pauses && rule.workflow.is_none()));
-        if let Some(spec) = kept.rule.as_mut().and_then(|rule| rule.spec.as_mut()) {
+        let mut stored = rule("a", "Attempts > 1", None);
+        assert!(read(&stored).is_some_and(|rule| rule.pauses && rule.workflow.is_none()));
+        if let Some(spec) = stored.rule.as_mut().and_then(|rule| rule.spec.as_mut()) {
             spec.trigger = None;
             spec.actions.clear();
             spec.visibility_query = "x".into();
         }
-        let read = read(&kept).expect("it is told of");
+        let read = read(&stored).expect("the rule has a spec");
         assert_eq!((read.activity, read.workflow, read.pauses), (Condition::Invalid, Some(Condition::Invalid), false));
     }
 }

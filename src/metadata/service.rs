@@ -1,4 +1,4 @@
-//! Changes of the metadata: routed to the meta group's leader, decided there one after another.
+//! Routes metadata changes to the meta group's leader, which decides them sequentially.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -21,15 +21,15 @@ use crate::transport::{PeerError, Peers};
 
 /// The meta group's id in every cluster.
 pub const META_GROUP: GroupId = 1;
-/// Changes that wait for the leader.
+/// Most changes that wait in the leader's mailbox.
 const WAITING_MAX: usize = 1_024;
 /// How long a change waits for the other members to apply it.
-const SPREAD_MAX: Duration = Duration::from_secs(2);
-/// How long a read barrier may take: longer than an election.
-const BARRIER_MAX: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_millis(50);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a read barrier. It is longer than an election.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Keeps the view up to date; the groups of a node report to it.
+/// Observes a node's Raft groups: keeps the metadata view current, and forwards fatal errors.
 #[derive(Debug)]
 pub struct MetaObserver {
     store: Arc<dyn StateStore>,
@@ -38,12 +38,16 @@ pub struct MetaObserver {
 }
 
 impl MetaObserver {
-    /// `fatal` hears why the process has to stop.
+    /// Loads the view from `store`. If the process must stop, the reason is sent to `fatal`.
+    ///
+    /// # Errors
+    /// Fails if the metadata rows cannot be read or decoded.
     pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<String>) -> anyhow::Result<Self> {
         let view = MetaView::load(&*store, 0)?;
         Ok(Self { store, view: watch::Sender::new(Arc::new(view)), fatal })
     }
 
+    /// Returns a receiver of the current view and its updates.
     pub fn watch(&self) -> watch::Receiver<Arc<MetaView>> {
         self.view.subscribe()
     }
@@ -51,7 +55,7 @@ impl MetaObserver {
     fn publish(&self, view: anyhow::Result<MetaView>) {
         match view {
             Ok(view) => drop(self.view.send_replace(Arc::new(view))),
-            Err(error) => self.fatal(Some(META_GROUP), &format!("the metadata cannot be read: {error:#}")),
+            Err(error) => self.fatal(Some(META_GROUP), &format!("failed to read the metadata: {error:#}")),
         }
     }
 }
@@ -71,8 +75,8 @@ impl Observer for MetaObserver {
     }
 
     fn fatal(&self, group: Option<GroupId>, reason: &str) {
-        tracing::error!(?group, reason, "the node cannot go on");
-        // Nobody listens any more when the node is stopping already.
+        tracing::error!(?group, reason, "fatal error; the node must stop");
+        // The receiver is gone if the node is already stopping.
         drop(self.fatal.send(reason.to_string()));
     }
 }
@@ -93,19 +97,19 @@ pub struct Meta {
 #[derive(Debug, Default)]
 struct Barriers {
     started: AtomicU64,
-    /// The number of the last one that succeeded; locked while one is in flight.
+    /// The number of the last barrier that succeeded. Locked while a barrier is in flight.
     passed: Mutex<u64>,
 }
 
 #[derive(Debug)]
 struct Change {
     call: meta_call::Kind,
-    respond: oneshot::Sender<Result<MetaReply, Refused>>,
+    respond: oneshot::Sender<Result<MetaReply, ChangeError>>,
 }
 
-/// Why the leader did not decide.
+/// Why a change did not return a reply.
 #[derive(Debug)]
-enum Refused {
+enum ChangeError {
     NotLeader,
     Unknown,
     Rejected(Rejection),
@@ -122,6 +126,7 @@ pub struct MetaActor {
 }
 
 impl Meta {
+    /// Creates the service for node `me`, and the actor that the caller must run.
     pub fn new(
         me: u64,
         group: Group,
@@ -136,30 +141,33 @@ impl Meta {
         (Self { me, view, group, peers, mailbox: sender, barriers: Arc::default(), deletions }, actor)
     }
 
+    /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
     pub fn view(&self) -> Arc<MetaView> {
         self.view.borrow().clone()
     }
 
+    /// Returns a receiver of the current view and its updates.
     pub fn watch(&self) -> watch::Receiver<Arc<MetaView>> {
         self.view.clone()
     }
 
-    /// Lets a call wait for the deletion of a namespace.
+    /// Returns the handle with which a call can wait for the deletion of a namespace.
     pub fn deletions(&self) -> &Deletions {
         &self.deletions
     }
 
+    /// Returns this node's replica of the meta group.
     pub fn group(&self) -> &Group {
         &self.group
     }
 
-    /// Changes the metadata; answers when the change is applied here and on all live members.
+    /// Commits a change, then waits up to two seconds for this node and all live members to apply it.
     ///
     /// # Errors
-    /// The rejection, or UNAVAILABLE when no leader could be found in time or the outcome is unknown.
+    /// Returns the leader's rejection, or `UNAVAILABLE` if no leader was found in time or the outcome is unknown.
     pub async fn call(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
         let reply = self.call_leader(call, deadline).await?;
-        self.spread(reply.index, deadline).await;
+        self.await_propagation(reply.index, deadline).await;
         Ok(reply)
     }
 
@@ -167,9 +175,9 @@ impl Meta {
     /// call. Takes at most two seconds.
     ///
     /// # Errors
-    /// UNAVAILABLE: the meta group has no reachable leader, or this node's replica is too far behind.
+    /// `UNAVAILABLE`: the meta group has no reachable leader, or this node's replica is too far behind.
     pub async fn catch_up(&self) -> Result<(), Rejection> {
-        let deadline = Instant::now() + BARRIER_MAX;
+        let deadline = Instant::now() + BARRIER_TIMEOUT;
         // A barrier that is in flight already may predate the change that the caller needs to see.
         let too_old = self.barriers.started.load(Ordering::Acquire);
         let barrier = async {
@@ -177,8 +185,8 @@ impl Meta {
             while *passed <= too_old {
                 let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
                 match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
-                    Ok(reply) if self.await_index(reply.index, BARRIER_MAX).await => *passed = number,
-                    _ => tokio::time::sleep(RETRY).await,
+                    Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
+                    _ => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }
         };
@@ -194,88 +202,88 @@ impl Meta {
             let leader = self.group.leadership().borrow().leader;
             let reply = match leader {
                 Some(node) if node == self.me => {
-                    // Without a quorum it may believe for long that it leads, and nobody decides.
-                    let decided = timeout_at(deadline, self.call_here(call.clone())).await;
-                    decided.unwrap_or(Err(Refused::Unknown))
+                    // A leader without a quorum can take long to step down, and decides nothing meanwhile.
+                    let decided = timeout_at(deadline, self.call_local(call.clone())).await;
+                    decided.unwrap_or(Err(ChangeError::Unknown))
                 }
-                Some(node) => self.call_there(node, call.clone(), deadline).await,
-                None => Err(Refused::NotLeader),
+                Some(node) => self.call_remote(node, call.clone(), deadline).await,
+                None => Err(ChangeError::NotLeader),
             };
             match reply {
                 Ok(reply) => return Ok(reply),
-                Err(Refused::Rejected(rejection)) => return Err(rejection),
-                Err(Refused::Unknown) => {
-                    return Err(unavailable("the outcome of a change of the cluster's metadata is unknown"));
+                Err(ChangeError::Rejected(rejection)) => return Err(rejection),
+                Err(ChangeError::Unknown) => {
+                    return Err(unavailable("the outcome of the cluster metadata change is unknown"));
                 }
-                Err(Refused::NotLeader) if Instant::now() + RETRY < deadline => tokio::time::sleep(RETRY).await,
-                Err(Refused::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
+                Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
             }
         }
     }
 
-    /// Decides a change that another node sent here.
+    /// Decides a change that another node forwarded, and returns the response for that node.
     pub async fn serve(&self, call: meta_call::Kind) -> response::Kind {
-        match self.call_here(call).await {
+        match self.call_local(call).await {
             Ok(reply) => response::Kind::Meta(reply),
-            Err(Refused::Rejected(rejection)) => {
+            Err(ChangeError::Rejected(rejection)) => {
                 response::Kind::Meta(MetaReply { rejected: Some(rejection), ..MetaReply::default() })
             }
-            Err(Refused::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
+            Err(ChangeError::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
                 node_id: self.group.leadership().borrow().leader.unwrap_or(0),
             }),
-            Err(Refused::Unknown) => response::Kind::Failed(unavailable("the outcome is unknown")),
+            Err(ChangeError::Unknown) => response::Kind::Failed(unavailable("the outcome is unknown")),
         }
     }
 
-    /// Waits until this node has applied an entry of the meta group.
+    /// Waits up to `wait` for this node to apply the meta group's entry `index`. Returns whether it did.
     pub async fn await_index(&self, index: u64, wait: Duration) -> bool {
         self.group.wait_applied(index, wait).await.is_ok()
     }
 
-    async fn call_here(&self, call: meta_call::Kind) -> Result<MetaReply, Refused> {
+    async fn call_local(&self, call: meta_call::Kind) -> Result<MetaReply, ChangeError> {
         let (respond, reply) = oneshot::channel();
-        self.mailbox.try_send(Change { call, respond }).map_err(|_| Refused::NotLeader)?;
-        reply.await.unwrap_or(Err(Refused::Unknown))
+        self.mailbox.try_send(Change { call, respond }).map_err(|_| ChangeError::NotLeader)?;
+        reply.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
-    async fn call_there(&self, node: u64, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Refused> {
+    async fn call_remote(&self, node: u64, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, ChangeError> {
         match self.peers.ask(node, request::Kind::Meta(MetaCall { kind: Some(call) }), deadline).await {
             Ok(Some(response::Kind::Meta(MetaReply { rejected: Some(rejection), .. }))) => {
-                Err(Refused::Rejected(rejection))
+                Err(ChangeError::Rejected(rejection))
             }
             Ok(Some(response::Kind::Meta(reply))) => Ok(reply),
-            Ok(Some(response::Kind::NotLeader(_))) => Err(Refused::NotLeader),
-            Ok(_) => Err(Refused::Unknown),
-            Err(error) if PeerError::outcome_unknown(&error) => Err(Refused::Unknown),
-            Err(_) => Err(Refused::NotLeader),
+            Ok(Some(response::Kind::NotLeader(_))) => Err(ChangeError::NotLeader),
+            Ok(_) => Err(ChangeError::Unknown),
+            Err(error) if PeerError::outcome_unknown(&error) => Err(ChangeError::Unknown),
+            Err(_) => Err(ChangeError::NotLeader),
         }
     }
 
-    /// Waits until the live members have applied an entry, within limits.
-    async fn spread(&self, index: u64, deadline: Instant) {
-        let wait = SPREAD_MAX.min(deadline.saturating_duration_since(Instant::now()));
+    /// Waits until the live members have applied entry `index`, for at most [`PROPAGATION_TIMEOUT`].
+    async fn await_propagation(&self, index: u64, deadline: Instant) {
+        let wait = PROPAGATION_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let until = Instant::now() + wait;
         let members: Vec<u64> = self.view().present_members().map(|m| m.node_id).filter(|n| *n != self.me).collect();
-        let others = members.into_iter().map(|node| self.await_index_there(node, index, until));
+        let others = members.into_iter().map(|node| self.await_remote_index(node, index, until));
         futures::future::join(self.await_index(index, wait), futures::future::join_all(others)).await;
     }
 
-    /// Waits until a member has applied an entry, or until it is not heard any more. One that was just started can be
-    /// heard before it can be called.
-    async fn await_index_there(&self, node: u64, index: u64, until: Instant) {
+    /// Waits until a member has applied entry `index` or has gone silent. Failed calls are retried, because messages
+    /// from a node that just started can arrive before it accepts calls.
+    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) {
         loop {
             let Err(error) = self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until).await else { return };
-            if !self.peers.heard_lately(node) || Instant::now() + RETRY > until {
-                tracing::debug!(peer = node, %error, "a member may not know of a change yet");
+            if !self.peers.heard_lately(node) || Instant::now() + RETRY_PAUSE > until {
+                tracing::debug!(peer = node, %error, "failed to confirm that a member applied a metadata change");
                 return;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }
 
 impl MetaActor {
-    /// Runs until the group stops.
+    /// Decides changes and signals namespace deletions. Runs until the group stops.
     pub async fn run(self) {
         let deletions = self.deletions.clone();
         tokio::select! {
@@ -292,7 +300,7 @@ impl MetaActor {
             if leads && let Ok(epoch) = self.group.begin().await {
                 self.lead(epoch).await;
             }
-            // Whoever asks while this node does not lead is told so.
+            // Reject changes while this node is not the leader.
             tokio::select! {
                 changed = leadership.changed() => {
                     if changed.is_err() {
@@ -300,16 +308,16 @@ impl MetaActor {
                     }
                 }
                 change = self.mailbox.recv() => match change {
-                    Some(change) => drop(change.respond.send(Err(Refused::NotLeader))),
+                    Some(change) => drop(change.respond.send(Err(ChangeError::NotLeader))),
                     None => return,
                 },
-                // An epoch that ended while this node still leads is followed by another.
-                () = tokio::time::sleep(RETRY), if leads => {}
+                // If the epoch ended but this node still leads, begin a new one.
+                () = tokio::time::sleep(RETRY_PAUSE), if leads => {}
             }
         }
     }
 
-    /// Decides one change after another until a proposal fails or the leadership is gone.
+    /// Decides changes sequentially until a proposal fails or leadership is lost.
     async fn lead(&mut self, epoch: Epoch) {
         let mut leadership = self.group.leadership();
         let mut number = 0;
@@ -326,33 +334,33 @@ impl MetaActor {
                 }
             };
             let Some(Change { call, respond }) = change else { return };
-            // Whoever has given up does not expect it to be done later.
+            // A caller that has timed out does not expect its change to be applied later.
             if respond.is_closed() {
                 continue;
             }
-            // The view follows the rows; it has to show the last change before the next is decided.
+            // The view must include the previous change before the next one is decided.
             let mut view = self.view.clone();
             if number > 0 && view.wait_for(|view| view.index >= index).await.is_err() {
                 return;
             }
             let view = view.borrow().clone();
             time = time.max(self.clock.wall());
-            let (rows, mut reply) = match decide(&view, call, time).and_then(|decided| self.measured(decided)) {
+            let (rows, mut reply) = match decide(&view, call, time).and_then(|decided| self.check_storage_limits(decided)) {
                 Ok(decided) => decided,
                 Err(rejection) => {
-                    // Rejections too are answered by a leader that is one.
+                    // Confirm leadership first, because a deposed leader could reject based on a stale view.
                     let confirmed = self.group.confirm(&epoch).await.is_ok();
-                    let refused = if confirmed { Refused::Rejected(rejection) } else { Refused::NotLeader };
-                    drop(respond.send(Err(refused)));
+                    let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
+                    drop(respond.send(Err(error)));
                     continue;
                 }
             };
             if rows.is_empty() {
-                // Nothing to change, says a leader that is one.
+                // A no-op also depends on the view, so confirm leadership here too.
                 let confirmed = self.group.confirm(&epoch).await.is_ok();
-                // Whoever has applied as much knows all that was agreed on before this answer.
+                // A node that has applied this index has every change that was committed before this reply.
                 reply.index = self.group.applied();
-                drop(respond.send(if confirmed { Ok(reply) } else { Err(Refused::NotLeader) }));
+                drop(respond.send(if confirmed { Ok(reply) } else { Err(ChangeError::NotLeader) }));
                 continue;
             }
             number += 1;
@@ -363,19 +371,19 @@ impl MetaActor {
                     drop(respond.send(Ok(reply)));
                 }
                 Err(ProposeError::NotLeader { .. }) => {
-                    drop(respond.send(Err(Refused::NotLeader)));
+                    drop(respond.send(Err(ChangeError::NotLeader)));
                     return;
                 }
                 Err(ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown) => {
-                    drop(respond.send(Err(Refused::Unknown)));
+                    drop(respond.send(Err(ChangeError::Unknown)));
                     return;
                 }
             }
         }
     }
 
-    /// Rejects a change that the store would not take: proposing it would end the epoch.
-    fn measured(&self, (rows, reply): (BatchBuilder, MetaReply)) -> Result<(BatchBuilder, MetaReply), Rejection> {
+    /// Rejects a change that exceeds a storage limit, because proposing it would end the epoch.
+    fn check_storage_limits(&self, (rows, reply): (BatchBuilder, MetaReply)) -> Result<(BatchBuilder, MetaReply), Rejection> {
         let (bytes, max) = (rows.bytes_len(), self.group.mutation_bytes_max());
         let problem = match rows.malformed() {
             Some(malformed) => malformed.to_string(),

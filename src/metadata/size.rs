@@ -9,16 +9,17 @@ use prost::Message;
 use super::view::MetaView;
 use crate::memory::weigh;
 
-/// Bytes in memory of one namespace, Nexus endpoint or task queue configuration.
+/// Largest in-memory size of one namespace, Nexus endpoint or task queue configuration.
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// Bytes in memory of all of them together. Records of ordinary size are exempt; their number is limited.
+/// Largest total size of those records. Records up to [`ORDINARY_BYTES`] are exempt, because their number is limited.
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 const ORDINARY_BYTES: usize = 4 << 10;
 
-/// Checks the record that a change produces. A namespace may always stay as large as it is.
+/// Checks the size of the record that a change produces. A namespace that does not grow always passes.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`: the record is too large. `RESOURCE_EXHAUSTED`: the metadata as a whole is.
+/// - `INVALID_ARGUMENT`: the record is too large.
+/// - `RESOURCE_EXHAUSTED`: the metadata as a whole is too large.
 pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejection> {
     // Covers a new version, a new state, and the name that a deleted namespace gets.
     const SLACK_BYTES: usize = 256;
@@ -47,7 +48,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejectio
     Ok(())
 }
 
-/// Bytes in memory of the records that are larger than ordinary.
+/// Returns the total in-memory size of the records that exceed [`ORDINARY_BYTES`].
 fn total_bytes(view: &MetaView) -> usize {
     let namespaces = view.namespaces().map(|entry| weigh(&entry.record));
     let endpoints = view.endpoints().values().map(|endpoint| weigh(&**endpoint));

@@ -1,8 +1,8 @@
-//! The cluster's metadata as this node's replica of the meta group has it, decoded and indexed.
+//! This node's copy of the cluster metadata, decoded and indexed.
 //!
 //! # Contract
-//! Immutable; a change makes a new view. It is a hint about everything that shards decide themselves
-//! (who leads, which slots), and the truth about namespaces as of its index.
+//! A view is immutable, and each change produces a new one. It is authoritative for namespaces as of its index. It is
+//! only a hint for what shards decide themselves: their leaders and their slots.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,10 +22,12 @@ use prost::Message;
 
 use super::{DELETED_INFIX, rules};
 
+/// A snapshot of the cluster metadata.
 #[derive(Debug, Clone, Default)]
 pub struct MetaView {
     /// Index of the meta group's last applied entry.
     pub index: u64,
+    /// The cluster-wide record.
     pub cluster: record::Cluster,
     members: BTreeMap<u64, Arc<record::Member>>,
     shards: BTreeMap<u64, Arc<record::Shard>>,
@@ -36,19 +38,25 @@ pub struct MetaView {
     endpoints: Endpoints,
 }
 
-/// What operators set, by namespace id, kind and name of the queue.
+/// The task queue configurations that operators have set, by namespace id, queue kind and queue name.
 pub type QueueConfigs = Arc<BTreeMap<(String, i32, String), Arc<TaskQueueConfig>>>;
-/// Nexus endpoints by id, as they are kept.
+/// Nexus endpoints by id, in their stored form.
 pub type Endpoints = Arc<BTreeMap<String, Arc<Endpoint>>>;
 
-/// A namespace, with what the pure core needs of it.
+/// A namespace, in its stored form and in the form that the state machine uses.
 #[derive(Debug)]
 pub struct NamespaceEntry {
+    /// The stored record.
     pub record: record::Namespace,
+    /// The settings and compiled rules that the state machine reads.
     pub for_machine: machine::Namespace,
 }
 
 impl MetaView {
+    /// Reads the view from `store`, which has applied the meta group's log up to `index`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read, or a row is not valid metadata.
     pub fn load(store: &(impl Read + ?Sized), index: u64) -> anyhow::Result<Self> {
         let mut view = Self { index, ..Self::default() };
         let mut failed = None;
@@ -62,7 +70,10 @@ impl MetaView {
         failed.map_or(Ok(view), Err)
     }
 
-    /// The view after an entry of the meta group.
+    /// Returns the view that results from applying `batch`, the meta group's entry `index`.
+    ///
+    /// # Errors
+    /// Fails if the batch has a row or an operation that is not valid for metadata.
     pub fn after(&self, index: u64, batch: &Batch) -> anyhow::Result<Self> {
         let mut view = self.clone();
         view.index = index;
@@ -70,75 +81,82 @@ impl MetaView {
             match op {
                 Op::Put { key, value } => view.put(key, value)?,
                 Op::Delete { key } | Op::SingleDelete { key } => view.delete(key)?,
-                Op::DeleteRange { .. } => anyhow::bail!("metadata is never removed by range"),
+                Op::DeleteRange { .. } => anyhow::bail!("unexpected range deletion in the meta group"),
                 Op::Add { .. } => anyhow::bail!("metadata has no counters"),
             }
         }
         Ok(view)
     }
 
+    /// Returns a member by node id, even if it was removed.
     pub fn member(&self, node_id: u64) -> Option<&Arc<record::Member>> {
         self.members.get(&node_id)
     }
 
-    /// All members that ever were, the removed ones included.
+    /// Returns all members, including removed ones.
     pub fn members(&self) -> impl Iterator<Item = &Arc<record::Member>> {
         self.members.values()
     }
 
-    /// Members that are, or are becoming, part of the cluster.
+    /// Returns the members that have not been removed, including those that are joining.
     pub fn present_members(&self) -> impl Iterator<Item = &Arc<record::Member>> {
         self.members().filter(|member| member.state() != record::member::State::Removed)
     }
 
+    /// Returns all shards, ordered by group id.
     pub fn shards(&self) -> impl Iterator<Item = &Arc<record::Shard>> {
         self.shards.values()
     }
 
+    /// Returns a shard by its Raft group id.
     pub fn shard(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
         self.shards.get(&group_id)
     }
 
-    /// The shard that owns a slot; `None` before the cluster has its map.
+    /// Returns the shard that owns a slot, or `None` if there is no shard map yet.
     pub fn shard_of(&self, slot: Slot) -> Option<&Arc<record::Shard>> {
         let slot = u32::from(slot % SLOTS);
         self.shards.values().find(|shard| shard.first_slot <= slot && slot < shard.end_slot)
     }
 
-    /// A namespace that was not deleted.
+    /// Returns the namespace that currently has this name. It may be in the deleted state.
     pub fn namespace(&self, name: &str) -> Option<&Arc<NamespaceEntry>> {
         self.namespace_by_id(self.namespace_ids.get(name)?)
     }
 
+    /// Returns a namespace by id. It may be in the deleted state.
     pub fn namespace_by_id(&self, id: &str) -> Option<&Arc<NamespaceEntry>> {
         self.namespaces.get(id)
     }
 
-    /// All namespaces in the order of their names, the deleted ones included.
+    /// Returns all namespaces, including deleted ones, ordered by name.
     pub fn namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
         let mut all: Vec<_> = self.namespaces.values().collect();
         all.sort_by(|a, b| a.record.name.cmp(&b.record.name));
         all.into_iter()
     }
 
-    /// The ids of all namespaces, the deleted ones included.
+    /// Returns the ids of all namespaces, including deleted ones.
     pub(super) fn namespace_ids(&self) -> impl Iterator<Item = &str> {
         self.namespaces.keys().map(String::as_str)
     }
 
+    /// Returns all task queue configurations.
     pub fn queue_configs(&self) -> &QueueConfigs {
         &self.queue_configs
     }
 
+    /// Returns a task queue's configuration, if an operator has set one.
     pub fn queue_config(&self, queue: &QueueKey) -> Option<&Arc<TaskQueueConfig>> {
         self.queue_configs.get(&(queue.namespace_id.clone(), queue.kind, queue.name.clone()))
     }
 
+    /// Returns all Nexus endpoints.
     pub fn endpoints(&self) -> &Endpoints {
         &self.endpoints
     }
 
-    /// The node id that was given to a request to join.
+    /// Returns the node id that was allocated for a join request, which makes joining idempotent.
     pub fn node_for_request(&self, request_key: &str) -> Option<u64> {
         self.node_requests.get(request_key).copied()
     }
@@ -165,14 +183,14 @@ impl MetaView {
                 self.node_requests.insert(request.into_owned(), node);
             }
             Key::NexusEndpoint { endpoint } => {
-                let kept = Arc::new(Endpoint::decode(value)?);
-                Arc::make_mut(&mut self.endpoints).insert(endpoint.to_string(), kept);
+                let stored = Arc::new(Endpoint::decode(value)?);
+                Arc::make_mut(&mut self.endpoints).insert(endpoint.to_string(), stored);
             }
             Key::QueueConfig { namespace, kind, queue } => {
                 let key = (namespace.to_string(), i32::from(kind), queue.into_owned());
                 Arc::make_mut(&mut self.queue_configs).insert(key, Arc::new(TaskQueueConfig::decode(value)?));
             }
-            _ => anyhow::bail!("a row that is no metadata in the meta group"),
+            _ => anyhow::bail!("unexpected kind of row in the meta group"),
         }
         Ok(())
     }
@@ -199,19 +217,19 @@ impl MetaView {
                 let key = (namespace.to_string(), i32::from(kind), queue.into_owned());
                 Arc::make_mut(&mut self.queue_configs).remove(&key);
             }
-            _ => anyhow::bail!("a row that is never removed"),
+            _ => anyhow::bail!("unexpected deletion of a permanent metadata row"),
         }
         Ok(())
     }
 }
 
 impl NamespaceEntry {
-    /// Whether it has been deleted, even if that can still be undone.
+    /// Returns whether the namespace is deleted, even if it can still be undeleted.
     pub fn is_deleted(&self) -> bool {
         self.record.state() == NamespaceState::Deleted
     }
 
-    /// Whether the namespace is deleted but still has its original name.
+    /// Returns whether the namespace is deleted but still has its original name.
     pub fn awaits_rename(&self) -> bool {
         let record::Namespace { id, name, deleted, .. } = &self.record;
         let has_suffix = || name.rsplit_once(DELETED_INFIX).is_some_and(|(_, part)| id.starts_with(part));
@@ -219,11 +237,11 @@ impl NamespaceEntry {
     }
 
     fn new(record: record::Namespace) -> Self {
-        let why_bad = |(checksum, binary): (&String, &record::BadBinary)| (checksum.clone(), binary.reason.clone());
+        let reason_of = |(checksum, binary): (&String, &record::BadBinary)| (checksum.clone(), binary.reason.clone());
         let for_machine = machine::Namespace {
             id: record.id.clone(),
             name: record.name.clone(),
-            bad_binaries: record.bad_binaries.iter().map(why_bad).collect(),
+            bad_binaries: record.bad_binaries.iter().map(reason_of).collect(),
             search_attributes: record.search_attributes.clone(),
             retention: duration_nanos(record.retention.as_ref()),
             rules: record.workflow_rules.values().filter_map(rules::read).collect(),

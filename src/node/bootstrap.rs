@@ -194,7 +194,7 @@ async fn bootstrap_cluster(
         joined: Some(timestamp(now)),
         ..me.clone()
     };
-    let mut rows = decide::found(&cluster, &member, &map);
+    let mut rows = decide::bootstrap_rows(&cluster, &member, &map);
     // Written in the same entry, so that they are created exactly once even if the first start is interrupted.
     for namespace in namespaces::initial(&*env.entropy, now) {
         decide::create_namespace(&mut rows, namespace);

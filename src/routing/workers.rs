@@ -173,7 +173,7 @@ impl WorkerRegistry {
             queues.contains(queue) && (own || *queue == sticky)
         });
         if !sticky.name.is_empty() {
-            self.queues.shut(&sticky);
+            self.queues.abandon(&sticky);
         }
     }
 

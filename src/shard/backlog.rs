@@ -26,14 +26,14 @@ use bristlecone_proto::record;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
-use crate::matching::OFFERED_IN_ALL_MAX;
+use crate::matching::OFFERED_PER_QUEUE_MAX;
 use crate::memory::CacheShare;
 use evict::Evicted;
 use level::Level;
 pub use read::Refill;
 
 // Brokers size their queues for 16 full priority levels per shard.
-const _: () = assert!(OFFERED_IN_ALL_MAX == 16 * level::OFFERED_MAX);
+const _: () = assert!(OFFERED_PER_QUEUE_MAX == 16 * level::OFFERED_MAX);
 /// A round re-offers at most this many queues and tasks, then pauses before it continues.
 const REOFFER_QUEUES: usize = 256;
 const REOFFER_TASKS: usize = 4_096;

@@ -17,7 +17,7 @@ pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointReques
     let endpoint = meta.endpoints().get(id).ok_or_else(|| {
         frontend.unless_catching_up(reply::not_found(format!("Nexus endpoint with ID `{id}` not found")))
     })?;
-    Ok(GetNexusEndpointResponse { endpoint: Some(endpoints::shown(&meta, endpoint)) })
+    Ok(GetNexusEndpointResponse { endpoint: Some(endpoints::to_api(&meta, endpoint)) })
 }
 
 /// Returns the validation error for an endpoint id, if there is one.

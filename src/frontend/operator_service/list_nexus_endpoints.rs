@@ -19,14 +19,14 @@ pub async fn handle(
 ) -> Result<ListNexusEndpointsResponse> {
     let meta = frontend.meta();
     if !request.name.is_empty() {
-        let named = endpoints::find(&meta, &request.name).map(|endpoint| endpoints::shown(&meta, endpoint));
+        let named = endpoints::find(&meta, &request.name).map(|endpoint| endpoints::to_api(&meta, endpoint));
         return Ok(ListNexusEndpointsResponse { next_page_token: Bytes::new(), endpoints: Vec::from_iter(named) });
     }
     let size = page_size(request.page_size, &frontend.settings().frontend)?;
     let after = frontend.page_after(&request.next_page_token)?;
     let rest = meta.endpoints().range::<str, _>((Excluded(after.as_str()), Unbounded)).map(|(_, endpoint)| endpoint);
     let (page, next_page_token) = frontend.page(rest, size, |endpoint| &endpoint.id, |endpoint| endpoint.encoded_len());
-    let endpoints = page.into_iter().map(|endpoint| endpoints::shown(&meta, endpoint)).collect();
+    let endpoints = page.into_iter().map(|endpoint| endpoints::to_api(&meta, endpoint)).collect();
     Ok(ListNexusEndpointsResponse { next_page_token, endpoints })
 }
 

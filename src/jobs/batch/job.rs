@@ -20,7 +20,7 @@ use crate::frontend::batch::workflow::{STATS_MEMO, WORKFLOW_TYPE};
 
 const ACTIVITY_TYPE: &str = "BatchActivityWithProtobuf";
 
-/// What a job's workflow does next, from its whole history.
+/// Returns the next commands of a job's workflow, given its whole history.
 pub fn decide(events: &[HistoryEvent]) -> Vec<Command> {
     let attributes = || events.iter().filter_map(|event| event.attributes.as_ref());
     if attributes().any(|a| matches!(a, E::WorkflowExecutionCancelRequestedEventAttributes(_))) {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_schedules_its_activity_once_and_ends_with_it() {
+    fn a_job_schedules_one_activity_and_completes_with_its_result() {
         let start = start_request(&request(), "id".into());
         assert_eq!(decode_request(start.input.as_ref()), Some(request()));
         let mut history =

@@ -1,27 +1,26 @@
-//! Batch operations: one operation on many executions, carried out by the nodes themselves.
+//! Batch jobs, which apply one operation to many executions. The nodes themselves run them.
 //!
 //! `crate::frontend::batch` validates a job's request and defines how the job is stored as a workflow.
 //!
 //! # Contract
-//! A job is a workflow of the namespace, in the division `TemporalBatcher`, with one activity. So all that
-//! a job needs follows from workflows: it is durable, it is listed, described, stopped (terminated), kept
-//! for the namespace's retention and purged like one, and its id is taken like one's.
+//! A job is a workflow with one activity, in its namespace's `TemporalBatcher` division. It therefore inherits the
+//! behavior of workflows: durability, list and describe, stopping (by termination), retention, and id conflicts.
 //!
-//! The nodes are the workers of the jobs' task queue: the node that brokers the queue begins to poll it when
-//! tasks are offered. The activity reads a page of a scan by workflow id, notes it in a heartbeat, works it off and
-//! notes what is left every second.
+//! The nodes are the workers for the jobs' task queue. The node that brokers the queue starts polling it when tasks are
+//! offered. The activity reads one page of a scan by workflow id, saves the page in a heartbeat, and processes it,
+//! saving the remaining executions every second.
 //!
-//! | dies | what is left | what recovers it |
+//! | Crash of | What survives | Recovery |
 //! | --- | --- | --- |
-//! | the node with the activity | the page and what was left of it, at most a second old | the heartbeat timeout: another node goes on from there |
-//! | the leader of the job's shard | all of that | the next leader; the activity repeats its heartbeats |
-//! | the leader of an execution's shard | the operation's outcome is unknown | it is repeated |
+//! | The node running the activity | Progress, at most a second old | Another node resumes after the heartbeat timeout |
+//! | The leader of the job's shard | The same | The activity retries its heartbeats on the next leader |
+//! | The leader of an execution's shard | The operation's outcome is unknown | The operation is retried |
 //!
-//! An operation may be sent again after any of these. It is carried out once all the same: the scan passes
-//! each workflow once, and a workflow remembers the jobs that changed it (`src/machine/entity/batch.rs`). Counts are saved
-//! together with the pending executions, so each is counted once.
+//! After any of these, an operation may be sent again, but it takes effect only once: the scan visits each workflow
+//! once, and a workflow remembers the jobs that changed it (`src/machine/entity/batch.rs`). Counts are saved together
+//! with the pending executions, so each execution is counted once.
 
-#![allow(deprecated, reason = "the API gives some of what today's tools send new names")]
+#![allow(deprecated, reason = "current tools still send fields that the API has deprecated")]
 
 mod job;
 mod operate;
@@ -32,5 +31,5 @@ mod worker;
 
 pub use worker::work;
 
-/// The queue of the server's own workflows, in every namespace.
+/// The task queue of the server's internal workflows, in every namespace.
 pub const TASK_QUEUE: &str = bristlecone_machine::validate::INTERNAL_TASK_QUEUE;

@@ -1,4 +1,4 @@
-//! The operation on one execution.
+//! Applies a job's operation to one execution.
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
@@ -25,38 +25,38 @@ use crate::frontend::{Call, Frontend};
 
 /// Why an operation failed.
 #[derive(Debug)]
-pub enum Failed {
-    /// It will always fail.
-    Finally(String),
-    /// It may go better another time.
-    For(Rejection),
+pub enum OperationError {
+    /// A retry would fail in the same way.
+    Permanent(String),
+    /// A retry may succeed.
+    Retryable(Rejection),
 }
 
-impl From<Rejection> for Failed {
+impl From<Rejection> for OperationError {
     fn from(rejection: Rejection) -> Self {
-        Self::For(rejection)
+        Self::Retryable(rejection)
     }
 }
 
-/// One job's operation, on whichever execution.
-pub struct Operator<'a> {
-    /// Makes its calls on behalf of the job: see [`crate::routing::Router::for_batch_job`].
+/// Applies one job's operation to executions.
+pub struct Executor<'a> {
+    /// A frontend that marks its calls as coming from the job; see [`crate::routing::Router::for_batch_job`].
     pub frontend: &'a Frontend,
-    /// Name of the job's own namespace, whatever the request says.
+    /// The name of the job's namespace, which overrides the one in the request.
     pub namespace: &'a str,
-    /// Run id of the job: with the execution's it makes request ids.
+    /// The job's run id. Request ids are derived from it and the execution's run id.
     pub job_run_id: &'a str,
     pub request: &'a StartBatchOperationRequest,
     pub targets: &'a Targets<'a>,
 }
 
-impl Operator<'_> {
-    /// Carries the operation out. A workflow that is not there any more, or is closed, needs nothing.
+impl Executor<'_> {
+    /// Applies the operation to `target`. A workflow that is closed or no longer exists counts as a success.
     ///
     /// # Errors
-    /// Why not.
-    pub async fn operate(&self, target: &Target) -> Result<(), Failed> {
-        /// How often a workflow may move on to another run between a lookup and the operation.
+    /// Fails if the operation was rejected or a shard did not respond. [`OperationError`] says whether a retry may help.
+    pub async fn operate(&self, target: &Target) -> Result<(), OperationError> {
+        /// How many times a workflow may start a new run between a lookup and the operation.
         const LOOKUPS_MAX: u32 = 100;
         let mut runs = vec![target.clone()];
         for _ in 0..LOOKUPS_MAX {
@@ -75,26 +75,26 @@ impl Operator<'_> {
             }
             runs = successors;
         }
-        Err(Failed::Finally("the workflow starts new runs too quickly".into()))
+        Err(OperationError::Permanent("the workflow starts new runs too quickly".into()))
     }
 
-    /// Applies the operation to one run. `false`: it found no such run, or no open one.
-    async fn apply(&self, execution: &WorkflowExecution) -> Result<bool, Failed> {
+    /// Applies the operation to one run. Returns `false` if the run does not exist or is not open.
+    async fn apply(&self, execution: &WorkflowExecution) -> Result<bool, OperationError> {
         match self.attempt(execution).await {
             Ok(()) => Ok(true),
-            Err(Failed::For(rejection)) => match rejection.code {
+            Err(OperationError::Retryable(rejection)) => match rejection.code {
                 code::ALREADY_EXISTS => Ok(true),
                 code::NOT_FOUND => Ok(false),
-                code::INVALID_ARGUMENT => Err(Failed::Finally(rejection.message)),
-                _ => Err(Failed::For(rejection)),
+                code::INVALID_ARGUMENT => Err(OperationError::Permanent(rejection.message)),
+                _ => Err(OperationError::Retryable(rejection)),
             },
             Err(failed) => Err(failed),
         }
     }
 
-    async fn attempt(&self, execution: &WorkflowExecution) -> Result<(), Failed> {
+    async fn attempt(&self, execution: &WorkflowExecution) -> Result<(), OperationError> {
         let Some(operation) = &self.request.operation else {
-            return Err(Failed::Finally("the job has no operation".into()));
+            return Err(OperationError::Permanent("the job has no operation".into()));
         };
         let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
         let workflow_execution = Some(execution.clone());
@@ -161,12 +161,12 @@ impl Operator<'_> {
                 let update = update_activities(operation, namespace, workflow_execution);
                 api::update_activity_options::handle(frontend, call, update).await?;
             }
-            _ => return Err(Failed::Finally("the operation is not supported".into())),
+            _ => return Err(OperationError::Permanent("the operation is not supported".into())),
         }
         Ok(())
     }
 
-    async fn reset(&self, operation: &BatchOperationReset, execution: &WorkflowExecution) -> Result<(), Failed> {
+    async fn reset(&self, operation: &BatchOperationReset, execution: &WorkflowExecution) -> Result<(), OperationError> {
         let point = reset::point(self.frontend, self.namespace, operation, execution).await?;
         let (reapply_type, exclude) = match &operation.options {
             Some(options) => (options.reset_reapply_type, options.reset_reapply_exclude_types.clone()),
@@ -187,7 +187,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// The same whenever this job operates this execution.
+    /// Returns a request id that is stable for this job and run, which makes retries idempotent.
     fn request_id(&self, execution: &WorkflowExecution) -> String {
         format!("{}:{}", self.job_run_id, execution.run_id)
     }
@@ -198,7 +198,7 @@ fn unpause(
     namespace: String,
     execution: Option<WorkflowExecution>,
 ) -> UnpauseActivityRequest {
-    use batch_operation_unpause_activities::Activity as Asked;
+    use batch_operation_unpause_activities::Activity as Selector;
     use unpause_activity_request::Activity;
     UnpauseActivityRequest {
         namespace,
@@ -207,9 +207,9 @@ fn unpause(
         reset_attempts: operation.reset_attempts,
         reset_heartbeat: operation.reset_heartbeat,
         jitter: operation.jitter,
-        activity: operation.activity.as_ref().map(|asked| match asked {
-            Asked::Type(name) => Activity::Type(name.clone()),
-            Asked::MatchAll(_) => Activity::UnpauseAll(true),
+        activity: operation.activity.as_ref().map(|selector| match selector {
+            Selector::Type(name) => Activity::Type(name.clone()),
+            Selector::MatchAll(_) => Activity::UnpauseAll(true),
         }),
     }
 }
@@ -219,7 +219,7 @@ fn reset_activities(
     namespace: String,
     execution: Option<WorkflowExecution>,
 ) -> ResetActivityRequest {
-    use batch_operation_reset_activities::Activity as Asked;
+    use batch_operation_reset_activities::Activity as Selector;
     use reset_activity_request::Activity;
     ResetActivityRequest {
         namespace,
@@ -229,9 +229,9 @@ fn reset_activities(
         keep_paused: operation.keep_paused,
         jitter: operation.jitter,
         restore_original_options: operation.restore_original_options,
-        activity: operation.activity.as_ref().map(|asked| match asked {
-            Asked::Type(name) => Activity::Type(name.clone()),
-            Asked::MatchAll(_) => Activity::MatchAll(true),
+        activity: operation.activity.as_ref().map(|selector| match selector {
+            Selector::Type(name) => Activity::Type(name.clone()),
+            Selector::MatchAll(_) => Activity::MatchAll(true),
         }),
     }
 }
@@ -241,7 +241,7 @@ fn update_activities(
     namespace: String,
     execution: Option<WorkflowExecution>,
 ) -> UpdateActivityOptionsRequest {
-    use batch_operation_update_activity_options::Activity as Asked;
+    use batch_operation_update_activity_options::Activity as Selector;
     use update_activity_options_request::Activity;
     UpdateActivityOptionsRequest {
         namespace,
@@ -250,9 +250,9 @@ fn update_activities(
         activity_options: operation.activity_options.clone(),
         update_mask: operation.update_mask.clone(),
         restore_original: operation.restore_original,
-        activity: operation.activity.as_ref().map(|asked| match asked {
-            Asked::Type(name) => Activity::Type(name.clone()),
-            Asked::MatchAll(_) => Activity::MatchAll(true),
+        activity: operation.activity.as_ref().map(|selector| match selector {
+            Selector::Type(name) => Activity::Type(name.clone()),
+            Selector::MatchAll(_) => Activity::MatchAll(true),
         }),
     }
 }

@@ -1,4 +1,4 @@
-//! Where an execution is reset to.
+//! Finds the event to which a batch reset rewinds an execution.
 
 use bristlecone_machine::time;
 use bristlecone_proto::entity::HistoryHead;
@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
 use prost::Message;
 
-use super::operate::Failed;
+use super::operate::OperationError;
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend, entity_id};
 
@@ -26,17 +26,17 @@ enum Which {
     Last,
 }
 
-/// The point that the operation means for this execution.
+/// Resolves the operation's reset target for one execution.
 ///
 /// # Errors
-/// There is none, or it could not be found out.
+/// Fails permanently if the execution has no usable reset point, or with the rejection of a failed lookup.
 pub async fn point(
     frontend: &Frontend,
     namespace: &str,
     operation: &BatchOperationReset,
     execution: &WorkflowExecution,
-) -> Result<Point, Failed> {
-    // The point belongs to one run, which must not be replaced by the next before it is reset.
+) -> Result<Point, OperationError> {
+    // Pin the run id, because the point is valid for only one run and a new run may start before the reset.
     let mut execution = execution.clone();
     if execution.run_id.is_empty() {
         let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
@@ -47,30 +47,31 @@ pub async fn point(
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
     let event_id = match target {
-        Some(Some(Target::FirstWorkflowTask(()))) => task(frontend, namespace, execution, Which::First).await?,
-        Some(Some(Target::LastWorkflowTask(()))) => task(frontend, namespace, execution, Which::Last).await?,
+        Some(Some(Target::FirstWorkflowTask(()))) => find_workflow_task(frontend, namespace, execution, Which::First).await?,
+        Some(Some(Target::LastWorkflowTask(()))) => find_workflow_task(frontend, namespace, execution, Which::Last).await?,
         Some(Some(Target::WorkflowTaskId(event_id))) => event_id,
         Some(Some(Target::BuildId(build_id))) => {
             let current_run_only = operation.options.as_ref().is_some_and(|options| options.current_run_only);
-            return build(frontend, namespace, execution, &build_id, current_run_only).await;
+            return find_build_point(frontend, namespace, execution, &build_id, current_run_only).await;
         }
-        Some(None) => return Err(Failed::Finally("the reset has no target".into())),
+        Some(None) => return Err(OperationError::Permanent("the reset has no target".into())),
         None => match operation.reset_type() {
-            ResetType::FirstWorkflowTask => task(frontend, namespace, execution, Which::First).await?,
-            ResetType::LastWorkflowTask => task(frontend, namespace, execution, Which::Last).await?,
-            ResetType::Unspecified => return Err(Failed::Finally("the reset has no type".into())),
+            ResetType::FirstWorkflowTask => find_workflow_task(frontend, namespace, execution, Which::First).await?,
+            ResetType::LastWorkflowTask => find_workflow_task(frontend, namespace, execution, Which::Last).await?,
+            ResetType::Unspecified => return Err(OperationError::Permanent("the reset has no type".into())),
         },
     };
     Ok(Point { execution: execution.clone(), event_id })
 }
 
-/// The first or last workflow task that completed; if none did, the one after the first scheduled event.
-async fn task(
+/// Returns the id of the first or last `WorkflowTaskCompleted` event. If there is none, returns the id that follows the
+/// first `WorkflowTaskScheduled` event.
+async fn find_workflow_task(
     frontend: &Frontend,
     namespace: &str,
     execution: &WorkflowExecution,
     which: Which,
-) -> Result<i64, Failed> {
+) -> Result<i64, OperationError> {
     const PAGE_EVENTS: u32 = 1_000;
     let deadline = Call::internal().work_deadline();
     let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
@@ -85,7 +86,7 @@ async fn task(
             .read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, reverse, deadline)
             .await?;
         for batch in page.batches {
-            let batch = History::decode(batch).map_err(|error| Failed::Finally(error.to_string()))?;
+            let batch = History::decode(batch).map_err(|error| OperationError::Permanent(error.to_string()))?;
             let mut events = batch.events;
             if reverse {
                 events.reverse();
@@ -106,25 +107,25 @@ async fn task(
             next => first = next,
         }
     }
-    scheduled.ok_or_else(|| Failed::Finally("unable to find any scheduled or completed task".into()))
+    scheduled.ok_or_else(|| OperationError::Permanent("unable to find any scheduled or completed task".into()))
 }
 
-/// The first workflow task that a build completed, in this run or one before it.
-async fn build(
+/// Returns the first workflow task that `build_id` completed, in this run or an earlier one.
+async fn find_build_point(
     frontend: &Frontend,
     namespace: &str,
     execution: &WorkflowExecution,
     build_id: &str,
     current_run_only: bool,
-) -> Result<Point, Failed> {
+) -> Result<Point, OperationError> {
     let describe =
         DescribeWorkflowExecutionRequest { namespace: namespace.to_owned(), execution: Some(execution.clone()) };
     let described = api::describe_workflow_execution::handle(frontend.clone(), Call::internal(), describe).await?;
     let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
-    let point = point.ok_or_else(|| Failed::Finally(format!("Can't find reset point for {build_id}")))?;
+    let point = point.ok_or_else(|| OperationError::Permanent(format!("Can't find reset point for {build_id}")))?;
     let expired = point.expire_time.as_ref().is_some_and(|time| time::nanos(time) < frontend.wall());
-    let refused = if !point.resettable {
+    let problem = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {
         Some(format!("Reset point for {build_id} is expired"))
@@ -133,8 +134,8 @@ async fn build(
     } else {
         None
     };
-    match refused {
-        Some(reason) => Err(Failed::Finally(reason)),
+    match problem {
+        Some(reason) => Err(OperationError::Permanent(reason)),
         None => Ok(Point {
             execution: WorkflowExecution { workflow_id: execution.workflow_id.clone(), run_id: point.run_id },
             event_id: point.first_workflow_task_completed_id,

@@ -1,4 +1,4 @@
-//! A job's activity: pages of executions, operated a few at a time.
+//! A job's activity: pages through the executions and processes them with bounded concurrency.
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::operate::{Failed, Operator};
+use super::operate::{Executor, OperationError};
 use super::targets::Targets;
 use crate::frontend::batch::progress::{Progress, Target, json, payloads, read};
 use crate::frontend::batch::{request, workflow};
@@ -22,60 +22,61 @@ use crate::memory::{Tenant, weigh};
 use crate::query::Filter;
 use crate::rate_limit::RateLimiter;
 
-/// How often progress is noted.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
-/// How often one execution is tried again.
+/// How often progress is saved in a heartbeat.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Most retries for one execution.
 const RETRIES_MAX: u32 = 50;
 
-/// How an activity ended.
+/// The outcome of an activity attempt.
 #[derive(Debug)]
-pub enum End {
+pub enum AttemptOutcome {
+    /// All executions were processed.
     Done(Box<Progress>),
-    /// The job cannot be carried out, ever.
-    Refused(String),
-    /// This attempt came to nothing; another may go on.
+    /// The job can never succeed, and must not be retried.
+    Invalid(String),
+    /// This attempt failed, and the next one can resume the job.
     Failed(Rejection),
-    /// The job's cancellation was asked for.
+    /// Cancellation of the job was requested.
     Canceled,
-    /// The activity is not this node's any more, or the job is over.
-    Gone,
+    /// A heartbeat failed: this node no longer owns the activity, or the job has ended.
+    Lost,
 }
 
-/// Carries a job out, from where its last heartbeat says that it is.
-pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> End {
+/// Runs a job, resuming from the progress in its last heartbeat.
+pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> AttemptOutcome {
     let Some(request) = workflow::decode_request(task.input.as_ref()) else {
-        return End::Refused("the job has no input".into());
+        return AttemptOutcome::Invalid("the job has no input".into());
     };
     let settings = frontend.settings_of(namespace);
     let limits = &settings.core;
-    let asked = f64::from(request.max_operations_per_second);
-    let most = f64::from(limits.batch_rps);
+    let requested = f64::from(request.max_operations_per_second);
+    let limit = f64::from(limits.batch_rps);
     let entry = match frontend.namespace(namespace) {
         Ok(entry) => entry,
-        Err(rejection) => return End::Failed(rejection),
+        Err(rejection) => return AttemptOutcome::Failed(rejection),
     };
     let filter = match request::filter(&request, &entry.record.search_attributes) {
         Ok(filter) => filter,
-        Err(error) => return End::Refused(format!("invalid query: {error}")),
+        Err(error) => return AttemptOutcome::Invalid(format!("invalid query: {error}")),
     };
-    // The job was accepted, so this cannot be refused. The task holds the request too, encoded.
+    // The job is already accepted, so the charge is forced. It is doubled because the task also holds the request.
     let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
     let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
     let targets =
         Targets { visibility: frontend.visibility(), namespace_id: &entry.record.id, request: &request, filter };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-    let of_job = frontend.for_batch_job(job_run_id);
+    let job_frontend = frontend.for_batch_job(job_run_id);
     let run = Run {
         frontend,
         namespace,
         task,
         targets: &targets,
-        operator: Operator { frontend: &of_job, namespace, job_run_id, request: &request, targets: &targets },
-        rate_limiter: rate_limiter(if asked > 0.0 { asked.min(most) } else { most }),
-        at_once: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
+        executor: Executor { frontend: &job_frontend, namespace, job_run_id, request: &request, targets: &targets },
+        rate_limiter: rate_limiter(if requested > 0.0 { requested.min(limit) } else { limit }),
+        concurrency: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
     };
-    match run.all().await {
-        Ok(progress) => End::Done(Box::new(progress)),
+    match run.process_all().await {
+        Ok(progress) => AttemptOutcome::Done(Box::new(progress)),
         Err(end) => end,
     }
 }
@@ -90,20 +91,20 @@ struct Run<'a> {
     namespace: &'a str,
     task: &'a PollActivityTaskQueueResponse,
     targets: &'a Targets<'a>,
-    operator: Operator<'a>,
+    executor: Executor<'a>,
     rate_limiter: RateLimiter,
-    at_once: usize,
+    concurrency: usize,
 }
 
 impl Run<'_> {
-    async fn all(&self) -> Result<Progress, End> {
+    async fn process_all(&self) -> Result<Progress, AttemptOutcome> {
         let known: Option<Progress> = read(self.task.heartbeat_details.as_ref());
         let mut progress = match known {
-            // An attempt that ended while it counted has nothing to tell.
+            // An attempt that ended during the initial count saved only empty progress.
             Some(progress) if progress != Progress::default() => progress,
-            _ => self.noting(&Progress::default(), self.targets.begin()).await?.map_err(listing_failed)?,
+            _ => self.with_heartbeats(&Progress::default(), self.targets.begin()).await?.map_err(search_failed)?,
         };
-        self.note(&progress).await?;
+        self.heartbeat(&progress).await?;
         loop {
             if progress.pending.is_empty() {
                 if progress.is_last {
@@ -113,22 +114,22 @@ impl Run<'_> {
                     progress = self.restart(&progress).await?;
                     continue;
                 }
-                progress = self.noting(&progress, self.targets.next_page(&progress)).await?.map_err(listing_failed)?;
-                self.note(&progress).await?;
+                progress = self.with_heartbeats(&progress, self.targets.next_page(&progress)).await?.map_err(search_failed)?;
+                self.heartbeat(&progress).await?;
             }
-            self.work_off(&mut progress).await?;
+            self.process_page(&mut progress).await?;
         }
     }
 
-    /// Continues a job that an earlier version began, from the start: its position in a listing means nothing to a scan.
-    async fn restart(&self, before: &Progress) -> Result<Progress, End> {
-        let begun = self.noting(before, self.targets.begin()).await?.map_err(listing_failed)?;
+    /// Restarts a job that an earlier server version began. Its visibility page token cannot be used for a scan.
+    async fn restart(&self, before: &Progress) -> Result<Progress, AttemptOutcome> {
+        let begun = self.with_heartbeats(before, self.targets.begin()).await?.map_err(search_failed)?;
         match self.targets.request.operation {
             // That version left no trace of the job on the workflows that it reset.
             Some(Operation::ResetOperation(_)) if before.current_page > 0 => {
-                Err(End::Refused("the batch reset was interrupted by an upgrade and cannot resume safely".into()))
+                Err(AttemptOutcome::Invalid("the batch reset was interrupted by an upgrade and cannot resume safely".into()))
             }
-            // What was done no longer matches, so it is not counted again.
+            // Executions that were already processed no longer match, so they are not counted again.
             Some(Operation::TerminationOperation(_) | Operation::DeletionOperation(_)) => {
                 Ok(Progress { total_estimate: before.total_estimate, success_count: before.success_count, ..begun })
             }
@@ -136,64 +137,64 @@ impl Run<'_> {
         }
     }
 
-    /// Operates what is left of the page, and notes it from time to time.
-    async fn work_off(&self, progress: &mut Progress) -> Result<(), End> {
+    /// Processes the pending executions of the current page, with periodic heartbeats.
+    async fn process_page(&self, progress: &mut Progress) -> Result<(), AttemptOutcome> {
         let mut left = progress.pending.clone().into_iter();
-        let mut under_way: FuturesUnordered<_> = left.by_ref().take(self.at_once).map(|it| self.one(it)).collect();
-        let mut ticks = interval(NOTE_EVERY);
+        let mut in_flight: FuturesUnordered<_> = left.by_ref().take(self.concurrency).map(|it| self.process_target(it)).collect();
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         loop {
             tokio::select! {
-                done = under_way.next() => match done {
+                done = in_flight.next() => match done {
                     Some((target, succeeded)) => {
                         progress.done(&target, succeeded);
-                        under_way.extend(left.next().map(|it| self.one(it)));
+                        in_flight.extend(left.next().map(|it| self.process_target(it)));
                     }
                     None => return Ok(()),
                 },
-                _ = ticks.tick() => self.note(progress).await?,
+                _ = ticks.tick() => self.heartbeat(progress).await?,
             }
         }
     }
 
-    /// One execution, as often as it takes.
-    async fn one(&self, target: Target) -> (Target, bool) {
+    /// Processes one execution, with retries. Returns it with whether the operation succeeded.
+    async fn process_target(&self, target: Target) -> (Target, bool) {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
-            let rejection = match self.operator.operate(&target).await {
+            let rejection = match self.executor.operate(&target).await {
                 Ok(()) => return (target, true),
-                Err(Failed::Finally(reason)) => break reason,
-                Err(Failed::For(rejection)) if attempt == RETRIES_MAX => break rejection.message,
-                Err(Failed::For(rejection)) => rejection,
+                Err(OperationError::Permanent(reason)) => break reason,
+                Err(OperationError::Retryable(rejection)) if attempt == RETRIES_MAX => break rejection.message,
+                Err(OperationError::Retryable(rejection)) => rejection,
             };
             let (workflow_id, reason) = (&target.workflow_id, &rejection.message);
             tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
             attempt += 1;
-            // Give an election or an overloaded node time.
+            // Back off during an election or overload.
             if is_transient(&rejection) {
-                sleep(NOTE_EVERY.min(Duration::from_millis(20) * attempt)).await;
+                sleep(HEARTBEAT_INTERVAL.min(Duration::from_millis(20) * attempt)).await;
             }
         };
         tracing::info!(workflow_id = target.workflow_id, reason, "batch operation failed");
         (target, false)
     }
 
-    /// Waits for a search, which may take longer than the job goes without a heartbeat.
-    async fn noting<T>(&self, progress: &Progress, search: impl Future<Output = T>) -> Result<T, End> {
+    /// Awaits a search while sending heartbeats, because the search may take longer than the heartbeat timeout.
+    async fn with_heartbeats<T>(&self, progress: &Progress, search: impl Future<Output = T>) -> Result<T, AttemptOutcome> {
         tokio::pin!(search);
         loop {
-            match timeout(NOTE_EVERY, &mut search).await {
+            match timeout(HEARTBEAT_INTERVAL, &mut search).await {
                 Ok(found) => return Ok(found),
-                Err(_) => self.note(progress).await?,
+                Err(_) => self.heartbeat(progress).await?,
             }
         }
     }
 
-    /// Tells the job how far it is; ends when the job does not want to hear it any more.
-    async fn note(&self, progress: &Progress) -> Result<(), End> {
-        const PATIENCE: Duration = Duration::from_secs(8);
+    /// Saves progress in a heartbeat. Fails if the job was canceled or the heartbeat cannot be recorded.
+    async fn heartbeat(&self, progress: &Progress) -> Result<(), AttemptOutcome> {
+        const HEARTBEAT_RETRY_TIME: Duration = Duration::from_secs(8);
         let begun = Instant::now();
         loop {
             let heartbeat = RecordActivityTaskHeartbeatRequest {
@@ -205,10 +206,10 @@ impl Run<'_> {
             };
             match api::record_activity_task_heartbeat::handle(self.frontend.clone(), Call::internal(), heartbeat).await
             {
-                Ok(answer) if answer.cancel_requested => return Err(End::Canceled),
+                Ok(response) if response.cancel_requested => return Err(AttemptOutcome::Canceled),
                 Ok(_) => return Ok(()),
-                Err(rejection) if !is_transient(&rejection) || begun.elapsed() > PATIENCE => {
-                    return Err(End::Gone);
+                Err(rejection) if !is_transient(&rejection) || begun.elapsed() > HEARTBEAT_RETRY_TIME => {
+                    return Err(AttemptOutcome::Lost);
                 }
                 Err(_) => sleep(Duration::from_millis(100)).await,
             }
@@ -220,7 +221,7 @@ fn is_transient(rejection: &Rejection) -> bool {
     matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
 }
 
-/// A query that is wrong stays wrong.
-fn listing_failed(rejection: Rejection) -> End {
-    if rejection.code == code::INVALID_ARGUMENT { End::Refused(rejection.message) } else { End::Failed(rejection) }
+/// Classifies a failed search. An invalid query is permanent, and anything else can be retried.
+fn search_failed(rejection: Rejection) -> AttemptOutcome {
+    if rejection.code == code::INVALID_ARGUMENT { AttemptOutcome::Invalid(rejection.message) } else { AttemptOutcome::Failed(rejection) }
 }

@@ -17,7 +17,7 @@ use crate::frontend::batch::progress::{Cursor, Progress, Target};
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 use crate::routing::VisibilityClient;
 
-/// Executions that are asked for at a time. A page can have up to twice as many, and each heartbeat lists them.
+/// Executions requested per page. A page can have up to twice as many, and each heartbeat lists them.
 const PAGE_EXECUTIONS: u32 = 50;
 
 /// The executions of one job.
@@ -25,15 +25,15 @@ pub struct Targets<'a> {
     pub visibility: &'a VisibilityClient,
     pub namespace_id: &'a str,
     pub request: &'a StartBatchOperationRequest,
-    /// `None`: the request names its executions.
+    /// The job's query, or `None` if the request lists its executions.
     pub filter: Option<Filter>,
 }
 
 impl Targets<'_> {
-    /// The progress of a job that has done nothing yet.
+    /// Returns the initial progress of a job, with an estimate of its total.
     ///
     /// # Errors
-    /// A shard did not answer.
+    /// Fails if a shard did not respond.
     pub async fn begin(&self) -> Result<Progress, Rejection> {
         let Some(filter) = &self.filter else {
             let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
@@ -53,15 +53,15 @@ impl Targets<'_> {
         Ok(Progress { total_estimate, is_last: started_until.is_none(), cursor: Some(cursor), ..Progress::default() })
     }
 
-    /// The progress with the next page pending. The page may be empty without being the last.
+    /// Returns `progress` with the next page pending. An empty page is not necessarily the last.
     ///
     /// # Errors
-    /// A shard did not answer.
+    /// Fails if a shard did not respond.
     pub async fn next_page(&self, progress: &Progress) -> Result<Progress, Rejection> {
         let mut next = Progress { current_page: progress.current_page + 1, ..progress.clone() };
         let (Some(filter), Some(cursor)) = (&self.filter, &mut next.cursor) else {
             let named = self.named();
-            // All that was done before is counted, once.
+            // Each processed execution is counted exactly once, so the counts give the position in the list.
             let done = usize::try_from(progress.success_count + progress.error_count).unwrap_or(usize::MAX);
             next.pending = named.iter().skip(done).take(PAGE_EXECUTIONS as usize).cloned().collect();
             next.is_last = done.saturating_add(next.pending.len()) >= named.len();
@@ -80,11 +80,11 @@ impl Targets<'_> {
         Ok(next)
     }
 
-    /// The matching runs that have succeeded a run which was open when the job found it, the latest first: for a
-    /// deletion up to a page of them, otherwise only the latest. It includes the run itself if that still matches.
+    /// Returns the matching runs that followed `of`, newest first, if `of` was open when the job found it. A deletion
+    /// gets up to a page of them, and other operations only the newest. Includes `of` itself if it still matches.
     ///
     /// # Errors
-    /// The workflow's shard did not answer.
+    /// Fails if the workflow's shard did not respond.
     pub async fn successors(&self, of: &Target) -> Result<Vec<Target>, Rejection> {
         let (Some(filter), Some(since)) = (&self.filter, of.open_since) else { return Ok(Vec::new()) };
         let filter = filter
@@ -96,7 +96,7 @@ impl Targets<'_> {
         Ok(runs(page).map(target).collect())
     }
 
-    /// Whether the job deletes. It then operates on every matching run; other jobs operate once on each workflow id.
+    /// Returns whether the job deletes. A deletion applies to every matching run, other jobs once per workflow id.
     pub fn deletes(&self) -> bool {
         matches!(self.request.operation, Some(Operation::DeletionOperation(_)))
     }
@@ -112,7 +112,7 @@ impl Targets<'_> {
         self.visibility.scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::internal().work_deadline()).await
     }
 
-    /// The executions that the request names, without duplicates. A workflow is reset once, whichever runs are named.
+    /// Returns the request's executions without duplicates. A workflow is reset once, even if several runs are listed.
     fn named(&self) -> Vec<Target> {
         let resets = matches!(self.request.operation, Some(Operation::ResetOperation(_)));
         let mut seen = BTreeSet::new();

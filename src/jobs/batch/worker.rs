@@ -1,4 +1,4 @@
-//! The nodes' own workers: they poll the jobs' queue of a namespace while there is something to do.
+//! The internal workers, which poll a namespace's batch task queue while it has work.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,25 +22,26 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::run::{End, run};
+use super::run::{AttemptOutcome, run};
 use super::{TASK_QUEUE, job};
 use crate::frontend::batch::progress::{json, payloads};
 use crate::frontend::workflow_service as api;
 use crate::frontend::{Call, Frontend, entity_id};
 use crate::in_flight::InFlight;
 
+/// The worker identity that appears in a job's history.
 pub const IDENTITY: &str = "temporal-system";
 /// How long a poll waits.
-const POLL: Duration = Duration::from_secs(20);
-/// The worker of a namespace ends when there was nothing to do for so long.
-const IDLE: Duration = Duration::from_secs(15);
-/// A poll that ends sooner than this, with nothing, was sent away: the node stops.
-const SENT_AWAY: Duration = Duration::from_secs(1);
-/// Tasks of a namespace that a node carries out at once.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A namespace's worker exits after it has been idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// An empty poll that returns sooner than this means that the node is stopping.
+const POLL_DURATION_MIN: Duration = Duration::from_secs(1);
+/// Most tasks of one namespace that a node runs concurrently.
 const JOBS_MAX: usize = 16;
 
-/// Serves the namespaces, by id, that are named because tasks were offered there; never ends. The worker of each
-/// namespace counts in `workers`, and ends soon after the node drains.
+/// Starts a worker for each namespace id from `offered`, unless one is running. Runs until the channel closes. Each
+/// worker is tracked in `workers`, and exits soon after the node begins to drain.
 pub async fn work(frontend: Frontend, tasks: Tasks, mut offered: mpsc::Receiver<String>, workers: InFlight) {
     let served: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     while let Some(namespace_id) = offered.recv().await {
@@ -54,10 +55,10 @@ pub async fn work(frontend: Frontend, tasks: Tasks, mut offered: mpsc::Receiver<
             let name = frontend.meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
             if let Some(name) = name {
                 let worker = Worker { frontend: &frontend, namespace: &name };
-                // A job that panics is retried on another node, so it must not end this one. The panic hook logs it.
+                // A job that panics is retried on another node, so it must not crash this one. The panic hook logs it.
                 drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
             }
-            // Tasks that were offered meanwhile are offered again.
+            // Tasks that were offered while the worker was exiting will be offered again.
             served.lock().remove(&namespace_id);
         });
     }
@@ -70,9 +71,9 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    /// Takes tasks of both kinds until none came for as long as a poll waits, and carries them out side by side.
+    /// Polls for workflow and activity tasks and runs them concurrently, until the worker is idle or the node stops.
     async fn work(&self) {
-        let mut under_way: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
+        let mut in_flight: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
         let mut decisions = self.poll_workflow().boxed();
         let mut activities = self.poll_activity().boxed();
         let mut last = Instant::now();
@@ -83,23 +84,23 @@ impl Worker<'_> {
                     match task {
                         Some(task) => {
                             last = Instant::now();
-                            under_way.push(self.decide(task).boxed());
+                            in_flight.push(self.decide(task).boxed());
                         }
-                        None => polls = goes_on(began, last, under_way.is_empty()),
+                        None => polls = should_keep_polling(began, last, in_flight.is_empty()),
                     }
                     decisions = self.poll_workflow().boxed();
                 }
-                (task, began) = &mut activities, if polls && under_way.len() < JOBS_MAX => {
+                (task, began) = &mut activities, if polls && in_flight.len() < JOBS_MAX => {
                     match task {
                         Some(task) => {
                             last = Instant::now();
-                            under_way.push(self.job(task).boxed());
+                            in_flight.push(self.run_activity(task).boxed());
                         }
-                        None => polls = goes_on(began, last, under_way.is_empty()),
+                        None => polls = should_keep_polling(began, last, in_flight.is_empty()),
                     }
                     activities = self.poll_activity().boxed();
                 }
-                Some(()) = under_way.next() => last = Instant::now(),
+                Some(()) = in_flight.next() => last = Instant::now(),
                 else => return,
             }
         }
@@ -114,18 +115,18 @@ impl Worker<'_> {
             ..PollWorkflowTaskQueueRequest::default()
         };
         let task =
-            api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL), poll).await;
+            api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL_TIMEOUT), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
     async fn decide(&self, task: PollWorkflowTaskQueueResponse) {
-        // A task that could not be answered times out and comes again.
-        if let Err(rejection) = self.answer(task).await {
-            tracing::debug!(reason = rejection.message, "a batch job's workflow task was not answered");
+        // A task that is not completed times out and is retried.
+        if let Err(rejection) = self.complete_workflow_task(task).await {
+            tracing::debug!(reason = rejection.message, "failed to complete a batch job's workflow task");
         }
     }
 
-    async fn answer(&self, task: PollWorkflowTaskQueueResponse) -> Result<(), Rejection> {
+    async fn complete_workflow_task(&self, task: PollWorkflowTaskQueueResponse) -> Result<(), Rejection> {
         let events = self.events(&task).await?;
         let complete = RespondWorkflowTaskCompletedRequest {
             namespace: self.namespace.to_owned(),
@@ -139,7 +140,7 @@ impl Worker<'_> {
             .map(|_| ())
     }
 
-    /// The whole history up to the task.
+    /// Returns the whole history up to the task.
     async fn events(&self, task: &PollWorkflowTaskQueueResponse) -> Result<Vec<HistoryEvent>, Rejection> {
         const PAGE_EVENTS: u32 = 1_000;
         let mut events = task.history.clone().unwrap_or_default().events;
@@ -148,15 +149,15 @@ impl Worker<'_> {
         }
         let execution = task.workflow_execution.clone().unwrap_or_default();
         let entity = entity_id(&self.frontend.namespace(self.namespace)?.record, &execution.workflow_id);
-        // The started event may stand in no row yet, and decides nothing.
+        // The started event may not be persisted yet, and does not affect the commands.
         let end = task.started_event_id;
         let mut next = events.last().map_or(1, |event| event.event_id + 1);
         while next != 0 && next < end {
-            let by = Call::internal().work_deadline();
+            let deadline = Call::internal().work_deadline();
             let page = self
                 .frontend
                 .history()
-                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, by)
+                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, false, deadline)
                 .await?;
             for batch in page.batches {
                 let batch = History::decode(batch).unwrap_or_default();
@@ -176,21 +177,20 @@ impl Worker<'_> {
             ..PollActivityTaskQueueRequest::default()
         };
         let task =
-            api::poll_activity_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL), poll).await;
+            api::poll_activity_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL_TIMEOUT), poll).await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
-    /// One activity, from its task to its answer. An answer that does not arrive is missed by the job, which
-    /// has the activity done again.
-    async fn job(&self, task: PollActivityTaskQueueResponse) {
+    /// Runs a job's activity and reports its result. If the report is lost, the activity times out and is retried.
+    async fn run_activity(&self, task: PollActivityTaskQueueResponse) {
         let (frontend, namespace) = (self.frontend.clone(), self.namespace.to_owned());
         let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
         let Some(end) = self.frontend.unless_draining(run(self.frontend, self.namespace, &task)).await else {
             // Another node resumes from the last heartbeat, without waiting for it to time out.
             return drop(self.fail(failure("the node that ran the job has stopped".into(), false), task_token).await);
         };
-        let answered = match end {
-            End::Done(progress) => {
+        let reported = match end {
+            AttemptOutcome::Done(progress) => {
                 let result = Some(payloads(json(&*progress)));
                 let request = RespondActivityTaskCompletedRequest {
                     namespace,
@@ -201,17 +201,17 @@ impl Worker<'_> {
                 };
                 api::respond_activity_task_completed::handle(frontend, Call::internal(), request).await.map(|_| ())
             }
-            End::Canceled => {
+            AttemptOutcome::Canceled => {
                 let request =
                     RespondActivityTaskCanceledRequest { namespace, task_token, identity, ..Default::default() };
                 api::respond_activity_task_canceled::handle(frontend, Call::internal(), request).await.map(|_| ())
             }
-            End::Refused(message) => self.fail(failure(message, true), task_token).await,
-            End::Failed(rejection) => self.fail(failure(rejection.message, false), task_token).await,
-            End::Gone => Ok(()),
+            AttemptOutcome::Invalid(message) => self.fail(failure(message, true), task_token).await,
+            AttemptOutcome::Failed(rejection) => self.fail(failure(rejection.message, false), task_token).await,
+            AttemptOutcome::Lost => Ok(()),
         };
-        if let Err(rejection) = answered {
-            tracing::debug!(reason = rejection.message, "a batch job did not take its result");
+        if let Err(rejection) = reported {
+            tracing::debug!(reason = rejection.message, "failed to report a batch job's result");
         }
     }
 
@@ -227,9 +227,9 @@ impl Worker<'_> {
     }
 }
 
-/// Whether to poll again after a poll that began then and brought nothing; `last`: when there was work.
-fn goes_on(began: Instant, last: Instant, idle: bool) -> bool {
-    began.elapsed() >= SENT_AWAY && !(idle && last.elapsed() >= IDLE)
+/// Returns whether to poll again after an empty poll that started at `began`. `last` is the time of the last work.
+fn should_keep_polling(began: Instant, last: Instant, idle: bool) -> bool {
+    began.elapsed() >= POLL_DURATION_MIN && !(idle && last.elapsed() >= IDLE_TIMEOUT)
 }
 
 fn queue() -> TaskQueue {

@@ -1,13 +1,13 @@
-//! How many queues a broker holds, and what happens beyond that.
+//! Limits the number of task queues on a broker.
 //!
 //! # Contract
-//! | no room for | what happens |
+//! | At the limit, for a new queue | Result |
 //! |---|---|
-//! | an offer | it is not held; the tasks stay in their shard, which offers them again when the queue is first polled |
-//! | a poll | queues without polls are evicted; if there are none, the poll is rejected |
+//! | An offer arrives | It is dropped. The shard keeps the tasks, and offers them again at the queue's first poll |
+//! | A poll arrives | Queues without polls are evicted. If there are none, the poll is rejected |
 //!
-//! So a backlog is never lost or delayed for lack of room. Every namespace has a reserve of queues that others cannot
-//! use up.
+//! The limit therefore never loses or delays a backlog. Every namespace has a reserve of queues that other namespaces
+//! cannot use up.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
@@ -17,26 +17,29 @@ use bristlecone_proto::node::QueueKey;
 use metrics::counter;
 use tokio::time::Instant;
 
-use super::{Brokers, MEMORY, Queue, config_of};
+use super::{Brokers, IDLE_RETENTION, Queue, config_of};
 
-/// Queues that one eviction removes; it reads all queues, so it must be rare.
-const EVICTED_AT_ONCE: usize = 2_048;
-/// Pause before a namespace is searched again after an eviction that found fewer.
+/// Most queues that one eviction removes. An eviction scans all queues, so it must be rare.
+const EVICTION_BATCH: usize = 2_048;
+/// Pause before a namespace is scanned again after an eviction that found less than a full batch.
 const EVICTION_PAUSE: Duration = Duration::from_millis(250);
-/// Expired queues that are remembered.
+/// Most expired queues that are remembered.
 const EXPIRED_MAX: usize = 100_000;
 
+/// The limits on the number of queues, and the current counts.
 #[derive(Debug)]
 pub(super) struct Capacity {
-    /// Queues of one node, of one namespace on it, and those that a namespace may have even when the node is full.
+    /// Most queues on this node.
     pub node_max: usize,
+    /// Most queues of one namespace on this node.
     pub namespace_max: usize,
+    /// Queues that a namespace may have even when the node is full.
     pub namespace_reserve: usize,
-    /// By namespace id; only those with queues.
+    /// The namespaces that have queues, by id.
     namespaces: HashMap<String, Usage>,
     /// When offers were last dropped or evicted.
     overflowed: Option<Instant>,
-    /// Hashes of queues that were forgotten because they were not used.
+    /// Hashes of the queues that were removed for being idle.
     expired: HashSet<u64>,
 }
 
@@ -64,12 +67,12 @@ impl Capacity {
         self.namespaces.get(namespace_id).map_or(0, |usage| usage.queues)
     }
 
-    /// Notes that shards may have tasks for queues that are not held.
+    /// Records that shards may have tasks for queues that this broker does not hold.
     pub fn note_overflow(&mut self, now: Instant) {
         self.overflowed = Some(now);
     }
 
-    /// Notes that an offer found no room.
+    /// Records that an offer was dropped for lack of capacity.
     pub fn drop_offer(&mut self, now: Instant) {
         self.overflowed = Some(now);
         counter!("task_queue_offers_not_held").increment(1);
@@ -77,10 +80,10 @@ impl Capacity {
 }
 
 impl Brokers {
-    /// The queue, which is created if there is room.
+    /// Returns the queue, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
-            if !self.has_room(&key.namespace_id) {
+            if !self.has_capacity(&key.namespace_id) {
                 return None;
             }
             let mut queue = Queue::new(now);
@@ -90,7 +93,7 @@ impl Brokers {
             if self.capacity.expired.remove(&self.queues.hasher().hash_one(key)) {
                 queue.last_poll = since;
             }
-            queue.lacks_offers = self.capacity.overflowed.is_some_and(|at| now.duration_since(at) < MEMORY);
+            queue.lacks_offers = self.capacity.overflowed.is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
             queue.configure(config_of(&self.configs, key), now);
             self.queues.insert(key.clone(), queue);
             self.capacity.namespaces.entry(key.namespace_id.clone()).or_default().queues += 1;
@@ -98,10 +101,10 @@ impl Brokers {
         self.queues.get_mut(key)
     }
 
-    /// Evicts the least recently used queues without polls, if a poll of this queue needs the room. They are taken from
-    /// its own namespace if that is at its limit, else from the one with the most queues.
-    pub(super) fn make_room(&mut self, key: &QueueKey, now: Instant) {
-        if self.queues.contains_key(key) || self.has_room(&key.namespace_id) {
+    /// Evicts the least recently used queues without polls, if there is no capacity for the queue `key`. They are taken
+    /// from its own namespace if that is at its limit, and otherwise from the namespace with the most queues.
+    pub(super) fn evict_for(&mut self, key: &QueueKey, now: Instant) {
+        if self.queues.contains_key(key) || self.has_capacity(&key.namespace_id) {
             return;
         }
         let is_at_limit = self.capacity.queues_of(&key.namespace_id) >= self.capacity.namespace_max;
@@ -112,12 +115,12 @@ impl Brokers {
             key.namespace_id == *namespace_id && queue.polls.is_empty() && queue.claimed_tasks.is_empty()
         };
         let mut unpolled: Vec<_> = self.queues.iter().filter(unpolled).map(|(key, queue)| (queue.used, key)).collect();
-        if unpolled.len() > EVICTED_AT_ONCE {
-            unpolled.select_nth_unstable_by_key(EVICTED_AT_ONCE, |(used, _)| *used);
+        if unpolled.len() > EVICTION_BATCH {
+            unpolled.select_nth_unstable_by_key(EVICTION_BATCH, |(used, _)| *used);
         } else {
             usage.evict_after = Some(now + EVICTION_PAUSE);
         }
-        let evicted: Vec<QueueKey> = unpolled.into_iter().take(EVICTED_AT_ONCE).map(|(_, key)| key.clone()).collect();
+        let evicted: Vec<QueueKey> = unpolled.into_iter().take(EVICTION_BATCH).map(|(_, key)| key.clone()).collect();
         counter!("task_queue_evictions").increment(evicted.len() as u64);
         self.capacity.overflowed = Some(now);
         for key in evicted {
@@ -125,7 +128,7 @@ impl Brokers {
         }
     }
 
-    /// Removes a queue that has not been used for long.
+    /// Removes an idle queue, and remembers that it expired.
     pub(super) fn remove_expired(&mut self, key: &QueueKey) {
         self.remove(key);
         if self.capacity.expired.len() >= EXPIRED_MAX {
@@ -145,7 +148,7 @@ impl Brokers {
         }
     }
 
-    fn has_room(&self, namespace_id: &str) -> bool {
+    fn has_capacity(&self, namespace_id: &str) -> bool {
         let (capacity, queues) = (&self.capacity, self.capacity.queues_of(namespace_id));
         queues < capacity.namespace_reserve
             || (queues < capacity.namespace_max && self.queues.len() < capacity.node_max)

@@ -1,4 +1,4 @@
-//! What is told of a queue: who polls it, what waits in it, how fast tasks come and go.
+//! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +9,16 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
-use super::{Brokers, LATELY, MEMORY, Queue, config_of};
-use crate::matching::pace::Meter;
+use super::{Brokers, RECENT_POLL_WINDOW, IDLE_RETENTION, Queue, config_of};
+use crate::matching::scaling::Meter;
 
-/// The level of tasks that ask for none: it is told of even when nothing waits.
+/// The default priority. Its statistics are always reported, even without tasks.
 pub(super) const LEVEL_DEFAULT: u32 = 3;
-/// Tasks a second that stand for no limit.
+/// The rate, in tasks per second, that is reported when there is no limit.
 const RATE_MAX: f64 = 100_000.0;
 
 impl Brokers {
-    /// A queue that nobody used is told of as an empty one.
+    /// Describes a queue. An unknown queue is described as empty.
     pub fn describe(&self, key: &QueueKey, now: Instant, wall: UnixNanos) -> QueueDescription {
         if let Some(queue) = self.queues.get(key) {
             return queue.describe(now, wall);
@@ -38,7 +38,7 @@ impl Queue {
             _ => (RATE_MAX, RateLimitSource::System),
         };
         QueueDescription {
-            pollers: self.pollers_lately(wall),
+            pollers: self.recent_pollers(wall),
             stats: Some(TaskQueueStats {
                 tasks_add_rate: sum(|stats| stats.tasks_add_rate),
                 tasks_dispatch_rate: sum(|stats| stats.tasks_dispatch_rate),
@@ -48,34 +48,34 @@ impl Queue {
             stats_by_priority: by_priority,
             rate: Some(rate as f32),
             rate_source: source.into(),
-            polled_recently: self.polled && now.duration_since(self.last_poll) < LATELY,
+            polled_recently: self.polled && now.duration_since(self.last_poll) < RECENT_POLL_WINDOW,
         }
     }
 
-    /// Workers without a name are not told of.
-    #[allow(deprecated, reason = "workers before deployments are shown as they present themselves")]
-    fn pollers_lately(&self, wall: UnixNanos) -> Vec<PollerInfo> {
-        let oldest = wall - i64::try_from(MEMORY.as_nanos()).unwrap_or(i64::MAX);
-        let lately = self.pollers.iter().filter(|(identity, (at, _))| !identity.is_empty() && *at >= oldest);
-        let told = lately.map(|(identity, (at, poll))| PollerInfo {
+    /// Returns the recent pollers, except those without an identity.
+    #[allow(deprecated, reason = "workers that predate deployments still report version capabilities")]
+    fn recent_pollers(&self, wall: UnixNanos) -> Vec<PollerInfo> {
+        let oldest = wall - i64::try_from(IDLE_RETENTION.as_nanos()).unwrap_or(i64::MAX);
+        let recent = self.pollers.iter().filter(|(identity, (at, _))| !identity.is_empty() && *at >= oldest);
+        let listed = recent.map(|(identity, (at, poll))| PollerInfo {
             last_access_time: Some(timestamp(*at)),
             identity: identity.clone(),
             rate_per_second: poll.tasks_per_second_max.unwrap_or(RATE_MAX),
             worker_version_capabilities: poll.version.clone(),
             deployment_options: poll.deployment.clone(),
         });
-        told.collect()
+        listed.collect()
     }
 
-    /// Of every level that had a task lately.
+    /// Returns the statistics of the default priority and of every priority that has had a task.
     fn by_priority(&self, now: Instant, wall: UnixNanos) -> BTreeMap<i32, TaskQueueStats> {
-        let levels: BTreeSet<u32> = self.flows.keys().copied().chain([LEVEL_DEFAULT]).collect();
+        let levels: BTreeSet<u32> = self.throughput_by_priority.keys().copied().chain([LEVEL_DEFAULT]).collect();
         let stats = levels.into_iter().map(|level| {
             let rate =
-                |of: fn(&super::Flow) -> &Meter| self.flows.get(&level).map_or(0.0, |flow| of(flow).per_second(now));
+                |of: fn(&super::Throughput) -> &Meter| self.throughput_by_priority.get(&level).map_or(0.0, |throughput| of(throughput).per_second(now));
             let stats = TaskQueueStats {
-                tasks_add_rate: rate(|flow| &flow.added),
-                tasks_dispatch_rate: rate(|flow| &flow.dispatched),
+                tasks_add_rate: rate(|throughput| &throughput.added),
+                tasks_dispatch_rate: rate(|throughput| &throughput.dispatched),
                 ..self.waiting(|priority| priority == level, wall)
             };
             (i32::try_from(level).unwrap_or(i32::MAX), stats)
@@ -83,10 +83,10 @@ impl Queue {
         stats.collect()
     }
 
-    /// What waits of some priorities. A queue that holds nothing has no backlog, whatever a shard said while its last
-    /// tasks went.
+    /// Returns the backlog of the priorities that `counts` selects. If the broker holds no tasks, the backlog is empty,
+    /// because a shard's report can predate the dispatch of its last tasks.
     fn waiting(&self, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
-        let levels = || self.said().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
+        let levels = || self.reported().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
         let count: u64 = levels().map(|(_, level)| level.count).sum();
         let age = levels().map(|(_, level)| wall.saturating_sub(level.oldest)).fold(0, i64::max);
         TaskQueueStats {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_queue_is_told_of_as_an_empty_one() {
+    fn describes_an_unknown_queue_as_empty() {
         let described = Brokers::default().describe(&key(), Instant::now(), 0);
         assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
         assert_eq!(described.stats_by_priority.into_keys().collect::<Vec<_>>(), [3]);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_told_apart_also_when_their_tasks_are_gone() {
+    fn reports_each_priority_even_after_its_tasks_are_dispatched() {
         let now = Instant::now();
         let mut brokers = Brokers::default();
         let task = |run: &str, priority| OfferedTask { run_id: run.into(), priority, ..OfferedTask::default() };
@@ -138,27 +138,27 @@ mod tests {
         }
         brokers.offer(1, offer(0, vec![task("b", 5)]), now);
         let described = brokers.describe(&key(), now, 0);
-        let told = described.stats_by_priority.iter().map(|(level, stats)| {
+        let listed = described.stats_by_priority.iter().map(|(level, stats)| {
             (*level, stats.approximate_backlog_count, stats.tasks_add_rate, stats.tasks_dispatch_rate)
         });
-        assert_eq!(told.collect::<Vec<_>>(), [(1, 0, 1.0, 1.0), (3, 0, 0.0, 0.0), (5, 1, 1.0, 0.0)]);
+        assert_eq!(listed.collect::<Vec<_>>(), [(1, 0, 1.0, 1.0), (3, 0, 0.0, 0.0), (5, 1, 1.0, 0.0)]);
         let stats = described.stats.expect("there are stats");
         assert_eq!((stats.tasks_add_rate, stats.tasks_dispatch_rate), (2.0, 1.0));
     }
 
     #[test]
-    fn pollers_tell_their_rate_and_the_latest_holds() {
+    fn reports_poller_rates_and_applies_the_latest() {
         let now = Instant::now();
         let mut brokers = Brokers::default();
         brokers.register(poll(1, "slow", Some(5.0)), now, 0);
         assert_eq!(brokers.describe(&key(), now, 0).rate, Some(5.0));
         brokers.register(poll(2, "", None), now, 0);
-        // What waits already is registered again from time to time, and says nothing new.
+        // The periodic re-registration of a waiting poll does not change the rate.
         brokers.register(poll(1, "slow", Some(5.0)), now, 0);
         let described = brokers.describe(&key(), now, 0);
         assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
-        let told = described.pollers.iter().map(|poller| (poller.identity.as_str(), poller.rate_per_second));
-        assert_eq!(told.collect::<Vec<_>>(), [("slow", 5.0)]);
+        let listed = described.pollers.iter().map(|poller| (poller.identity.as_str(), poller.rate_per_second));
+        assert_eq!(listed.collect::<Vec<_>>(), [("slow", 5.0)]);
         brokers.forget_poller(&key(), "slow");
         assert!(brokers.describe(&key(), now, 0).pollers.is_empty());
     }

@@ -1,39 +1,39 @@
 //! Keeps the brokers within their account of the memory budget.
 //!
 //! # Contract
-//! Over the limit, the namespace that holds the most loses its least recently used queues. A queue with a poll or a
-//! claim stays, with its most urgent tasks. Whatever is dropped is requested from the shards by the queue's next poll.
-//! Waiting polls are not counted here: they are charged on the node that their worker called.
+//! Over the limit, the largest namespace loses its least recently used queues. A queue with a poll or a claim is kept,
+//! with its most urgent tasks. The queue's next poll requests the dropped tasks from the shards again.
+//! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{Brokers, Flow, Offered, Queue};
+use super::{Brokers, Throughput, Offered, Queue};
 use crate::memory::{CacheShare, victims};
 
 /// A queue's entry in a table that may be half empty, and the first nodes of its trees.
 const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Queue)>() + 1_024;
-/// A priority or a fairness key: mostly the first node of its tree.
+/// Overhead of a priority or a fairness key, which is mostly the first node of its tree.
 const BRANCH_BYTES: usize = 1_024;
 /// A shard's report of its backlog.
 const REPORT_BYTES: usize = 512;
-/// A task without its text: its box, its place in a tree, and a second copy of its run id.
+/// A task without its strings: its box, its tree entry, and a second copy of its run id.
 const TASK_BYTES: usize = size_of::<Offered>() + 256;
-/// The rate of a fairness key, with a key of the greatest length.
+/// The rate limiter of a fairness key of maximum length.
 const KEY_RATE_BYTES: usize = 192;
 /// Tasks that a polled queue keeps when it has to shrink.
 const TASKS_KEPT: usize = 32;
 
 impl Brokers {
-    /// Brokers that stay within `share`.
+    /// Creates brokers that stay within `share`.
     pub fn new(share: CacheShare) -> Self {
         Self { share, ..Self::default() }
     }
 
-    /// A shard has evicted queues of these namespaces, and offers them only on request. Returns the queues to request
-    /// now, because polls wait; the others are requested by their next poll.
+    /// Records that a shard has evicted queues of these namespaces, and now offers them only on request. Returns the
+    /// queues with waiting polls, which must be requested now. The others are requested at their next poll.
     pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
         self.capacity.note_overflow(now);
         let mut polled = Vec::new();
@@ -47,7 +47,7 @@ impl Brokers {
         polled
     }
 
-    /// Trims if that is due, and notes that at most `bytes` are about to be added.
+    /// Trims if a measurement is due, then records that at most `bytes` are about to be added.
     pub(super) fn reserve(&mut self, bytes: usize, now: Instant) {
         if self.share.is_due() {
             self.trim(now);
@@ -55,7 +55,7 @@ impl Brokers {
         self.share.grow(bytes);
     }
 
-    /// Weighs all queues, and evicts what exceeds the limit.
+    /// Measures all queues, and evicts any excess over the limit.
     pub(super) fn trim(&mut self, now: Instant) {
         let (mut bytes, mut evictions) = (self.bytes(), 0);
         if let Some(excess) = self.share.excess(bytes) {
@@ -77,7 +77,7 @@ impl Brokers {
         self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum()
     }
 
-    /// Evicts a queue, or as much of it as its polls allow.
+    /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey) {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else { return self.remove(key) };
         queue.lacks_offers |= queue.tasks.truncate(TASKS_KEPT);
@@ -97,18 +97,18 @@ impl Queue {
             + self.tasks.values().map(|offered| task_bytes(&offered.task)).sum::<usize>()
             + self.pollers.values().map(|(_, poll)| poller_bytes(poll)).sum::<usize>()
             + self.backlogs.len() * REPORT_BYTES
-            + self.flows.len() * size_of::<Flow>()
+            + self.throughput_by_priority.len() * size_of::<Throughput>()
             + self.key_rates.len() * KEY_RATE_BYTES
     }
 }
 
-/// The most that an offer adds.
+/// Returns an upper bound on the bytes that an offer adds.
 pub(super) fn offer_bytes(key: &QueueKey, offer: &Offer) -> usize {
     let tasks: usize = offer.tasks.iter().map(|task| BRANCH_BYTES + task_bytes(task)).sum();
-    queue_bytes(key) + REPORT_BYTES + offer.backlog.len().max(1) * (BRANCH_BYTES + size_of::<Flow>()) + tasks
+    queue_bytes(key) + REPORT_BYTES + offer.backlog.len().max(1) * (BRANCH_BYTES + size_of::<Throughput>()) + tasks
 }
 
-/// The most that a registration adds.
+/// Returns an upper bound on the bytes that a registration adds.
 pub(super) fn poll_bytes(key: &QueueKey, poll: &Poll) -> usize {
     queue_bytes(key) + poller_bytes(poll)
 }
@@ -122,7 +122,7 @@ fn task_bytes(task: &OfferedTask) -> usize {
     TASK_BYTES + entity + task.run_id.len() + task.fairness_key.len()
 }
 
-/// Tables of polls have at least four entries.
+/// Estimates the size of a poller entry. A hash table allocates at least four entries.
 fn poller_bytes(poll: &Poll) -> usize {
     4 * size_of::<Poll>() + poll.identity.len() + poll.encoded_len()
 }

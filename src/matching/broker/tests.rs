@@ -1,4 +1,4 @@
-//! Who gets what, and what becomes of matches that come to nothing.
+//! Tests of match order, failed claims, rate limits, hints and capacity limits.
 
 use super::*;
 use bristlecone_machine::time::timestamp;
@@ -26,7 +26,7 @@ fn offer(tasks: Vec<OfferedTask>) -> Offer {
     Offer { queue: Some(key()), group_id: 2, backlog, tasks }
 }
 
-/// What comes of one poll and one task.
+/// Registers one poll, offers one task, and returns their match.
 fn match_one(brokers: &mut Brokers, now: Instant) -> Match {
     brokers.register(poll(1, 60_000), now, 0);
     let (matches, _) = brokers.offer(1, offer(vec![task("a", 3, 1)]), now);
@@ -50,7 +50,7 @@ fn urgent_tasks_go_first_and_the_longest_waiting_poll_gets_them() {
 }
 
 #[test]
-fn there_is_room_for_what_all_shards_offer() {
+fn holds_the_offers_of_all_shards() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     for group_id in 0..40 {
@@ -66,7 +66,7 @@ fn repeated_offers_and_registrations_change_nothing() {
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
     let matched = match_one(&mut brokers, now);
-    // While the claim is under way neither is matched again.
+    // While the claim is in flight, neither is matched again.
     assert!(brokers.register(poll(1, 60_000), now, 0).is_empty());
     assert!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.is_empty());
     // A stale task is dropped; the poll still waits and takes the next one.
@@ -75,12 +75,12 @@ fn repeated_offers_and_registrations_change_nothing() {
 }
 
 #[test]
-fn a_task_that_is_given_back_before_its_match_is_settled_is_not_forgotten() {
+fn keeps_a_task_that_is_reoffered_before_its_match_is_settled() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let matched = match_one(&mut brokers, now);
     brokers.cancel(&key(), 7, &[1]);
-    // Its poll was gone when it came: the shard has taken the start back, and offers the task again.
+    // The poll ended before the delivery, so the shard has undone the start and offers the task again.
     assert!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.is_empty());
     assert!(brokers.settle(matched, Outcome::Started, now).is_empty());
     let matches = brokers.register(poll(2, 60_000), now, 0);
@@ -88,7 +88,7 @@ fn a_task_that_is_given_back_before_its_match_is_settled_is_not_forgotten() {
 }
 
 #[test]
-fn a_claim_that_nobody_decides_is_made_again_and_again_but_not_for_ever() {
+fn retries_an_undecided_claim_a_bounded_number_of_times() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
@@ -97,7 +97,7 @@ fn a_claim_that_nobody_decides_is_made_again_and_again_but_not_for_ever() {
         let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
         assert!(brokers.settle(matched, Outcome::Retry, now).is_empty());
         let Some(undecided) = brokers.take_undecided().pop() else {
-            // Until the shard offers the task again.
+            // The task is dropped until the shard offers it again.
             assert_eq!(claim, 3 + CLAIMS_MAX);
             assert_eq!(brokers.offer(2, offer(vec![task("a", 3, 1)]), now).0.len(), 1);
             return;
@@ -113,7 +113,7 @@ fn a_claim_that_nobody_decides_is_made_again_and_again_but_not_for_ever() {
 }
 
 #[test]
-fn a_poll_that_ends_during_its_match_does_not_come_back() {
+fn does_not_requeue_a_poll_that_ends_during_its_claim() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let matched = match_one(&mut brokers, now);
@@ -124,7 +124,7 @@ fn a_poll_that_ends_during_its_match_does_not_come_back() {
 }
 
 #[test]
-fn a_rate_holds_tasks_back_and_says_so_once() {
+fn a_rate_limit_delays_tasks_and_sets_one_timer() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.offer(1, offer(vec![task("a", 3, 1), task("b", 3, 2), task("c", 3, 3)]), now);
@@ -145,7 +145,7 @@ fn a_rate_holds_tasks_back_and_says_so_once() {
 }
 
 #[test]
-fn a_worker_hears_whether_more_polls_would_help() {
+fn advises_more_pollers_when_there_is_a_backlog() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
@@ -160,7 +160,7 @@ fn a_worker_hears_whether_more_polls_would_help() {
 }
 
 #[test]
-fn an_idle_poll_that_leaves_no_backlog_is_one_too_many() {
+fn advises_fewer_pollers_after_an_idle_poll_without_backlog() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
@@ -182,7 +182,7 @@ fn more_pollers_are_not_advised_against_a_rate_limit() {
     assert_eq!(deltas, [1, 1, 0]);
 }
 
-/// Drains three tasks of this age, whose claims take `claim_time`, and then leaves eight polls waiting. Returns the hints.
+/// Registers eleven polls for three tasks of age `age_ms`, whose claims take `claim_time`. Returns the backlog hints.
 fn drain(brokers: &mut Brokers, sticky: bool, age_ms: i64, now: Instant, claim_time: Duration) -> Vec<i64> {
     brokers.offer(1, offer(["a", "b", "c"].map(|run| OfferedTask { sticky, ..task(run, 3, 0) }).into()), now);
     let matches: Vec<_> = (1..=11).flat_map(|id| brokers.register(poll(id, 60_000), now, age_ms * 1_000_000)).collect();
@@ -193,7 +193,7 @@ fn drain(brokers: &mut Brokers, sticky: bool, age_ms: i64, now: Instant, claim_t
     hints
 }
 
-/// Fires the timers until there is none, and replaces each recalled poll. Returns milliseconds and size of each recall.
+/// Fires all timers, replacing each recalled poll. Returns the time in milliseconds and the size of each recall.
 fn recalls(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
     let (mut now, mut ids, mut recalls) = (start, 100.., Vec::new());
     while let Some((queue, pause)) = brokers.take_timers().pop() {
@@ -238,7 +238,7 @@ fn recalls_count_from_the_end_of_a_slow_claim() {
 }
 
 #[test]
-fn tasks_for_which_polls_wait_are_no_backlog() {
+fn the_backlog_hint_excludes_tasks_that_waiting_polls_will_take() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
@@ -248,7 +248,7 @@ fn tasks_for_which_polls_wait_are_no_backlog() {
 }
 
 #[test]
-fn a_poll_that_is_over_gets_nothing() {
+fn expired_and_canceled_polls_get_no_task() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.register(poll(1, 5), now, 0);
@@ -261,33 +261,33 @@ fn a_poll_that_is_over_gets_nothing() {
 }
 
 #[test]
-fn a_sticky_task_without_a_worker_goes_back() {
+fn returns_a_sticky_task_without_a_worker() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
-    // A broker that has just come up waits for the workers to show up.
+    // A new broker gives workers time to register.
     assert!(brokers.offer(1, offer(vec![sticky()]), now).1.is_empty());
-    assert_eq!(brokers.shut(&key()).len(), 1);
+    assert_eq!(brokers.abandon(&key()).len(), 1);
     assert_eq!(brokers.offer(1, offer(vec![sticky()]), now).1.len(), 1);
     brokers.register(poll(1, 60_000), now, 0);
     let (matches, orphans) = brokers.offer(1, offer(vec![sticky()]), now);
     assert!(orphans.is_empty());
-    // While the worker may still get the task it is nobody else's; afterwards nobody polls for long.
+    // An unsettled match counts as a live worker, so settle it before the queue goes idle.
     for matched in matches {
         assert!(brokers.settle(matched, Outcome::Started, now).is_empty());
     }
-    let later = now + STICKY_IDLE + Duration::from_secs(1);
+    let later = now + STICKY_IDLE_TIMEOUT + Duration::from_secs(1);
     assert_eq!(brokers.offer(1, offer(vec![sticky()]), later).1.len(), 1);
 }
 
 #[test]
-fn a_worker_that_said_goodbye_may_poll_for_a_while_still() {
+fn serves_a_worker_that_polls_after_announcing_its_shutdown() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
     brokers.register(poll(1, 60_000), now, 0);
     brokers.cancel(&key(), 7, &[1]);
-    assert!(brokers.shut(&key()).is_empty());
+    assert!(brokers.abandon(&key()).is_empty());
     brokers.register(poll(2, 60_000), now, 0);
     let (matches, orphans) = brokers.offer(1, offer(vec![sticky()]), now);
     assert_eq!((matches.len(), orphans.len()), (1, 0));
@@ -296,22 +296,22 @@ fn a_worker_that_said_goodbye_may_poll_for_a_while_still() {
     }
     brokers.register(poll(3, 60_000), now, 0);
     brokers.cancel(&key(), 7, &[3]);
-    assert_eq!(brokers.offer(1, offer(vec![sticky()]), now).1.len(), 1, "nobody waits for it to come back");
+    assert_eq!(brokers.offer(1, offer(vec![sticky()]), now).1.len(), 1, "the task is returned immediately");
 }
 
 #[test]
-fn a_sticky_queue_that_was_forgotten_has_no_worker() {
+fn an_expired_sticky_queue_has_no_worker() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
     brokers.register(poll(1, 1_000), now, 0);
-    let later = now + MEMORY + Duration::from_secs(1);
+    let later = now + IDLE_RETENTION + Duration::from_secs(1);
     brokers.expire(later);
-    assert_eq!(brokers.offer(1, offer(vec![sticky()]), later).1.len(), 1, "it goes to the normal queue at once");
-    // When queues move between nodes, their workers have yet to show up.
-    brokers.expire(later + MEMORY);
-    brokers.moved(later + MEMORY);
-    assert!(brokers.offer(1, offer(vec![sticky()]), later + MEMORY).1.is_empty());
+    assert_eq!(brokers.offer(1, offer(vec![sticky()]), later).1.len(), 1, "the task is returned immediately");
+    // After queues move between nodes, workers get time to register.
+    brokers.expire(later + IDLE_RETENTION);
+    brokers.note_reassignment(later + IDLE_RETENTION);
+    assert!(brokers.offer(1, offer(vec![sticky()]), later + IDLE_RETENTION).1.is_empty());
 }
 
 fn configs(queue_rate: Option<f32>, key_rate: Option<f32>) -> QueueConfigs {
@@ -329,7 +329,7 @@ fn configs(queue_rate: Option<f32>, key_rate: Option<f32>) -> QueueConfigs {
 }
 
 #[test]
-fn what_operators_set_goes_before_what_a_worker_asked_for() {
+fn the_configured_rate_overrides_the_workers_rate() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     let mut register = poll(1, 1_000);
@@ -338,11 +338,11 @@ fn what_operators_set_goes_before_what_a_worker_asked_for() {
     let described = brokers.describe(&key(), now, 0);
     assert_eq!((described.rate, described.rate_source), (Some(5.0), RateLimitSource::Worker as i32));
     assert!(brokers.configure(&configs(Some(0.0), None), now).is_empty());
-    assert!(brokers.offer(1, offer(vec![task("a", 3, 10)]), now).0.is_empty(), "nothing goes");
+    assert!(brokers.offer(1, offer(vec![task("a", 3, 10)]), now).0.is_empty(), "a rate of zero blocks dispatch");
     let described = brokers.describe(&key(), now, 0);
     assert_eq!((described.rate, described.rate_source), (Some(0.0), RateLimitSource::Api as i32));
     assert!(described.stats.expect("known").rate_limiting_active);
-    assert_eq!(brokers.configure(&configs(None, None), now).len(), 1, "the worker's limit holds again");
+    assert_eq!(brokers.configure(&configs(None, None), now).len(), 1, "the worker's limit applies again");
     assert_eq!(brokers.describe(&key(), now, 0).rate, Some(5.0));
 }
 
@@ -369,13 +369,13 @@ fn a_fairness_key_has_its_weight_and_its_own_rate() {
 fn a_new_sticky_queue_waits_for_its_first_poll_on_an_old_broker() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    brokers.moved(now);
-    let (later, sticky) = (now + MEMORY, || OfferedTask { sticky: true, ..task("a", 3, 1) });
+    brokers.note_reassignment(now);
+    let (later, sticky) = (now + IDLE_RETENTION, || OfferedTask { sticky: true, ..task("a", 3, 1) });
     assert!(brokers.offer(1, offer(vec![sticky()]), later).1.is_empty());
     assert_eq!(brokers.register(poll(1, 60_000), later, 0).len(), 1);
 }
 
-/// A broker with room for 30 queues: 20 of one namespace, and 2 of each in any case.
+/// Returns brokers limited to 30 queues in total and 20 per namespace, with a reserve of 2 per namespace.
 fn small_broker() -> Brokers {
     let mut brokers = Brokers::default();
     (brokers.capacity.node_max, brokers.capacity.namespace_max, brokers.capacity.namespace_reserve) = (30, 20, 2);
@@ -387,7 +387,7 @@ fn key_in(namespace: &str, number: u64) -> QueueKey {
 }
 
 #[test]
-fn unpolled_queues_make_room_for_polls_and_their_tasks_are_requested_again() {
+fn evicts_unpolled_queues_and_requests_their_tasks_again() {
     let (now, mut brokers) = (Instant::now(), small_broker());
     let offer_to = |queue| Offer { queue: Some(queue), ..offer(vec![task("a", 3, 1)]) };
     for (namespace, queues) in [("junk", 100), ("more junk", 100), ("honest", 3)] {
@@ -403,7 +403,7 @@ fn unpolled_queues_make_room_for_polls_and_their_tasks_are_requested_again() {
         assert_eq!(brokers.take_followup(), Some(Followup::RequestOffers(queue.clone())));
         assert_eq!(brokers.offer(1, offer_to(queue), now).0.len(), 1);
     }
-    assert!(brokers.queues.contains_key(&key_in("honest", 0)), "the largest namespace made room");
+    assert!(brokers.queues.contains_key(&key_in("honest", 0)), "only the largest namespace loses queues");
 }
 
 #[test]
@@ -417,8 +417,8 @@ fn polls_beyond_the_limits_are_rejected_and_every_namespace_keeps_its_reserve() 
         (0..50).filter(is_accepted).count()
     };
     assert_eq!(["a", "b", "c"].map(|namespace| accepted(&mut brokers, namespace, now)), [20, 10, 2]);
-    brokers.expire(now + MEMORY);
-    assert_eq!(accepted(&mut brokers, "c", now + MEMORY), 20);
+    brokers.expire(now + IDLE_RETENTION);
+    assert_eq!(accepted(&mut brokers, "c", now + IDLE_RETENTION), 20);
 }
 
 #[test]

@@ -1,14 +1,14 @@
-//! The broker's part in an orderly stop, of this node or of a node whose polls it holds.
+//! The broker's part in a graceful stop, either of this node or of a node whose polls it holds.
 
 use super::Brokers;
 
 impl Brokers {
-    /// Makes no more matches.
+    /// Stops making matches.
     pub fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Drops every poll that waits on `node`. One that is being claimed does not return if its claim fails.
+    /// Drops every poll that waits on `node`. A poll with a claim in flight is not requeued if the claim fails.
     pub fn withdraw(&mut self, node: u64) {
         for queue in self.queues.values_mut() {
             queue.polls.remove_node(node);
@@ -16,8 +16,8 @@ impl Brokers {
         }
     }
 
-    /// Whether a claim is under way for a poll on a node that `is_meant` selects.
-    pub fn has_claims(&self, is_meant: impl Fn(u64) -> bool) -> bool {
-        self.unsettled.iter().any(|(node, count)| *count > 0 && is_meant(*node))
+    /// Returns whether a claim is in flight for a poll on a node that `selects` accepts.
+    pub fn has_claims(&self, selects: impl Fn(u64) -> bool) -> bool {
+        self.unsettled.iter().any(|(node, count)| *count > 0 && selects(*node))
     }
 }

@@ -1,10 +1,11 @@
-//! The polls of one queue that wait, the longest waiting first.
+//! The waiting polls of one task queue, in arrival order.
 
 use std::collections::{HashSet, VecDeque};
 
 use bristlecone_proto::entity::Poll;
 use tokio::time::Instant;
 
+/// A poll, with its arrival time and its deadline.
 #[derive(Debug, Clone)]
 pub(super) struct Waiting {
     pub poll: Poll,
@@ -12,13 +13,13 @@ pub(super) struct Waiting {
     pub until: Instant,
 }
 
-/// Thousands may wait, and all are registered again every few seconds: so it knows without looking through them who is
-/// there.
+/// A FIFO queue of polls with constant-time lookup by id. Thousands may wait, and all are re-registered every few
+/// seconds.
 #[derive(Debug, Default)]
-pub(super) struct Line {
-    /// May hold cancelled polls, which are not in `ids`: removing each at once would be quadratic.
+pub(super) struct PollQueue {
+    /// May contain canceled polls, which are absent from `ids`. Removing each one immediately would be quadratic.
     waiting: VecDeque<Waiting>,
-    /// By the node's id and the poll's.
+    /// The live polls, as (node id, poll id).
     ids: HashSet<(u64, u64)>,
 }
 
@@ -28,7 +29,7 @@ impl Waiting {
     }
 }
 
-impl Line {
+impl PollQueue {
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
@@ -46,13 +47,13 @@ impl Line {
         self.waiting.push_back(waiting);
     }
 
-    /// For one that was taken out in vain.
+    /// Puts back a poll that was popped but did not get a task.
     pub fn push_front(&mut self, waiting: Waiting) {
         self.ids.insert(waiting.id());
         self.waiting.push_front(waiting);
     }
 
-    /// The poll that [`Line::pop`] would return.
+    /// Returns the poll that [`PollQueue::pop`] would return.
     pub fn first(&self) -> Option<&Waiting> {
         self.waiting.iter().find(|waiting| self.ids.contains(&waiting.id()))
     }

@@ -4,27 +4,29 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How many times something happened lately, by the second.
+/// Counts events over a sliding window of 30 seconds, in one-second buckets.
 #[derive(Debug)]
 pub struct Meter {
     start: Instant,
-    /// By second since the start, modulo their number.
+    /// A ring of buckets, indexed by the seconds since `start`.
     seconds: [u32; Meter::SECONDS],
-    /// The second that was counted last.
+    /// The latest second in which an event was counted.
     last: u64,
 }
 
 impl Meter {
     const SECONDS: usize = 30;
+    /// The length of the window.
     pub const SPAN: Duration = Duration::from_secs(Self::SECONDS as u64);
 
     pub fn new(now: Instant) -> Self {
         Self { start: now, seconds: [0; Self::SECONDS], last: 0 }
     }
 
+    /// Counts `times` events at `now`.
     pub fn add(&mut self, times: u32, now: Instant) {
         let second = self.second(now);
-        // Seconds in which nothing was counted hold what was counted a whole span before.
+        // Clear the buckets of the elapsed seconds, which still hold counts from the previous window.
         for passed in (self.last + 1..=second).take(Self::SECONDS) {
             self.set(passed, 0);
         }
@@ -33,16 +35,16 @@ impl Meter {
         self.set(second, counted.saturating_add(times));
     }
 
-    /// How often in the last thirty seconds.
-    pub fn lately(&self, now: Instant) -> u64 {
+    /// Returns the number of events in the window.
+    pub fn recent(&self, now: Instant) -> u64 {
         let second = self.second(now);
         let oldest = (second + 1).saturating_sub(Self::SECONDS as u64);
         (oldest..=second.min(self.last)).map(|second| u64::from(self.get(second))).sum()
     }
 
-    /// The average of the last thirty seconds, or of the time since it began.
+    /// Returns the average rate over the window, or since the meter was created if that is more recent.
     pub fn per_second(&self, now: Instant) -> f32 {
-        let counted = self.lately(now);
+        let counted = self.recent(now);
         let age = now.saturating_duration_since(self.start).as_secs_f32().clamp(1.0, Self::SPAN.as_secs_f32());
         counted as f32 / age
     }
@@ -66,7 +68,7 @@ impl Meter {
     }
 }
 
-/// A backlog counts as one, not as a passing burst, once its oldest task is older than this.
+/// Waiting tasks count as a backlog, rather than a short burst, once the oldest is older than this.
 pub const BACKLOG_AGE_MIN: Duration = Duration::from_millis(200);
 
 /// The state of a queue at the moment when a poll gets a task.
@@ -84,24 +86,24 @@ pub struct Demand {
     pub rate_limited: bool,
 }
 
-/// Advice on how many polls a worker should have, given sparingly.
+/// Decides when to advise workers to add or remove pollers, and rate limits the advice to add them.
 #[derive(Debug)]
-pub struct Scaling {
+pub struct PollerScaler {
     second: Instant,
     given: usize,
 }
 
-impl Scaling {
+impl PollerScaler {
     pub fn new(now: Instant) -> Self {
         Self { second: now, given: 0 }
     }
 
-    /// 1: more polls would help, −1: a poll had nothing to do, 0: no opinion. `workers`: those that polled lately.
+    /// Returns 1 to add a poller, -1 to remove one, or 0 for no change. `workers` is the number of recent workers.
     pub fn advice(&mut self, demand: Demand, workers: usize, now: Instant) -> i32 {
         const IDLE: Duration = Duration::from_secs(1);
-        /// For each worker.
+        /// Most scale-up suggestions per second and worker.
         const PER_SECOND_MAX: usize = 10;
-        // Idle time says nothing once a burst has arrived: the worker would lose its pollers just when it needs them.
+        // Ignore idle time once a burst has arrived, or the worker would lose its pollers just when it needs them.
         if demand.waited >= IDLE && (demand.rate_limited || !demand.has_backlog) {
             return -1;
         }
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_meter_forgets_what_is_long_ago() {
+    fn a_meter_drops_events_outside_its_window() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let mut meter = Meter::new(start);
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn advice_follows_idle_polls_and_old_tasks() {
         let now = Instant::now();
-        let mut scaling = Scaling::new(now);
+        let mut scaling = PollerScaler::new(now);
         let ms = Duration::from_millis;
         let aged = |age| Demand { backlog_age: Some(ms(age)), has_backlog: true, ..Demand::default() };
         let idle = Demand { waited: ms(1_000), ..Demand::default() };
@@ -162,7 +164,7 @@ mod tests {
         assert_eq!(given, 8, "ten a second");
         let given: i32 = (0..20).map(|_| scaling.advice(aged(500), 2, now)).sum();
         assert_eq!(given, 10, "and ten more for another worker");
-        assert_eq!(scaling.advice(idle, 1, now), -1, "that there are too many is always said");
+        assert_eq!(scaling.advice(idle, 1, now), -1, "scale-down advice is not rate limited");
         assert_eq!(scaling.advice(aged(500), 1, now + ms(1_000)), 1);
     }
 }

@@ -1,61 +1,62 @@
-//! The advice that goes to a worker with a task: the size of the backlog, and whether to poll more or less.
+//! The hints that a worker receives with a task: the backlog size, and whether to add or remove pollers.
 //!
 //! # Contract
-//! Advice can be stale when it arrives, and must not stall a worker then. SDKs ignore the backlog of a normal queue,
-//! and keep at least one poller per queue whatever the scaling advice says. A sticky backlog is different: while the
-//! last hint was positive, the Go SDK (and Java, above its number of pollers) sends every free poller to the sticky
-//! queue, and only another sticky response changes that. So
-//! - a sticky backlog is reported only once it is [`BACKLOG_AGE_MIN`] old: a short burst drains without help;
-//! - after such a hint, idle sticky polls are recalled. An empty response resets the hint and frees a poller.
+//! A hint can be stale when it arrives, and must not stall the worker if it is. SDKs ignore the backlog of a normal
+//! queue, and always keep at least one poller per queue. A sticky backlog is different: while the last hint was
+//! positive, the Go SDK sends every free poller to the sticky queue, until another sticky response changes the hint.
+//! Java does the same when the hint exceeds its number of pollers. Therefore:
+//! - A sticky backlog is reported only once it is [`BACKLOG_AGE_MIN`] old. A short burst drains without help.
+//! - After such a hint, idle sticky polls are recalled: they get an empty response, which resets the hint and frees
+//!   the poller.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Flow, Queue};
-use crate::matching::pace::{BACKLOG_AGE_MIN, Demand, Meter};
+use super::{Throughput, Queue};
+use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 
-/// Idle time before the first recall. It doubles up to the maximum, because the response with the hint may be
-/// overtaken by an empty one, too.
+/// Idle time before the first recall. Recalls repeat, with the pause doubling up to the maximum, because the empty
+/// response may overtake the response that carries the hint.
 const RECALL_PAUSE_MIN: Duration = Duration::from_millis(250);
 const RECALL_PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// The recalls that a sticky queue still has to make after a positive hint.
+/// The schedule of recalls that follows a positive hint on a sticky queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Recall {
-    /// The hint, or the previous recall.
+    /// The time of the hint, or of the previous recall.
     after: Instant,
     pause: Duration,
 }
 
 impl Queue {
-    /// The backlog hint and the poller delta for a poll that has waited since `since` and gets a task now.
+    /// Returns the backlog hint and the poller delta for a poll that has waited since `since` and is matched now.
     pub(super) fn advise(&mut self, sticky: bool, since: Instant, now: Instant) -> (i64, i32) {
         let (backlog, backlog_age) = (self.backlog_left(), self.backlog_age(now));
         let is_burst = sticky && backlog_age.is_none_or(|age| age <= BACKLOG_AGE_MIN);
         let hint = if is_burst { 0 } else { backlog };
         self.note_hint(sticky, hint, now);
-        let count = |of: fn(&Flow) -> &Meter| self.flows.values().map(|flow| of(flow).lately(now)).sum::<u64>();
-        let gone = count(|flow| &flow.dispatched) + self.claimed_tasks.len() as u64;
+        let count = |of: fn(&Throughput) -> &Meter| self.throughput_by_priority.values().map(|throughput| of(throughput).recent(now)).sum::<u64>();
+        let dispatched = count(|throughput| &throughput.dispatched) + self.claimed_tasks.len() as u64;
         let demand = Demand {
             waited: now.saturating_duration_since(since),
             has_backlog: backlog > 0,
             backlog_age,
-            outpaced: count(|flow| &flow.added) * 5 > gone * 6,
+            outpaced: count(|throughput| &throughput.added) * 5 > dispatched * 6,
             rate_limited: self.limited.is_some_and(|at| at >= since),
         };
         (hint, self.scaling.advice(demand, self.pollers.len(), now))
     }
 
-    /// Starts the recalls over if the hint needs them.
+    /// Restarts the recall schedule after a positive hint on a sticky queue.
     pub(super) fn note_hint(&mut self, sticky: bool, hint: i64, now: Instant) {
         if sticky && hint > 0 {
             self.recall = Some(Recall { after: now, pause: RECALL_PAUSE_MIN });
         }
     }
 
-    /// If a recall is due, moves half of the waiting polls to `recalled`, as node id and poll id: SDKs aim for an even
-    /// split between their two queues. Returns the pause before the next recall, unless a timer is set for it.
+    /// If a recall is due, moves half of the waiting polls to `recalled`, because SDKs aim for an even split between
+    /// their two queues. Returns the delay until the next recall, unless a timer already covers it.
     pub(super) fn recall_polls(&mut self, recalled: &mut Vec<(u64, u64)>, now: Instant) -> Option<Duration> {
         if self.recall_due()? <= now {
             let count = self.polls.len().div_ceil(2);
@@ -71,16 +72,16 @@ impl Queue {
         Some(after.max(self.polls.first()?.since) + pause)
     }
 
-    /// Tasks that wait besides those that are being matched, as far as is known. Polls that wait take theirs at once.
+    /// Estimates the backlog, excluding tasks that are being claimed or that a waiting poll is about to take.
     fn backlog_left(&self) -> i64 {
         let held = self.tasks.len() as u64;
-        let said: u64 = self.said().map(|(_, level)| level.count).sum();
+        let reported: u64 = self.reported().map(|(_, level)| level.count).sum();
         let claimed = self.claimed_tasks.len() as u64;
-        let left = if held == 0 { 0 } else { held.max(said.saturating_sub(claimed)) };
+        let left = if held == 0 { 0 } else { held.max(reported.saturating_sub(claimed)) };
         i64::try_from(left.saturating_sub(self.polls.len() as u64)).unwrap_or(i64::MAX)
     }
 
-    /// The age of the oldest task that still waits.
+    /// Returns the age of the oldest waiting task.
     fn backlog_age(&self, now: Instant) -> Option<Duration> {
         let (at, wall) = self.clock;
         let passed = i64::try_from(now.saturating_duration_since(at).as_nanos()).unwrap_or(i64::MAX);
