@@ -147,7 +147,7 @@ impl Pool {
     }
 
     /// Chooses a connection to evict. A few young unused connections are probably clients about to send their first
-    /// request, so idle connections go first. Otherwise a flood of one-request connections would evict every new client.
+    /// request, so idle connections go first. Otherwise a flood of one-request connections would evict new clients.
     fn victim(&self) -> Option<Arc<Entry>> {
         let now = Instant::now();
         let table = self.0.table.lock();

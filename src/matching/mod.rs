@@ -224,11 +224,14 @@ impl Queues {
         self.send_notice(self.broker_of(queue), notice::Kind::Offer(offer));
     }
 
-    /// Notifies all brokers that a local shard evicted queues of these namespaces, so they must request the polled ones.
+    /// Notifies brokers that a local shard evicted queues of these namespaces. They then request the polled ones.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
         let members = self.inner.members.read().live.clone();
         for node in members {
-            self.send_notice(node, notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
+            self.send_notice(
+                node,
+                notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }),
+            );
         }
     }
 
@@ -254,13 +257,15 @@ impl Queues {
         }
     }
 
-    /// Remembers a delivery for as long as it could be lost with its connection. Not used for activities: the worker may
+    /// Remembers a delivery while it could still be lost with its connection. Not used for activities: the worker may
     /// have received the task, and an attempt must not run twice, so a lost activity is left to its timeouts.
     fn track_unconfirmed(&self, to: u64, back: Box<Undelivered>) {
         let now = Instant::now();
         let mut delivered = self.inner.delivered.lock();
         let delivered = delivered.entry(to).or_default();
-        while delivered.len() >= DELIVERED_MAX || delivered.front().is_some_and(|(at, _)| now - *at > DELIVERY_CONFIRM_TIME) {
+        while delivered.len() >= DELIVERED_MAX
+            || delivered.front().is_some_and(|(at, _)| now - *at > DELIVERY_CONFIRM_TIME)
+        {
             delivered.pop_front();
         }
         delivered.push_back((now, back));
@@ -288,7 +293,7 @@ impl Queues {
         }
     }
 
-    /// Sends a notice to a node, which may be this one. A lost notice is resent within `REFRESH_INTERVAL`, or a timeout covers it.
+    /// Sends a notice to a node, which may be this one. The periodic refresh or a timeout recovers from a lost notice.
     fn send_notice(&self, node: u64, kind: notice::Kind) {
         if node == self.inner.me {
             self.notice(node, kind);
@@ -396,7 +401,10 @@ impl Queues {
         self.claim_all(matches);
         match followup {
             Some(broker::Followup::Reject { queue, node, poll_id }) => {
-                self.send_notice(node, notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }));
+                self.send_notice(
+                    node,
+                    notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }),
+                );
             }
             Some(broker::Followup::RequestOffers(queue)) => {
                 let members = self.inner.members.read().live.clone();

@@ -147,7 +147,7 @@ fn expression(expression: &Expr, subject: Subject) -> Condition {
     }
 }
 
-/// Resolves a field name, case-sensitively. Accepts the names in the API's documentation and those of Temporal's server.
+/// Resolves a case-sensitive field name. Accepts the names from both the API's documentation and Temporal's server.
 fn field(name: &str, subject: Subject) -> Option<Field> {
     Some(match (subject, name) {
         (Subject::Workflow, "WorkflowId") => Field::WorkflowId,

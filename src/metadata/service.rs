@@ -215,7 +215,9 @@ impl Meta {
                 Err(ChangeError::Unknown) => {
                     return Err(unavailable("the outcome of the cluster metadata change is unknown"));
                 }
-                Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
                 Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
             }
         }
@@ -345,16 +347,17 @@ impl MetaActor {
             }
             let view = view.borrow().clone();
             time = time.max(self.clock.wall());
-            let (rows, mut reply) = match decide(&view, call, time).and_then(|decided| self.check_storage_limits(decided)) {
-                Ok(decided) => decided,
-                Err(rejection) => {
-                    // Confirm leadership first, because a deposed leader could reject based on a stale view.
-                    let confirmed = self.group.confirm(&epoch).await.is_ok();
-                    let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
-                    drop(respond.send(Err(error)));
-                    continue;
-                }
-            };
+            let (rows, mut reply) =
+                match decide(&view, call, time).and_then(|decided| self.check_storage_limits(decided)) {
+                    Ok(decided) => decided,
+                    Err(rejection) => {
+                        // Confirm leadership first, because a deposed leader could reject based on a stale view.
+                        let confirmed = self.group.confirm(&epoch).await.is_ok();
+                        let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
+                        drop(respond.send(Err(error)));
+                        continue;
+                    }
+                };
             if rows.is_empty() {
                 // A no-op also depends on the view, so confirm leadership here too.
                 let confirmed = self.group.confirm(&epoch).await.is_ok();
@@ -383,7 +386,10 @@ impl MetaActor {
     }
 
     /// Rejects a change that exceeds a storage limit, because proposing it would end the epoch.
-    fn check_storage_limits(&self, (rows, reply): (BatchBuilder, MetaReply)) -> Result<(BatchBuilder, MetaReply), Rejection> {
+    fn check_storage_limits(
+        &self,
+        (rows, reply): (BatchBuilder, MetaReply),
+    ) -> Result<(BatchBuilder, MetaReply), Rejection> {
         let (bytes, max) = (rows.bytes_len(), self.group.mutation_bytes_max());
         let problem = match rows.malformed() {
             Some(malformed) => malformed.to_string(),

@@ -270,8 +270,12 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
     let internal_work = queues.internal_work();
     let batch_workers = InFlight::default();
-    let batch_work =
-        crate::jobs::batch::work(api_service.frontend().clone(), env.tasks.clone(), internal_work, batch_workers.clone());
+    let batch_work = crate::jobs::batch::work(
+        api_service.frontend().clone(),
+        env.tasks.clone(),
+        internal_work,
+        batch_workers.clone(),
+    );
     env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();

@@ -12,7 +12,7 @@
 //!
 //! | Crash of | What survives | Recovery |
 //! | --- | --- | --- |
-//! | The node running the activity | Progress, at most a second old | Another node resumes after the heartbeat timeout |
+//! | The node running the activity | Progress, at most 1 s old | Another node resumes after the heartbeat timeout |
 //! | The leader of the job's shard | The same | The activity retries its heartbeats on the next leader |
 //! | The leader of an execution's shard | The operation's outcome is unknown | The operation is retried |
 //!

@@ -54,7 +54,7 @@ impl Executor<'_> {
     /// Applies the operation to `target`. A workflow that is closed or no longer exists counts as a success.
     ///
     /// # Errors
-    /// Fails if the operation was rejected or a shard did not respond. [`OperationError`] says whether a retry may help.
+    /// Fails if the operation was rejected or a shard did not respond. The variant says whether to retry.
     pub async fn operate(&self, target: &Target) -> Result<(), OperationError> {
         /// How many times a workflow may start a new run between a lookup and the operation.
         const LOOKUPS_MAX: u32 = 100;
@@ -166,7 +166,11 @@ impl Executor<'_> {
         Ok(())
     }
 
-    async fn reset(&self, operation: &BatchOperationReset, execution: &WorkflowExecution) -> Result<(), OperationError> {
+    async fn reset(
+        &self,
+        operation: &BatchOperationReset,
+        execution: &WorkflowExecution,
+    ) -> Result<(), OperationError> {
         let point = reset::point(self.frontend, self.namespace, operation, execution).await?;
         let (reapply_type, exclude) = match &operation.options {
             Some(options) => (options.reset_reapply_type, options.reset_reapply_exclude_types.clone()),

@@ -47,8 +47,12 @@ pub async fn point(
     let execution = &execution;
     let target = operation.options.as_ref().map(|options| options.target.clone());
     let event_id = match target {
-        Some(Some(Target::FirstWorkflowTask(()))) => find_workflow_task(frontend, namespace, execution, Which::First).await?,
-        Some(Some(Target::LastWorkflowTask(()))) => find_workflow_task(frontend, namespace, execution, Which::Last).await?,
+        Some(Some(Target::FirstWorkflowTask(()))) => {
+            find_workflow_task(frontend, namespace, execution, Which::First).await?
+        }
+        Some(Some(Target::LastWorkflowTask(()))) => {
+            find_workflow_task(frontend, namespace, execution, Which::Last).await?
+        }
         Some(Some(Target::WorkflowTaskId(event_id))) => event_id,
         Some(Some(Target::BuildId(build_id))) => {
             let current_run_only = operation.options.as_ref().is_some_and(|options| options.current_run_only);

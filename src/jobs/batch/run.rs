@@ -114,7 +114,8 @@ impl Run<'_> {
                     progress = self.restart(&progress).await?;
                     continue;
                 }
-                progress = self.with_heartbeats(&progress, self.targets.next_page(&progress)).await?.map_err(search_failed)?;
+                progress =
+                    self.with_heartbeats(&progress, self.targets.next_page(&progress)).await?.map_err(search_failed)?;
                 self.heartbeat(&progress).await?;
             }
             self.process_page(&mut progress).await?;
@@ -126,9 +127,9 @@ impl Run<'_> {
         let begun = self.with_heartbeats(before, self.targets.begin()).await?.map_err(search_failed)?;
         match self.targets.request.operation {
             // That version left no trace of the job on the workflows that it reset.
-            Some(Operation::ResetOperation(_)) if before.current_page > 0 => {
-                Err(AttemptOutcome::Invalid("the batch reset was interrupted by an upgrade and cannot resume safely".into()))
-            }
+            Some(Operation::ResetOperation(_)) if before.current_page > 0 => Err(AttemptOutcome::Invalid(
+                "the batch reset was interrupted by an upgrade and cannot resume safely".into(),
+            )),
             // Executions that were already processed no longer match, so they are not counted again.
             Some(Operation::TerminationOperation(_) | Operation::DeletionOperation(_)) => {
                 Ok(Progress { total_estimate: before.total_estimate, success_count: before.success_count, ..begun })
@@ -140,7 +141,8 @@ impl Run<'_> {
     /// Processes the pending executions of the current page, with periodic heartbeats.
     async fn process_page(&self, progress: &mut Progress) -> Result<(), AttemptOutcome> {
         let mut left = progress.pending.clone().into_iter();
-        let mut in_flight: FuturesUnordered<_> = left.by_ref().take(self.concurrency).map(|it| self.process_target(it)).collect();
+        let mut in_flight: FuturesUnordered<_> =
+            left.by_ref().take(self.concurrency).map(|it| self.process_target(it)).collect();
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
@@ -182,7 +184,11 @@ impl Run<'_> {
     }
 
     /// Awaits a search while sending heartbeats, because the search may take longer than the heartbeat timeout.
-    async fn with_heartbeats<T>(&self, progress: &Progress, search: impl Future<Output = T>) -> Result<T, AttemptOutcome> {
+    async fn with_heartbeats<T>(
+        &self,
+        progress: &Progress,
+        search: impl Future<Output = T>,
+    ) -> Result<T, AttemptOutcome> {
         tokio::pin!(search);
         loop {
             match timeout(HEARTBEAT_INTERVAL, &mut search).await {
@@ -223,5 +229,9 @@ fn is_transient(rejection: &Rejection) -> bool {
 
 /// Classifies a failed search. An invalid query is permanent, and anything else can be retried.
 fn search_failed(rejection: Rejection) -> AttemptOutcome {
-    if rejection.code == code::INVALID_ARGUMENT { AttemptOutcome::Invalid(rejection.message) } else { AttemptOutcome::Failed(rejection) }
+    if rejection.code == code::INVALID_ARGUMENT {
+        AttemptOutcome::Invalid(rejection.message)
+    } else {
+        AttemptOutcome::Failed(rejection)
+    }
 }

@@ -114,8 +114,12 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollWorkflowTaskQueueRequest::default()
         };
-        let task =
-            api::poll_workflow_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL_TIMEOUT), poll).await;
+        let task = api::poll_workflow_task_queue::handle(
+            self.frontend.clone(),
+            Call::internal_with_timeout(POLL_TIMEOUT),
+            poll,
+        )
+        .await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 
@@ -176,8 +180,12 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..PollActivityTaskQueueRequest::default()
         };
-        let task =
-            api::poll_activity_task_queue::handle(self.frontend.clone(), Call::internal_with_timeout(POLL_TIMEOUT), poll).await;
+        let task = api::poll_activity_task_queue::handle(
+            self.frontend.clone(),
+            Call::internal_with_timeout(POLL_TIMEOUT),
+            poll,
+        )
+        .await;
         (task.ok().filter(|task| !task.task_token.is_empty()), began)
     }
 

@@ -9,7 +9,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
-use super::{Brokers, RECENT_POLL_WINDOW, IDLE_RETENTION, Queue, config_of};
+use super::{Brokers, IDLE_RETENTION, Queue, RECENT_POLL_WINDOW, config_of};
 use crate::matching::scaling::Meter;
 
 /// The default priority. Its statistics are always reported, even without tasks.
@@ -71,8 +71,9 @@ impl Queue {
     fn by_priority(&self, now: Instant, wall: UnixNanos) -> BTreeMap<i32, TaskQueueStats> {
         let levels: BTreeSet<u32> = self.throughput_by_priority.keys().copied().chain([LEVEL_DEFAULT]).collect();
         let stats = levels.into_iter().map(|level| {
-            let rate =
-                |of: fn(&super::Throughput) -> &Meter| self.throughput_by_priority.get(&level).map_or(0.0, |throughput| of(throughput).per_second(now));
+            let rate = |of: fn(&super::Throughput) -> &Meter| {
+                self.throughput_by_priority.get(&level).map_or(0.0, |throughput| of(throughput).per_second(now))
+            };
             let stats = TaskQueueStats {
                 tasks_add_rate: rate(|throughput| &throughput.added),
                 tasks_dispatch_rate: rate(|throughput| &throughput.dispatched),

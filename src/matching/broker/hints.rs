@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Throughput, Queue};
+use super::{Queue, Throughput};
 use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 
 /// Idle time before the first recall. Recalls repeat, with the pause doubling up to the maximum, because the empty
@@ -36,7 +36,9 @@ impl Queue {
         let is_burst = sticky && backlog_age.is_none_or(|age| age <= BACKLOG_AGE_MIN);
         let hint = if is_burst { 0 } else { backlog };
         self.note_hint(sticky, hint, now);
-        let count = |of: fn(&Throughput) -> &Meter| self.throughput_by_priority.values().map(|throughput| of(throughput).recent(now)).sum::<u64>();
+        let count = |of: fn(&Throughput) -> &Meter| {
+            self.throughput_by_priority.values().map(|throughput| of(throughput).recent(now)).sum::<u64>()
+        };
         let dispatched = count(|throughput| &throughput.dispatched) + self.claimed_tasks.len() as u64;
         let demand = Demand {
             waited: now.saturating_duration_since(since),

@@ -10,7 +10,7 @@ use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{Brokers, Throughput, Offered, Queue};
+use super::{Brokers, Offered, Queue, Throughput};
 use crate::memory::{CacheShare, victims};
 
 /// A queue's entry in a table that may be half empty, and the first nodes of its trees.
