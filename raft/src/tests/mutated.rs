@@ -112,7 +112,9 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_append_never_yields_a_different_decision(envelopes in vec(envelope(), 0..5), changes in vec(mutation(), 0..4)) {
+    fn corrupt_append_never_yields_a_different_decision(
+        envelopes in vec(envelope(), 0..5), changes in vec(mutation(), 0..4)
+    ) {
         let entries: Vec<Entry> = envelopes.iter().zip(1..).map(|(envelope, index)| entry(envelope, index)).collect();
         let vote = record::Vote { term: 7, node_id: 2, committed: true };
         let head = AppendHead { vote: Some(vote), previous: None, committed: Some(record::LogId::default()) };
@@ -134,9 +136,12 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_messages_do_not_panic(transfer: u64, tail in vec(any::<u8>(), 0..100), changes in vec(mutation(), 1..5)) {
+    fn corrupt_messages_do_not_panic(
+        transfer: u64, tail in vec(any::<u8>(), 0..100), changes in vec(mutation(), 1..5)
+    ) {
         let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail) };
-        let rpc = VoteRequest { vote: Some(record::Vote::default()), last: Some(record::LogId::default()), transfer: true };
+        let (vote, last) = (Some(record::Vote::default()), Some(record::LogId::default()));
+        let rpc = VoteRequest { vote, last, transfer: true };
         let open = SnapshotOpen { transfer, ..SnapshotOpen::default() };
         let requests = [
             frame::request_with(Kind::SnapshotChunk, 3, &chunk, &tail),

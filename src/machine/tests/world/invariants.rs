@@ -76,8 +76,8 @@ fn check_children(shell: &Shell, parents: &Entity, parent: &Run) {
         let is_notified = sends(&entity).any(|(_, kind)| {
             // After a reset, the children still refer to the parent's previous run.
             let was_reset = parent.head.reset_start_time.is_some();
-            let is_for_parent = |run_id: &str| was_reset || run_id == parent.id;
-            matches!(kind, input::Kind::ChildClosed(m) if is_for_parent(&m.parent_run_id) && m.initiated_event_id == *id)
+            let is_parent = |run_id: &str| was_reset || run_id == parent.id;
+            matches!(kind, input::Kind::ChildClosed(m) if is_parent(&m.parent_run_id) && m.initiated_event_id == *id)
         });
         let is_awaited = sends(parents)
             .any(|(_, kind)| matches!(kind, input::Kind::AwaitChild(m) if m.first_run_id == child.first_run_id));
