@@ -164,7 +164,7 @@ async fn f7_a_connection_flaps() {
          workflow; {elections} elections",
         during / before.workflows * 100.0
     ));
-    stage.remarks.push(of_offered(offered_before, offered));
+    stage.remarks.push(format_open_loop(offered_before, offered));
     assert!(during > 0.0, "no workflow completed");
     stage.target("progress in every connected spell", idle == 0);
     stage.target("half of the throughput", offered * 2.0 >= offered_before);
@@ -193,7 +193,7 @@ async fn f14_packets_are_lost_doubled_and_late() {
     stage.recover().await;
     stage.remarks.push(format!("before: {before}"));
     stage.remarks.push(format!("under it: {during}, {elections} elections; {passed}"));
-    stage.remarks.push(of_offered(offered_before, offered));
+    stage.remarks.push(format_open_loop(offered_before, offered));
     stage.target("at most one election", elections <= 1);
     stage.target("half of the throughput", offered * 2.0 >= offered_before);
     stage.clear("F-14 5 % lost, 1 % twice, up to 20 ms late", rounds).await;

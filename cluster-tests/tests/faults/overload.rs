@@ -21,9 +21,9 @@ const TIMES: f64 = 10.0;
 /// The duration of the peak measurement, and of one round of overload.
 const SPELL: Duration = Duration::from_secs(8);
 /// The deadline of each request.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests in flight that a load generator on the same machine can sustain.
-const ON_THEIR_WAY_MAX: usize = 8_000;
+const IN_FLIGHT_MAX: usize = 8_000;
 /// Connections to each node.
 const CONNECTIONS: usize = 4;
 /// The interval at which requests are sent.
@@ -75,7 +75,7 @@ impl Outcomes {
 }
 
 fn connections(addresses: &[String]) -> Vec<Api> {
-    let connect = |address: &String| Api::once(address).with_timeouts(PATIENCE, Duration::ZERO);
+    let connect = |address: &String| Api::once(address).with_timeouts(REQUEST_TIMEOUT, Duration::ZERO);
     (0..CONNECTIONS).flat_map(|_| addresses.iter().map(connect)).collect()
 }
 
@@ -107,7 +107,7 @@ async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
 
 /// Runs an open-loop load at `rate`. Returns the number of unsent requests and the successful starts per second.
 async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Duration) -> (u64, f64) {
-    let room = Arc::new(Semaphore::new(ON_THEIR_WAY_MAX));
+    let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let mut apis = apis.iter().cycle();
     let mut ticks = interval(TICK);
     let begun = Instant::now();
@@ -129,7 +129,7 @@ async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Durati
     }
     let done = outcomes.done() / begun.elapsed().as_secs_f64();
     // Wait for the requests in flight, whose deadline is short.
-    drop(room.acquire_many(ON_THEIR_WAY_MAX as u32).await);
+    drop(room.acquire_many(IN_FLIGHT_MAX as u32).await);
     (kept_back, done)
 }
 
