@@ -276,7 +276,7 @@ impl Cluster {
 
     /// Returns the node id that the cluster assigned to a node.
     pub async fn id_of(&self, number: usize) -> u64 {
-        let status = self.status().await.expect("fetch the cluster status");
+        let status = until("the cluster status", RECOVERY_TIMEOUT, || self.status()).await;
         self.id_in_status(&status, number)
     }
 

@@ -14,7 +14,7 @@ use bristlecone_cluster_tests::scrape::get;
 use bristlecone_cluster_tests::{Cluster, until, within};
 use tokio::process::{Child, Command};
 
-const TIME: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The task queues of the load programs.
 const QUEUES: [&str; 2] = ["restarts-go", "restarts-python"];
 
@@ -39,7 +39,7 @@ async fn rolling_restarts_behind_haproxy() {
     cluster.start_all();
     cluster.wait_healthy().await;
     for &(_, probe_port) in &nodes {
-        until("readiness", TIME, || get(probe_port, "/readyz")).await;
+        until("readiness", TIMEOUT, || get(probe_port, "/readyz")).await;
     }
     let balancer = format!("127.0.0.1:{}", free_port());
     let _haproxy = start_haproxy(&mut cluster, &nodes, &balancer);
@@ -54,15 +54,15 @@ async fn rolling_restarts_behind_haproxy() {
     for _ in 0..rounds {
         for &(number, probe_port) in &nodes {
             let status = cluster.node(number).stop().await;
-            assert!(status.success(), "node {number} ended with {status}");
-            cluster.node(number).start().expect("the program starts");
-            until("readiness", TIME, || get(probe_port, "/readyz")).await;
+            assert!(status.success(), "node {number} exited with {status}");
+            cluster.node(number).start().expect("spawn the server");
+            until("readiness", TIMEOUT, || get(probe_port, "/readyz")).await;
         }
         wait_progress(&api, &mut completed).await;
     }
 
     // Only the connection age limit makes clients move back to the node that restarted last.
-    until("polls on every node", TIME, || async {
+    until("polls on every node", TIMEOUT, || async {
         let status = cluster.status().await?;
         let polls: Vec<u64> = status.nodes.values().filter_map(|reply| Some(reply.node.as_ref()?.polls)).collect();
         ensure!(polls.len() == nodes.len() && !polls.contains(&0), "the nodes hold {polls:?} polls");
@@ -70,8 +70,8 @@ async fn rolling_restarts_behind_haproxy() {
     })
     .await;
     // Waiting closes their standard input, which tells them to finish.
-    let finishing = loads.map(|mut load| async move { load.wait().await.expect("it was started") });
-    let ended = within("the load", TIME, futures::future::join_all(finishing)).await;
+    let finishing = loads.map(|mut load| async move { load.wait().await.expect("wait for the process") });
+    let ended = within("the load", TIMEOUT, futures::future::join_all(finishing)).await;
     assert!(ended.iter().all(std::process::ExitStatus::success), "a load program saw failures: {ended:?}");
     let unfinished = api.count("WorkflowType = 'Steps' AND ExecutionStatus != 'Completed'").await;
     assert_eq!(unfinished.expect("counted"), 0);
@@ -93,14 +93,14 @@ fn start_haproxy(cluster: &mut Cluster, nodes: &[(usize, u16)], address: &str) -
 }
 
 fn spawn(command: &mut Command) -> Child {
-    command.stdin(Stdio::piped()).kill_on_drop(true).spawn().expect("the program starts")
+    command.stdin(Stdio::piped()).kill_on_drop(true).spawn().expect("spawn the server")
 }
 
 /// Waits until each SDK has completed more workflows than before.
 async fn wait_progress(api: &Api, completed: &mut [i64; QUEUES.len()]) {
     for (queue, before) in QUEUES.iter().zip(completed) {
         let query = format!("TaskQueue = '{queue}' AND ExecutionStatus = 'Completed'");
-        *before = until(&format!("progress on {queue}"), TIME, || async {
+        *before = until(&format!("progress on {queue}"), TIMEOUT, || async {
             let now = api.count(&query).await?;
             ensure!(now > *before, "{now} workflows have completed");
             Ok(now)

@@ -101,7 +101,8 @@ fn files() -> Vec<(String, PathBuf)> {
             if path.is_dir() {
                 dirs.push(path);
             } else {
-                let relative = path.strip_prefix(root()).expect("below it").to_string_lossy().into_owned();
+                let relative =
+                    path.strip_prefix(root()).expect("the path is under the root").to_string_lossy().into_owned();
                 found.push((relative, path));
             }
         }
@@ -122,31 +123,31 @@ fn sources() -> Vec<(String, String)> {
 }
 
 #[track_caller]
-fn none(found: Vec<String>) {
+fn assert_none(found: Vec<String>) {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    none(sources().into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect());
+fn every_file_has_a_module_doc() {
+    assert_none(sources().into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect());
 }
 
 #[test]
-fn no_file_grows_monstrous() {
+fn no_file_exceeds_the_line_limit() {
     let long = sources().into_iter().filter(|(_, text)| text.lines().count() > LINES_MAX);
-    none(long.map(|(name, text)| format!("{name}: {} lines", text.lines().count())).collect());
+    assert_none(long.map(|(name, text)| format!("{name}: {} lines", text.lines().count())).collect());
 }
 
 #[test]
-fn the_top_stays_as_it_is() {
-    let mut strange = BTreeSet::new();
+fn top_level_has_only_known_entries() {
+    let mut unknown = BTreeSet::new();
     for entry in fs::read_dir(root()).expect("readable") {
         let name = entry.expect("readable").file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') && name != "target" && !TOP.contains(&name.as_str()) {
-            strange.insert(name);
+            unknown.insert(name);
         }
     }
-    none(strange.into_iter().collect());
+    assert_none(unknown.into_iter().collect());
 }
 
 /// Returns a crate's `[dependencies]`, plus its dev and build dependencies if `all` is set.
@@ -170,15 +171,15 @@ fn dependencies_point_one_way() {
     let mut wrong = Vec::new();
     for (dir, name, allowed) in CRATES {
         let named = dependencies(dir, true);
-        assert!(!named.is_empty(), "{name} depends on something");
+        assert!(!named.is_empty(), "no dependencies were found for {name}");
         let found = named.into_iter().filter(|used| ours.contains(&used.as_str()) && !allowed.contains(&used.as_str()));
         wrong.extend(found.map(|used| format!("{name} depends on {used}")));
     }
-    none(wrong);
+    assert_none(wrong);
 }
 
 #[test]
-fn each_technology_is_known_to_one_crate() {
+fn libraries_are_confined_to_their_crates() {
     let mut wrong = Vec::new();
     for (technology, allowed) in TECHNOLOGIES {
         for (dir, name, _) in CRATES.iter().filter(|(dir, _, _)| !allowed.contains(dir)) {
@@ -186,19 +187,19 @@ fn each_technology_is_known_to_one_crate() {
             wrong.extend(used.map(|used| format!("{name} depends on {used}")));
         }
     }
-    none(wrong);
+    assert_none(wrong);
 }
 
 #[test]
-fn the_core_is_pure() {
+fn state_machine_is_pure() {
     let used = dependencies("src/machine", false).into_iter().filter(|used| !MACHINE.contains(&used.as_str()));
-    none(used.map(|used| format!("the core depends on {used}")).collect());
+    assert_none(used.map(|used| format!("the core depends on {used}")).collect());
     let core = fs::read_to_string(root().join("src/machine/lib.rs")).expect("the core");
     assert!(core.contains("#![no_std]"));
     let std = sources().into_iter().filter(|(name, text)| {
         name.starts_with("src/machine/") && !name.contains("/tests/") && text.contains("extern crate std")
     });
-    none(std.map(|(name, _)| name).collect());
+    assert_none(std.map(|(name, _)| name).collect());
 }
 
 /// Cargo only warns if openraft starts to require a version that `raft/histogram` does not provide.
@@ -212,7 +213,7 @@ fn histogram_patch_is_in_use() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_placeholders_or_disabled_tests() {
     let marks = [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("FIX", "ME"), concat!("XX", "X")];
     let skips = [concat!("#[ig", "nore"), concat!("pytest.mark.", "skip")];
     let mut found = Vec::new();
@@ -220,14 +221,14 @@ fn nothing_is_left_for_later() {
         let left = marks.iter().chain(&skips).filter(|mark| text.contains(*mark));
         found.extend(left.map(|mark| format!("{name}: {mark}")));
     }
-    none(found);
+    assert_none(found);
 }
 
 /// Tests must wait for a condition with a timeout instead of sleeping. Only the files that implement polling intervals,
 /// simulated work and fault durations may sleep.
 #[test]
-fn no_test_sleeps_until_it_should_be_done() {
-    let may = ["cluster-tests/src/api.rs", "cluster-tests/src/probe.rs", "cluster-tests/src/wait.rs"];
+fn tests_wait_for_conditions_instead_of_sleeping() {
+    let allowed = ["cluster-tests/src/api.rs", "cluster-tests/src/probe.rs", "cluster-tests/src/wait.rs"];
     let mut found = Vec::new();
     for (name, text) in sources() {
         // The load generator paces itself on a dedicated thread.
@@ -237,18 +238,18 @@ fn no_test_sleeps_until_it_should_be_done() {
         let sleeps = text.contains(concat!("time::", "sleep("));
         if name.starts_with("cluster-tests/")
             && sleeps
-            && !may.contains(&name.as_str())
+            && !allowed.contains(&name.as_str())
             && !name.starts_with("cluster-tests/src/work/")
         {
             found.push(format!("{name} sleeps"));
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// No file mentions a machine-specific path or a package registry host.
 #[test]
-fn nothing_tells_of_a_machine() {
+fn no_machine_specific_paths_or_hosts() {
     let places = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/")];
     let hosts = [
         concat!("crates", ".io"),
@@ -270,12 +271,12 @@ fn nothing_tells_of_a_machine() {
             }
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// Every path that the documentation names or links to exists.
 #[test]
-fn the_guides_name_what_is_there() {
+fn documented_paths_exist() {
     let tops = ["src/", "storage/", "raft/", "proto/", "cluster-tests/", "scripts/", "docs/"];
     let mut found = Vec::new();
     for (guide, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
@@ -292,7 +293,7 @@ fn the_guides_name_what_is_there() {
             }
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// A link to a section of a Markdown page names a heading that exists.
@@ -309,7 +310,7 @@ fn documentation_anchors_exist() {
             }
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// Returns the anchor that GitHub generates for a Markdown heading.
@@ -331,7 +332,7 @@ fn quoted_examples_match_their_files() {
             }
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// Code must ask `EntityKind` for an entity's kind instead of testing a prefix. Tests may spell out the encoding.
@@ -345,17 +346,17 @@ fn entity_id_prefixes_appear_in_one_source_file() {
 }
 
 #[test]
-fn scripts_can_be_run() {
+fn scripts_are_executable() {
     use std::os::unix::fs::PermissionsExt;
     let mut found = Vec::new();
     for (name, path) in files() {
         let is_script = (name.starts_with("scripts/") && !name.ends_with(".sh")) || name.starts_with(".ci/");
-        let mode = fs::metadata(&path).expect("it is there").permissions().mode();
+        let mode = fs::metadata(&path).expect("it exists").permissions().mode();
         if is_script && mode & 0o111 == 0 {
             found.push(name);
         }
     }
-    none(found);
+    assert_none(found);
 }
 
 /// Returns whether this is a generated lock file, which is exempt from the content rules.
@@ -433,5 +434,5 @@ fn server_modules_use_only_lower_layers() {
             }
         }
     }
-    none(wrong);
+    assert_none(wrong);
 }

@@ -1,4 +1,5 @@
 //! Generates requests from descriptors. Most fields are plausible, to pass validation; one or two are extreme.
+
 use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -168,8 +169,8 @@ impl<'a> Generator<'a> {
     /// Returns an `Any` containing one of the messages that the server unpacks.
     fn update_message(&mut self, any: &MessageDescriptor, depth: usize) -> Fields {
         let url = self.pick(&UPDATE_MESSAGES);
-        let name = url.rsplit('/').next().expect("it has one");
-        let packed = any.parent_pool().get_message_by_name(name).expect("the API has it");
+        let name = url.rsplit('/').next().expect("the URL has a last segment");
+        let packed = any.parent_pool().get_message_by_name(name).expect("the API defines the message");
         let values = [text(url), Value::Message(self.plausible_message(&packed, depth))];
         Fields(any.fields().zip(values).collect())
     }
@@ -212,7 +213,7 @@ impl<'a> Generator<'a> {
     }
 
     fn pick<T: Copy>(&mut self, values: &[T]) -> T {
-        *values.choose(self.rng).expect("there are some")
+        *values.choose(self.rng).expect("the list is not empty")
     }
 }
 

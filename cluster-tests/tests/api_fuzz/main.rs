@@ -14,7 +14,7 @@
 //! `BRISTLECONE_FUZZ_INPUTS` is the number of requests for each RPC, `BRISTLECONE_FUZZ_SEED` the seed, and
 //! `BRISTLECONE_FUZZ_RPC` selects the RPCs whose name contains it.
 
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
 
 mod client;
 mod fixture;
@@ -80,7 +80,7 @@ async fn no_request_harms_the_cluster() {
     findings.extend(reports.iter().flat_map(|report| report.findings.clone()));
     let mut peak = 0;
     for node in cluster.running_nodes() {
-        peak = peak.max(node.peak_memory().expect("it runs"));
+        peak = peak.max(node.peak_memory().expect("the process is running"));
         let log = node.log();
         let alarming = log.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked"));
         findings.extend(alarming.take(5).map(|line| format!("{} logged: {line:.400}", node.name)));
@@ -100,7 +100,7 @@ async fn no_request_harms_the_cluster() {
     }
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
     cluster.assert_no_node_exited();
-    assert!(peak < MEMORY_LIMIT_MIB, "a node took {peak} MiB");
+    assert!(peak < MEMORY_LIMIT_MIB, "a node used {peak} MiB");
     assert!(rejecting.len() * 100 <= served.len() * (100 - ACCEPTING_PERCENT_MIN), "too few RPCs accepted a request");
 
     until("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
@@ -230,13 +230,13 @@ fn is_read_only(method: &MethodDescriptor) -> bool {
 async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Duration) {
     let once = |address: &String| Api::once(address).with_timeouts(BYSTANDER_DEADLINE, Duration::ZERO);
     let nodes: Vec<Api> = cluster.addresses().iter().map(once).collect();
-    let status = cluster.status().await.expect("a healthy cluster responds");
-    let namespace = nodes[0].namespace_id().await.expect("it exists");
+    let status = cluster.status().await.expect("fetch the cluster status");
+    let namespace = nodes[0].namespace_id().await.expect("look up the namespace id");
     let (mut failures, mut slowest) = (Vec::new(), Duration::ZERO);
     for round in (0..).take_while(|_| !done.load(Ordering::Relaxed)) {
         let shard = status.shards[round / nodes.len() % status.shards.len()].group_id;
         let mut ids = (0..).map(|number| format!("bystander-{round}-{number}"));
-        let id = ids.find(|id| shard_of(&status, &namespace, id) == shard).expect("there is no end of ids");
+        let id = ids.find(|id| shard_of(&status, &namespace, id) == shard).expect("the id sequence is infinite");
         let (api, begun) = (&nodes[round % nodes.len()], Instant::now());
         let calls = async {
             api.start(&id, "W", "unpolled", &(), &id).await?;

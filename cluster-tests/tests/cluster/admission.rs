@@ -19,7 +19,7 @@ use super::isolation::{
 };
 
 /// Well below the 55 s after which a long poll would expire anyway.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The node's burst of 80 covers every call that should be admitted, so the test does not depend on machine speed.
 const RATE_LIMITS: &str = "
@@ -122,7 +122,7 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     let readers = join_all(nodes.iter().zip(ids).flat_map(|(api, id)| waiting_calls(api, NAME, id)));
     let polls = join_all(nodes.iter().flat_map(|api| polls(api, NAME)));
     let deletion = async {
-        until("three parked polls on each node", PATIENCE, || async {
+        until("three parked polls on each node", TIMEOUT, || async {
             let nodes = cluster.status().await?.nodes.into_values();
             let parked: Vec<_> = nodes.filter_map(|status| status.node).map(|node| node.polls).collect();
             ensure!(parked == [3; 3], "{parked:?}");
@@ -131,7 +131,7 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
         .await;
         delete(&cluster, NAME).await
     };
-    let (readers, polls, _) = within("waiting", PATIENCE, async { tokio::join!(readers, polls, deletion) }).await;
+    let (readers, polls, _) = within("waiting", TIMEOUT, async { tokio::join!(readers, polls, deletion) }).await;
     assert!(polls.iter().all(Result::is_ok), "polls end with an empty response: {polls:?}");
     // A call that arrives late finds the namespace deleted but not yet renamed, or being renamed.
     let is_gone =

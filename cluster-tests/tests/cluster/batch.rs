@@ -20,76 +20,82 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use futures::stream::{self, StreamExt};
 
-const TIME: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_touches_each_workflow_once() {
+async fn batch_processes_each_workflow_once() {
     // Enough for several pages.
     let workflows = if is_full() { 2_500 } else { 130 };
     let mut cluster = Cluster::unstarted("batch", 1);
     cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIMEOUT);
     let workers: Vec<_> = (0..4).map(|_| tokio::spawn(work(api.clone()))).collect();
-    resets_that_close_and_a_crash(&mut cluster, &api, workflows).await;
-    runs_that_continue_as_new_before_their_turn(&api).await;
+    reset_job_survives_crash(&mut cluster, &api, workflows).await;
+    jobs_follow_continue_as_new(&api).await;
     workers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 /// Both the reset run and its successor close during the job, so a visibility query would return the workflow again.
-async fn resets_that_close_and_a_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
+async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
     start(api, "Reset", workflows).await;
     for number in 0..workflows {
-        until("the first workflow task", TIME, || async {
+        until("the first workflow task", TIMEOUT, || async {
             let events = api.describe(&format!("Reset-{number}")).await.expect("described").history_length;
             if events >= 4 { Ok(()) } else { Err(events) }
         })
         .await;
     }
     let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
-    begin(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0)).await;
-    // Crash when the job is ahead of its recorded progress. It then retries workflows that are already two runs further.
-    until("some resets", TIME, || async {
+    start_job(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0))
+        .await;
+    // Crash with the job ahead of its recorded progress. It then retries workflows that are two runs further on.
+    until("some resets", TIMEOUT, || async {
         let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
         if closed >= 10 { Ok(()) } else { Err(closed) }
     })
     .await;
     cluster.node(1).kill();
-    cluster.node(1).start().expect("the program starts");
+    cluster.node(1).start().expect("spawn the server");
     api.start("Reset-late", "Reset", "unpolled", &(), "late").await.expect("started");
-    assert_eq!(counts(api, "reset").await, (workflows, 0));
-    until("the end of the new runs", TIME, || async {
+    assert_eq!(wait_for_counts(api, "reset").await, (workflows, 0));
+    until("the new runs to close", TIMEOUT, || async {
         let open = api.count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'").await.expect("counted");
         if open == 0 { Ok(()) } else { Err(open) }
     })
     .await;
     let mut runs = runs_by_workflow(api, "Reset").await;
-    assert_eq!(runs.remove("Reset-late").map(|runs| runs.len()), Some(1), "it started after the job");
+    assert_eq!(
+        runs.remove("Reset-late").map(|runs| runs.len()),
+        Some(1),
+        "a workflow started after the job must not be reset"
+    );
     let wrong: Vec<_> = runs.iter().filter(|(_, runs)| runs.len() != 3).collect();
-    assert!(wrong.is_empty(), "the first run, the reset one and its continuation were expected: {wrong:?}");
+    assert!(wrong.is_empty(), "expected three runs (original, reset, continued): {wrong:?}");
 
-    begin(api, job("delete", "WorkflowType = 'Reset'", Operation::DeletionOperation(Default::default()), 0.0)).await;
-    assert_eq!(counts(api, "delete").await, (3 * workflows + 1, 0));
+    start_job(api, job("delete", "WorkflowType = 'Reset'", Operation::DeletionOperation(Default::default()), 0.0))
+        .await;
+    assert_eq!(wait_for_counts(api, "delete").await, (3 * workflows + 1, 0));
     assert_eq!(api.count("WorkflowType = 'Reset'").await.expect("counted"), 0);
 }
 
 /// These jobs are rate-limited, so most of the runs that they list have closed before the operation reaches them.
-async fn runs_that_continue_as_new_before_their_turn(api: &Api) {
+async fn jobs_follow_continue_as_new(api: &Api) {
     const WORKFLOWS: i64 = 12;
     const QUERY: &str = "WorkflowType = 'Loop' AND ExecutionStatus = 'Running'";
     start(api, "Loop", WORKFLOWS).await;
     let signal = Operation::SignalOperation(BatchOperationSignal { signal: "hello".into(), ..Default::default() });
-    begin(api, job("signal", QUERY, signal, 3.0)).await;
-    assert_eq!(counts(api, "signal").await, (WORKFLOWS, 0));
-    begin(api, job("cancel", QUERY, Operation::CancellationOperation(Default::default()), 3.0)).await;
-    assert_eq!(counts(api, "cancel").await, (WORKFLOWS, 0));
+    start_job(api, job("signal", QUERY, signal, 3.0)).await;
+    assert_eq!(wait_for_counts(api, "signal").await, (WORKFLOWS, 0));
+    start_job(api, job("cancel", QUERY, Operation::CancellationOperation(Default::default()), 3.0)).await;
+    assert_eq!(wait_for_counts(api, "cancel").await, (WORKFLOWS, 0));
     let executions = ["Loop-0", "Loop-0"].map(|id| execution(id, "")).into();
     let terminate = Operation::TerminationOperation(Default::default());
-    begin(api, StartBatchOperationRequest { executions, ..job("named", "", terminate.clone(), 0.0) }).await;
-    assert_eq!(counts(api, "named").await, (1, 0));
-    begin(api, job("terminate", QUERY, terminate, 3.0)).await;
-    assert_eq!(counts(api, "terminate").await, (WORKFLOWS - 1, 0));
+    start_job(api, StartBatchOperationRequest { executions, ..job("named", "", terminate.clone(), 0.0) }).await;
+    assert_eq!(wait_for_counts(api, "named").await, (1, 0));
+    start_job(api, job("terminate", QUERY, terminate, 3.0)).await;
+    assert_eq!(wait_for_counts(api, "terminate").await, (WORKFLOWS - 1, 0));
     for (workflow_id, runs) in runs_by_workflow(api, "Loop").await {
         let mut events = Vec::new();
         for run_id in runs {
@@ -105,8 +111,8 @@ async fn runs_that_continue_as_new_before_their_turn(api: &Api) {
     }
 
     start(api, "Loop", WORKFLOWS).await;
-    begin(api, job("delete-open", QUERY, Operation::DeletionOperation(Default::default()), 3.0)).await;
-    assert_eq!(counts(api, "delete-open").await, (WORKFLOWS, 0));
+    start_job(api, job("delete-open", QUERY, Operation::DeletionOperation(Default::default()), 3.0)).await;
+    assert_eq!(wait_for_counts(api, "delete-open").await, (WORKFLOWS, 0));
     assert_eq!(api.count(QUERY).await.expect("counted"), 0);
 }
 
@@ -177,14 +183,16 @@ fn job(job_id: &str, query: &str, operation: Operation, per_second: f32) -> Star
     }
 }
 
-async fn begin(api: &Api, job: StartBatchOperationRequest) {
-    api.call(job, |mut client, job| async move { client.start_batch_operation(job).await }).await.expect("it begins");
+async fn start_job(api: &Api, job: StartBatchOperationRequest) {
+    api.call(job, |mut client, job| async move { client.start_batch_operation(job).await })
+        .await
+        .expect("start the batch job");
 }
 
 /// Waits for a job to complete and returns the numbers of successful and failed operations.
-async fn counts(api: &Api, job_id: &str) -> (i64, i64) {
+async fn wait_for_counts(api: &Api, job_id: &str) -> (i64, i64) {
     let describe = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: job_id.into() };
-    let job: DescribeBatchOperationResponse = until("the end of the job", TIME, || async {
+    let job: DescribeBatchOperationResponse = until("the job to finish", TIMEOUT, || async {
         let job = api.call(describe.clone(), |mut client, it| async move { client.describe_batch_operation(it).await });
         let job = job.await.expect("described");
         if job.state() == BatchOperationState::Running { Err(job) } else { Ok(job) }

@@ -29,24 +29,24 @@ const SCENARIOS: [(&str, u64, &[&str]); 16] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_scenario_comes_out_as_planned() {
+async fn every_scenario_runs_without_errors() {
     let cluster = Cluster::start("bench", 3).await;
     let targets = cluster.addresses().join(",");
     for (scenario, count, options) in SCENARIOS {
         let count = count.to_string();
-        let ran = Command::new(server_binary())
+        let output = Command::new(server_binary())
             .args(["bench", scenario, "--target", &targets, "--quiet", "--output", "json"])
             .args(["--count", &count, "--warmup", "10"])
             .args(options)
             .output()
-            .expect("the program runs");
-        let report = json(&ran, 0);
-        let figure = |name: &str| report[name].as_u64();
-        let wrong = ["wrong", "duplicates", "missing", "overtaken"].map(figure);
+            .expect("run the command");
+        let report = json(&output, 0);
+        let field = |name: &str| report[name].as_u64();
+        let wrong = ["wrong", "duplicates", "missing", "overtaken"].map(field);
         assert_eq!(wrong, [Some(0); 4], "{scenario}: {report}");
-        let measured = if figure("calls") == Some(0) { figure("workflows") } else { figure("calls") };
+        let measured = if field("calls") == Some(0) { field("workflows") } else { field("calls") };
         assert_eq!(measured.map(|n| n.to_string()), Some(count), "{scenario}: {report}");
-        let asked = report["verified_at_server"].as_u64();
-        assert_eq!(asked, figure("workflows"), "{scenario}: {report}");
+        let verified = report["verified_at_server"].as_u64();
+        assert_eq!(verified, field("workflows"), "{scenario}: {report}");
     }
 }

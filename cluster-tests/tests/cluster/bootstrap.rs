@@ -12,8 +12,8 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceReque
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::assert_success;
 use super::data_directory::start_dev;
-use super::done;
 
 async fn operator(cluster: &Cluster) -> OperatorServiceClient<Channel> {
     let address = cluster.address(1);
@@ -36,7 +36,7 @@ async fn attributes(cluster: &Cluster, namespace: &str) -> BTreeMap<String, i32>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn default_is_created_once_although_the_first_start_failed() {
+async fn default_namespace_is_created_once_after_failed_first_start() {
     let mut cluster = Cluster::unstarted("bootstrap-once", 1);
     // The first start creates the cluster's metadata, and then fails to write its identity.
     let obstacle = cluster.node(1).data_dir().join("identity.new");
@@ -53,18 +53,21 @@ async fn default_is_created_once_although_the_first_start_failed() {
     cluster.start_all();
     cluster.wait_healthy().await;
     assert_eq!(api.namespace_id().await.expect_err("still deleted").code(), Code::NotFound);
-    done(&cluster.cli(1, &["undelete", "default"]));
-    assert_eq!(api.describe("kept").await.expect("back").execution.expect("set").run_id, run_id);
+    assert_success(&cluster.cli(1, &["undelete", "default"]));
+    assert_eq!(
+        api.describe("kept").await.expect("the namespace is restored").execution.expect("the value is set").run_id,
+        run_id
+    );
 
     delete(&cluster, "default", 0).await;
     assert!(cluster.node(1).stop().await.success());
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert_eq!(api.namespace_id().await.expect_err("gone for good").code(), Code::NotFound);
+    assert_eq!(api.namespace_id().await.expect_err("permanently deleted").code(), Code::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn start_dev_creates_what_it_is_asked_for_but_blocks_no_undelete() {
+async fn start_dev_creates_requested_namespaces_without_blocking_undelete() {
     let mut cluster = Cluster::unstarted("bootstrap-dev", 1);
     let flags = |text: &str| text.split(' ').map(String::from).collect();
     cluster.node(1).flags = flags("-n kept -n gone --search-attribute Color=Keyword");
@@ -82,6 +85,6 @@ async fn start_dev_creates_what_it_is_asked_for_but_blocks_no_undelete() {
     assert_eq!(attributes(&cluster, "kept").await, with_color(IndexedValueType::Keyword));
     assert_eq!(attributes(&cluster, "gone").await, with_color(IndexedValueType::Text));
     assert_eq!(attributes(&cluster, "new").await, with_color(IndexedValueType::Text));
-    done(&cluster.cli(1, &["undelete", "default"]));
-    assert_eq!(api.namespace_id().await.expect("back"), id);
+    assert_success(&cluster.cli(1, &["undelete", "default"]));
+    assert_eq!(api.namespace_id().await.expect("the namespace is restored"), id);
 }

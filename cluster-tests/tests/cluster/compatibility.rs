@@ -6,7 +6,9 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, execution, payloads};
 use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::wait::until;
-use bristlecone_proto::temporal::api::command::v1::{self as command, Command, command::Attributes as Do};
+use bristlecone_proto::temporal::api::command::v1::{
+    self as command, Command, command::Attributes as CommandAttributes,
+};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{
     CommandType, EncodingType, EventType, HistoryEventFilterType, IndexedValueType, ParentClosePolicy,
@@ -24,9 +26,9 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::Code;
 
-use super::done;
+use super::assert_success;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const DYNAMIC_CONFIG: &str = "
 system.enableCrossNamespaceCommands:
@@ -76,8 +78,8 @@ async fn workflows_behave_as_on_temporal() {
     )
     .await;
     deep_failures_stay_readable(&cluster, Client::register(&cluster, "deep").await).await;
-    done(&cluster.command(1, "visibility", &["verify"]));
-    an_orderly_stop_logs_no_errors(&mut cluster).await;
+    assert_success(&cluster.command(1, "visibility", &["verify"]));
+    graceful_stop_logs_no_errors(&mut cluster).await;
 }
 
 async fn history_limit_applies_to_signals(client: &Client) {
@@ -85,8 +87,8 @@ async fn history_limit_applies_to_signals(client: &Client) {
     for _ in 3..=21 {
         client.signal("w").await.expect("the history is within its limit");
     }
-    let refused = client.signal("w").await.expect_err("the history is over its limit");
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "Workflow history count exceeds limit."));
+    let error = client.signal("w").await.expect_err("the history is over its limit");
+    assert_eq!((error.code(), error.message()), (Code::InvalidArgument, "Workflow history count exceeds limit."));
     let events = client.history("w").await;
     let last: Vec<_> = events.iter().skip(20).map(|event| (event.event_id, event.event_type())).collect();
     assert_eq!(last, [(21, EventType::WorkflowExecutionSignaled), (22, EventType::WorkflowExecutionTerminated)]);
@@ -174,16 +176,16 @@ async fn workflows_keep_the_type_that_was_sent(client: &Client) {
         client.start(id, text("started")).await;
         check(id, "started").await;
 
-        let kid = format!("{id}-child");
+        let child_id = format!("{id}-child");
         let upsert = command::UpsertWorkflowSearchAttributesCommandAttributes { search_attributes: text("upserted") };
         let upsert = to_command(
             CommandType::UpsertWorkflowSearchAttributes,
-            Do::UpsertWorkflowSearchAttributesCommandAttributes(upsert),
+            CommandAttributes::UpsertWorkflowSearchAttributesCommandAttributes(upsert),
         );
-        client.work(id, vec![upsert, start_child("", &kid, text("child"))]).await;
+        client.work(id, vec![upsert, start_child("", &child_id, text("child"))]).await;
         let task = client.poll(id).await;
         check(id, "upserted").await;
-        check(&kid, "child").await;
+        check(&child_id, "child").await;
         assert!(client.list(&format!("Note = 'started{id}'")).await.is_empty());
         let events = task.history.clone().unwrap_or_default().events;
         assert_eq!(events.iter().filter_map(attributes_of).map(type_in).collect::<Vec<_>>(), [Some(shown); 3]);
@@ -194,7 +196,7 @@ async fn workflows_keep_the_type_that_was_sent(client: &Client) {
         };
         let next = to_command(
             CommandType::ContinueAsNewWorkflowExecution,
-            Do::ContinueAsNewWorkflowExecutionCommandAttributes(next),
+            CommandAttributes::ContinueAsNewWorkflowExecutionCommandAttributes(next),
         );
         client.respond(task, vec![next]).await;
         check(id, "next").await;
@@ -244,7 +246,7 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
             request_id: "a".into(),
             activity_type: Some(ActivityType { name: "A".into() }),
             task_queue: queue("a"),
-            start_to_close_timeout: PATIENCE.try_into().ok(),
+            start_to_close_timeout: TIMEOUT.try_into().ok(),
             search_attributes: sent.clone(),
         }
     )
@@ -260,7 +262,7 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
 
     let foreign_token = (described.long_poll_token, Code::NotFound);
     for (activity_id, (token, code)) in [("missing", foreign_token), ("a", ("garbage".into(), Code::InvalidArgument))] {
-        let refused = call!(
+        let error = call!(
             client,
             describe_activity_execution,
             DescribeActivityExecutionRequest {
@@ -269,7 +271,7 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
                 long_poll_token: token,
             }
         );
-        assert_eq!(refused.expect_err("the token does not fit").code(), code);
+        assert_eq!(error.expect_err("the token is invalid for this activity").code(), code);
     }
 }
 
@@ -293,7 +295,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
         }
     )
     .expect("the parent is reset");
-    let completed = until("the child's outcome", PATIENCE, || async {
+    let completed = until("the child's outcome", TIMEOUT, || async {
         let events = parents.history("parent").await;
         let completed = events.iter().find_map(|event| match &event.attributes {
             Some(Attributes::ChildWorkflowExecutionCompletedEventAttributes(completed)) => Some(completed.clone()),
@@ -309,7 +311,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
 async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
     {
-        let client = Client { api: Api::once(&cluster.address(node)).with_timeouts(PATIENCE, PATIENCE), ..client };
+        let client = Client { api: Api::once(&cluster.address(node)).with_timeouts(TIMEOUT, TIMEOUT), ..client };
         let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
         let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
         let level = Failure { failure_info, ..Default::default() };
@@ -323,12 +325,14 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             activity_id: "a".into(),
             activity_type: Some(ActivityType { name: "A".into() }),
             task_queue: queue(&child),
-            start_to_close_timeout: PATIENCE.try_into().ok(),
+            start_to_close_timeout: TIMEOUT.try_into().ok(),
             retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..Default::default() }),
             ..Default::default()
         };
-        let activity =
-            to_command(CommandType::ScheduleActivityTask, Do::ScheduleActivityTaskCommandAttributes(activity));
+        let activity = to_command(
+            CommandType::ScheduleActivityTask,
+            CommandAttributes::ScheduleActivityTaskCommandAttributes(activity),
+        );
         client.work(&child, vec![activity]).await;
         let task = call!(client, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: queue(&child) });
         call!(
@@ -338,7 +342,10 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
         )
         .expect("the failure is accepted");
         let fail = command::FailWorkflowExecutionCommandAttributes { failure };
-        let fail = to_command(CommandType::FailWorkflowExecution, Do::FailWorkflowExecutionCommandAttributes(fail));
+        let fail = to_command(
+            CommandType::FailWorkflowExecution,
+            CommandAttributes::FailWorkflowExecutionCommandAttributes(fail),
+        );
         client.work(&child, vec![fail]).await;
 
         let events = client.poll(&parent).await.history.unwrap_or_default().events;
@@ -346,13 +353,13 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             Some(Attributes::ChildWorkflowExecutionFailedEventAttributes(failed)) => failed.failure,
             _ => None,
         });
-        let entity = std::iter::successors(reported, |failure| failure.cause.as_deref().cloned());
-        assert_eq!(entity.count(), 65, "the failure, 63 causes and a note");
+        let causes = std::iter::successors(reported, |failure| failure.cause.as_deref().cloned());
+        assert_eq!(causes.count(), 65, "the failure, 63 causes and a note");
     }
 }
 
 /// Stops all nodes simultaneously under write load, so that calls race with the shutdown of the Raft groups.
-async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
+async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
     let mut writers = tokio::task::JoinSet::new();
     for (number, api) in Api::per_node(&cluster.addresses()).into_iter().enumerate() {
         writers.spawn(async move {
@@ -363,16 +370,20 @@ async fn an_orderly_stop_logs_no_errors(cluster: &mut Cluster) {
         });
     }
     let api = Api::new(&cluster.addresses());
-    until("some writes", PATIENCE, || async {
+    until("some writes", TIMEOUT, || async {
         api.count("WorkflowType = 'Busy'").await.ok().filter(|count| *count >= 10).ok_or("too few")
     })
     .await;
     for number in cluster.numbers() {
-        let pid = cluster.node(number).pid().and_then(|pid| Pid::from_raw(pid.cast_signed())).expect("it runs");
-        kill_process(pid, Signal::TERM).expect("the process is ours");
+        let pid = cluster
+            .node(number)
+            .pid()
+            .and_then(|pid| Pid::from_raw(pid.cast_signed()))
+            .expect("the process is running");
+        kill_process(pid, Signal::TERM).expect("the test owns the process");
     }
     for number in cluster.numbers() {
-        assert!(cluster.node(number).wait_for_exit(PATIENCE).await.success());
+        assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
         let log = cluster.node(number).log();
         assert!(log.contains("stopped"), "{log}");
         assert_eq!(log.lines().filter(|line| line.contains(" ERROR ")).collect::<Vec<_>>(), Vec::<&str>::new());
@@ -387,7 +398,7 @@ struct Client {
 
 impl Client {
     async fn register(cluster: &Cluster, namespace: &'static str) -> Self {
-        let client = Self { api: Api::new(&cluster.addresses()).with_timeouts(PATIENCE / 3, PATIENCE), namespace };
+        let client = Self { api: Api::new(&cluster.addresses()).with_timeouts(TIMEOUT / 3, TIMEOUT), namespace };
         call!(
             client,
             register_namespace,
@@ -402,7 +413,7 @@ impl Client {
     async fn add_text_attribute(&self, cluster: &Cluster) {
         let search_attributes = [("Note".to_owned(), IndexedValueType::Text.into())].into();
         let request = AddSearchAttributesRequest { namespace: self.namespace.into(), search_attributes };
-        until("the search attribute", PATIENCE, || async {
+        until("the search attribute", TIMEOUT, || async {
             let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await?);
             anyhow::Ok(operator.add_search_attributes(request.clone()).await?)
         })
@@ -418,7 +429,7 @@ impl Client {
                 request_id: uuid::Uuid::from_u128(rand::random()).to_string(),
                 workflow_type: Some(WorkflowType { name: "W".into() }),
                 task_queue: queue(id),
-                workflow_task_timeout: PATIENCE.try_into().ok(),
+                workflow_task_timeout: TIMEOUT.try_into().ok(),
                 search_attributes: attributes,
             }
         )
@@ -438,7 +449,7 @@ impl Client {
     }
 
     async fn poll(&self, id: &str) -> rpc::PollWorkflowTaskQueueResponse {
-        until("a workflow task", PATIENCE, || async {
+        until("a workflow task", TIMEOUT, || async {
             let task = call!(self, poll_workflow_task_queue, PollWorkflowTaskQueueRequest { task_queue: queue(id) })?;
             anyhow::ensure!(!task.task_token.is_empty(), "no task for {id}");
             Ok(task)
@@ -525,13 +536,16 @@ fn attributes_of(event: &HistoryEvent) -> Option<&Option<SearchAttributes>> {
     }
 }
 
-fn to_command(kind: CommandType, attributes: Do) -> Command {
+fn to_command(kind: CommandType, attributes: CommandAttributes) -> Command {
     Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() }
 }
 
 fn complete(result: i32) -> Command {
     let attributes = command::CompleteWorkflowExecutionCommandAttributes { result: Some(payloads(&result)) };
-    to_command(CommandType::CompleteWorkflowExecution, Do::CompleteWorkflowExecutionCommandAttributes(attributes))
+    to_command(
+        CommandType::CompleteWorkflowExecution,
+        CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes),
+    )
 }
 
 fn start_child(namespace: &str, id: &str, search_attributes: Option<SearchAttributes>) -> Command {
@@ -545,5 +559,8 @@ fn start_child(namespace: &str, id: &str, search_attributes: Option<SearchAttrib
         search_attributes,
         ..Default::default()
     };
-    to_command(CommandType::StartChildWorkflowExecution, Do::StartChildWorkflowExecutionCommandAttributes(attributes))
+    to_command(
+        CommandType::StartChildWorkflowExecution,
+        CommandAttributes::StartChildWorkflowExecutionCommandAttributes(attributes),
+    )
 }

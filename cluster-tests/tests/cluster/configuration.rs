@@ -6,7 +6,7 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::node::server_binary;
 
-use super::{done, json, refused, stdout};
+use super::{assert_error, assert_success, json, stdout};
 
 const IN_USE: &str = "\
 frontend.enableClientVersionCheck: [{value: true}]
@@ -19,7 +19,7 @@ matching.priorityLevels: [{value: 3, constraints: {taskQueueName: q}}]
 ";
 
 fn validate(arguments: &[&str]) -> Output {
-    Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("the program runs")
+    Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("run the command")
 }
 
 /// Returns the file name, line and severity of each problem.
@@ -45,12 +45,14 @@ async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let log = cluster.node(1).log();
-    for says in ["line 1: frontend.enableClient", "nearest known key is limit.blobSize.error", "line 4:", "no.suchKey"]
+    for message in
+        ["line 1: frontend.enableClient", "nearest known key is limit.blobSize.error", "line 4:", "no.suchKey"]
     {
-        assert!(log.contains(says), "{says}: {log}");
+        assert!(log.contains(message), "{message}: {log}");
     }
     let api = Api::new(&cluster.addresses());
-    let too_large = api.start("large", "W", "q", &"more than ten bytes", "large").await.expect_err("the limit acts");
+    let too_large =
+        api.start("large", "W", "q", &"more than ten bytes", "large").await.expect_err("the limit is enforced");
     assert_eq!(too_large.message(), "Blob data size exceeds limit.");
 
     let of_dynamic =
@@ -70,7 +72,10 @@ async fn a_node_starts_with_warnings_and_validate_reports_them_all() {
     assert_eq!(problems(&report), [&of_node[..], &of_dynamic.map(String::from)].concat(), "{report:#}");
     assert_eq!(report["problems"][0]["message"], "unknown key: the nearest known key is listen");
 
-    done(&validate(&[&write("good.toml", "data-dir = 'd'\n"), &write("good.yaml", "matching.rps: [{value: 5}]\n")]));
-    refused(&validate(&[&write("broken.yaml", "a: [")]), "invalid");
-    refused(&validate(&[]), "nothing to check");
+    assert_success(&validate(&[
+        &write("good.toml", "data-dir = 'd'\n"),
+        &write("good.yaml", "matching.rps: [{value: 5}]\n"),
+    ]));
+    assert_error(&validate(&[&write("broken.yaml", "a: [")]), "invalid");
+    assert_error(&validate(&[]), "nothing to check");
 }

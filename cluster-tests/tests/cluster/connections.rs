@@ -8,18 +8,18 @@ use futures::future::join_all;
 
 /// Regression test for F-19: a burst of cancelled calls closed the connection, which failed the calls still in flight.
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_were_given_up_do_not_end_the_others() {
+async fn cancelled_calls_do_not_close_the_connection() {
     let mut cluster = Cluster::start("given-up", 1).await;
     let patient = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(30), Duration::ZERO);
-    let hasty = patient.clone().with_timeouts(Duration::from_millis(200), Duration::ZERO);
+    let impatient = patient.clone().with_timeouts(Duration::from_millis(200), Duration::ZERO);
     patient.namespace_id().await.expect("connected");
     cluster.node(1).pause();
     let (answer, ()) = tokio::join!(patient.start("w", "W", "unpolled", &(), "once"), async {
         // Once the second batch has timed out, the cancellations of the first have certainly been sent.
         for _ in 0..2 {
-            join_all((0..100).map(|_| hasty.namespace_id())).await;
+            join_all((0..100).map(|_| impatient.namespace_id())).await;
         }
         cluster.node(1).resume();
     });
-    answer.expect("answered on the same connection");
+    answer.expect("the call in flight succeeds");
 }

@@ -14,13 +14,13 @@ use tokio::sync::oneshot;
 
 const NODES: [usize; 3] = [1, 2, 3];
 /// How long the originals keep running after a copy. They report their progress to each other once a second.
-const RUN_ON: Duration = Duration::from_secs(3);
+const DIVERGENCE_TIME: Duration = Duration::from_secs(3);
 
 /// Pauses `original`, and copies its directory to that of `copy`.
 async fn pause_and_copy(original: &Node, copy: &Node) {
     original.pause();
-    let threads = format!("/proc/{}/task", original.pid().expect("it runs"));
-    until("the pause of every thread", RECOVERY_TIMEOUT, || async {
+    let threads = format!("/proc/{}/task", original.pid().expect("the process is running"));
+    until("every thread to stop", RECOVERY_TIMEOUT, || async {
         for thread in fs::read_dir(&threads)? {
             anyhow::ensure!(fs::read_to_string(thread?.path().join("status"))?.contains("T (stopped)"));
         }
@@ -43,12 +43,12 @@ async fn snapshot(originals: &mut Cluster) -> Cluster {
     copies
 }
 
-/// Waits for a copy to exit, and asserts that its final error contains both addresses and `says`.
-async fn ends(copy: &mut Node, original: &Location, says: &str) {
+/// Waits for a copy to exit, and asserts that its final error contains both addresses and `message`.
+async fn assert_copy_exits(copy: &mut Node, original: &Location, message: &str) {
     assert!(!copy.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = copy.log();
     let last = log.lines().rfind(|line| line.contains("cannot run as node")).unwrap_or_else(|| panic!("{log}"));
-    assert!([&copy.location.internal, &original.internal, says].iter().all(|part| last.contains(part)), "{last}");
+    assert!([&copy.location.internal, &original.internal, message].iter().all(|part| last.contains(part)), "{last}");
 }
 
 /// Starts workflows until `stop` fires, and returns their ids. Every start must succeed.
@@ -56,14 +56,14 @@ async fn write(api: Api, mut stop: oneshot::Receiver<()>) -> Vec<String> {
     let mut ids = Vec::new();
     while stop.try_recv().is_err() {
         let id = format!("kept-{}", ids.len());
-        api.start(&id, "Kept", "unpolled", &(), &id).await.expect("the cluster serves");
+        api.start(&id, "Kept", "unpolled", &(), &id).await.expect("the cluster accepts writes");
         ids.push(id);
         sleep_for(Duration::from_millis(50)).await;
     }
     ids
 }
 
-async fn assert_kept(cluster: &mut Cluster, ids: &[String]) {
+async fn assert_workflows_exist(cluster: &mut Cluster, ids: &[String]) {
     cluster.wait_healthy().await;
     for address in cluster.addresses() {
         let api = Api::new(&[address]);
@@ -82,7 +82,7 @@ fn seed_each_other(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_end_and_the_originals_lose_nothing() {
+async fn copies_exit_and_originals_lose_nothing() {
     let mut originals = Cluster::start("originals", 3).await;
     let places = NODES.map(|number| originals.node(number).location.clone());
     let api = Api::new(&originals.addresses());
@@ -95,28 +95,28 @@ async fn copies_end_and_the_originals_lose_nothing() {
     for _ in 0..2 {
         copies.start_all();
         for number in NODES {
-            ends(copies.node(number), &places[number - 1], "copy").await;
+            assert_copy_exits(copies.node(number), &places[number - 1], "copy").await;
         }
         seed_each_other(&mut copies);
     }
 
     // Start one copy while its original is down. By now the copy has the higher incarnation.
-    sleep_for(RUN_ON).await;
+    sleep_for(DIVERGENCE_TIME).await;
     originals.node(2).kill();
-    copies.node(2).start().expect("the program starts");
-    ends(copies.node(2), &places[1], "is an older copy").await;
-    originals.node(2).start().expect("the program starts");
+    copies.node(2).start().expect("spawn the server");
+    assert_copy_exits(copies.node(2), &places[1], "is an older copy").await;
+    originals.node(2).start().expect("spawn the server");
     stop.send(()).expect("the writer runs");
-    assert_kept(&mut originals, &writer.await.expect("no start failed")).await;
+    assert_workflows_exist(&mut originals, &writer.await.expect("no start failed")).await;
 
     // Once the originals are gone, the copies form a working cluster, although they were taken at different times.
     originals.kill_all();
     copies.start_all();
-    assert_kept(&mut copies, &["before".to_string()]).await;
+    assert_workflows_exist(&mut copies, &["before".to_string()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
+async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let mut cluster = Cluster::start("moves", 3).await;
     let ids = ["before".to_string()];
     Api::new(&cluster.addresses()).start(&ids[0], "Kept", "unpolled", &(), &ids[0]).await.expect("started");
@@ -125,10 +125,10 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     let mut copies = Cluster::empty("exact");
     copies.create(Location::local(), StartMode::Unjoined);
     pause_and_copy(cluster.node(3), copies.node(1)).await;
-    copies.node(1).start().expect("the program starts");
-    ends(copies.node(1), &cluster.node(3).location, "may be paused").await;
+    copies.node(1).start().expect("spawn the server");
+    assert_copy_exits(copies.node(1), &cluster.node(3).location, "may be paused").await;
     cluster.node(3).resume();
-    assert_kept(&mut cluster, &ids).await;
+    assert_workflows_exist(&mut cluster, &ids).await;
 
     // One node moves, and a listener that never responds takes over its old port.
     for number in NODES {
@@ -137,8 +137,8 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
     cluster.node(2).kill();
     let former = std::mem::replace(&mut cluster.node(2).location, Location::local());
     let squatter = TcpListener::bind(&former.internal).expect("the port is free");
-    cluster.node(2).start().expect("the program starts");
-    assert_kept(&mut cluster, &ids).await;
+    cluster.node(2).start().expect("spawn the server");
+    assert_workflows_exist(&mut cluster, &ids).await;
     drop(squatter);
 
     // All nodes move simultaneously, each to another node's address.
@@ -148,5 +148,5 @@ async fn a_paused_node_keeps_its_place_and_nodes_move_without_a_flag() {
         cluster.node(number).location = places[number % 3].clone();
     }
     cluster.start_all();
-    assert_kept(&mut cluster, &ids).await;
+    assert_workflows_exist(&mut cluster, &ids).await;
 }

@@ -12,13 +12,13 @@ use bristlecone_cluster_tests::node::{StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use tonic::Code;
 
-use super::{done, refused};
+use super::{assert_error, assert_success};
 
 const FOREIGN: &str = "not the node's";
 
 /// Runs the node as `start-dev -f`, and waits until it serves.
 pub(super) async fn start_dev(node: &mut Node) -> Api {
-    node.start_command(node.dev_command(), |_| {}).expect("the program starts");
+    node.start_command(node.dev_command(), |_| {}).expect("spawn the server");
     until("the API", RECOVERY_TIMEOUT, || {
         assert!(node.is_running(), "{}", node.log());
         let address = node.location.api.clone();
@@ -47,7 +47,7 @@ fn assert_intact(paths: &[PathBuf]) {
 
 /// Runs a start that must fail, and checks that the last log line has the path, the cause, and no misleading cause.
 async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
-    node.start_command(command, |_| {}).expect("the program starts");
+    node.start_command(command, |_| {}).expect("spawn the server");
     let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
@@ -118,7 +118,7 @@ async fn foreign_files_survive_every_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_start_refuses_a_directory_that_it_cannot_share() {
+async fn first_start_rejects_conflicting_files() {
     let mut cluster = Cluster::unstarted("shared", 1);
     let node = cluster.node(1);
     let cases: [(&[&str], &str); 6] = [
@@ -145,7 +145,7 @@ async fn a_first_start_refuses_a_directory_that_it_cannot_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_permission_is_reported_as_that() {
+async fn reports_missing_permission() {
     // Root ignores permissions only while it has these capabilities.
     let capabilities = "-dac_override,-dac_read_search";
     let as_root = ["setpriv", "--bounding-set", capabilities, "--inh-caps", capabilities];
@@ -154,7 +154,8 @@ async fn a_missing_permission_is_reported_as_that() {
     let mut cluster = Cluster::unstarted("permissions", 1);
     let node = cluster.node(1);
     let data = node.data_dir();
-    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("set");
+    let set_mode =
+        |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("the value is set");
     fs::create_dir_all(&data).expect("created");
     set_mode(&data, 0o555);
     assert_fails(node, wrapped(wrapper, &node.command()), &data, "Permission denied").await;
@@ -182,7 +183,7 @@ async fn a_missing_permission_is_reported_as_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_only_file_system_is_reported_as_that() {
+async fn reports_read_only_file_system() {
     let mut cluster = Cluster::unstarted("read-only", 1);
     let node = cluster.node(1);
     let data = node.data_dir();
@@ -196,7 +197,7 @@ async fn a_read_only_file_system_is_reported_as_that() {
 #[tokio::test(flavor = "multi_thread")]
 async fn counting_rows_changes_no_file() {
     let rows = |dir: &Path| {
-        Command::new(server_binary()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("the program runs")
+        Command::new(server_binary()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("run the command")
     };
     let files = |dir: &Path| {
         let entries = fs::read_dir(dir.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
@@ -208,14 +209,14 @@ async fn counting_rows_changes_no_file() {
     let node = cluster.node(1);
     let other = node.dir.join("other");
     plant(&other, &["state/notes.txt"]);
-    refused(&rows(&other), "no data directory");
+    assert_error(&rows(&other), "no data directory");
     assert_eq!(files(&other).len(), 1);
 
     start_dev(node).await;
-    refused(&rows(&node.data_dir()), "another process uses");
+    assert_error(&rows(&node.data_dir()), "another process uses");
     assert!(node.stop().await.success());
     let before = files(&node.data_dir());
-    assert!(done(&rows(&node.data_dir())).contains("namespaces"));
+    assert!(assert_success(&rows(&node.data_dir())).contains("namespaces"));
     assert!(files(&node.data_dir()) == before);
 }
 
@@ -226,7 +227,7 @@ fn cleaning_a_local_cluster_keeps_other_files() {
     let foreign = plant(&dir, &["todo.txt", "notes/data/a", "n2/heap.prof"]);
     plant(&dir, &["n1/log", "n1/data/identity", "n2/log", "n2/data/identity"]);
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/cluster"));
-    done(&script.arg("clean").env("BRISTLECONE_CLUSTER_DIR", &dir).output().expect("the script runs"));
+    assert_success(&script.arg("clean").env("BRISTLECONE_CLUSTER_DIR", &dir).output().expect("the script runs"));
     assert_intact(&foreign);
     assert!(!dir.join("n1").exists() && !dir.join("n2/data").exists());
 }

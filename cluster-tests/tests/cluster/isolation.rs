@@ -73,7 +73,10 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     let (owner, intruder) = (register(&api, OWNER).await, register(&api, INTRUDER).await);
     let colliding = |prefix: &str| {
         let slot = |namespace_id, id: &str| slot_of(namespace_id, &format!("{prefix}{id}"));
-        (0_u32..).map(|number| format!("id-{number}")).find(|id| slot(&owner, id) == slot(&intruder, id)).expect("one")
+        (0_u32..)
+            .map(|number| format!("id-{number}"))
+            .find(|id| slot(&owner, id) == slot(&intruder, id))
+            .expect("a matching id exists")
     };
     let owned = set_up(&api, colliding(""), colliding(ACTIVITY_PREFIX)).await;
     tokens_stay_in_their_namespace(&api, &owned).await;
@@ -88,17 +91,17 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     assert_eq!(owners_view(&api, &owned).await, before);
 
     assert!(cluster.node(1).stop().await.success());
-    assert!(forget_owners(&mut cluster) >= 3, "heads name their namespace");
+    assert!(strip_namespace_ids(&mut cluster) >= 3, "run heads record their namespace");
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
     intrude(&api, &owned).await;
     assert_eq!(owners_view(&api, &owned).await, before);
-    super::done(&cluster.command(1, "visibility", &["verify"]));
+    super::assert_success(&cluster.command(1, "visibility", &["verify"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_behind_does_not_deny_new_metadata() {
+async fn lagging_node_does_not_reject_new_metadata() {
     let mut cluster = Cluster::start("stale-metadata", 3).await;
     let leader = cluster.leader(META_GROUP).await;
     let behind = leader % 3 + 1;
@@ -507,7 +510,7 @@ async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
 }
 
 /// Rewrites a stopped node's runs in the older format, which did not record the namespace. Returns how many changed.
-fn forget_owners(cluster: &mut Cluster) -> usize {
+fn strip_namespace_ids(cluster: &mut Cluster) -> usize {
     rewrite_rows(cluster, |key, value| {
         let Key::Run { row: RunRow::Head, .. } = key else { return None };
         let head = record::Head::decode(value).expect("a head");

@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::http2::{ANY_STREAM, HEALTH_CHECK, Http2, PREFACE};
-use crate::done;
+use crate::assert_success;
 
-const TIME: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(45);
 const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
 /// The lowest limit that a node accepts. It leaves 62 connections for the API, 32 for peers and 16 for metrics.
 const OPEN_FILES: usize = 256;
@@ -36,14 +36,14 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     let node = cluster.node(1);
     node.flags.push(format!("--metrics-port={port}"));
     node.open_files = Some(100);
-    node.start().expect("the program starts");
-    assert_eq!(node.wait_for_exit(TIME).await.code(), Some(1));
+    node.start().expect("spawn the server");
+    assert_eq!(node.wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(node.log().contains("the limit on open files is 100, but a node needs at least 256"), "{}", node.log());
     node.open_files = Some(OPEN_FILES);
-    node.start().expect("the program starts");
-    let (pid, started) = (node.pid().expect("it runs"), Instant::now());
+    node.start().expect("spawn the server");
+    let (pid, started) = (node.pid().expect("the process is running"), Instant::now());
     let ports = [node.location.api.clone(), node.location.internal.clone(), format!("127.0.0.1:{port}")];
-    until("readiness", TIME, || get(port, "/readyz")).await;
+    until("readiness", TIMEOUT, || get(port, "/readyz")).await;
     let mut established = Http2::connect(&ports[0]).await;
     assert!(established.is_served(1).await);
 
@@ -61,21 +61,21 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     for name in ["api", "internal", "metrics"] {
         wait_closed(port, name, "evicted").await;
     }
-    cluster.node(2).start().expect("the program starts");
+    cluster.node(2).start().expect("spawn the server");
     cluster.wait_healthy().await;
     for round in 0..5 {
         get(port, "/healthz").await.expect("probes are served");
         let id = format!("during-{round}");
         Api::new(&ports[..1]).start(&id, "W", "q", &(), &id).await.expect("new clients are served");
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count();
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the process is running").count();
         assert!(open < OPEN_FILES * 3 / 4, "{open} open files leave too few for storage");
     }
-    until("cluster health", TIME, || async {
+    until("cluster health", TIMEOUT, || async {
         let output = cluster.cli(1, &["health"]);
         output.status.success().then_some(()).ok_or(output)
     })
     .await;
-    assert!(established.is_served(3).await, "the flood evicts only itself");
+    assert!(established.is_served(3).await, "the flood must not evict established connections");
     flood.shutdown().await;
 
     let log = cluster.node(1).log();
@@ -98,17 +98,19 @@ async fn operators_are_served_while_every_connection_is_busy() {
     cluster.wait_healthy().await;
     let address = cluster.address(1);
     let mut pollers = JoinSet::new();
-    let rejected = until("a full port", TIME, || {
+    let rejected = until("a full port", TIMEOUT, || {
         let api = Api::once(&address).with_timeouts(Duration::from_secs(70), Duration::ZERO);
         pollers.spawn(async move {
             api.call(poll(), |mut client, request| async move { client.poll_activity_task_queue(request).await }).await
         });
         let ended = pollers.try_join_next().and_then(|ended| ended.expect("no panic").err());
-        async { ended.filter(|status| status.message().contains("connection limit")).ok_or("there is room") }
+        async {
+            ended.filter(|status| status.message().contains("connection limit")).ok_or("no connection was rejected yet")
+        }
     })
     .await;
     assert_eq!(rejected.code(), tonic::Code::Unavailable);
-    done(&cluster.cli(1, &["health"]));
+    assert_success(&cluster.cli(1, &["health"]));
     assert!(Http2::connect(&address).await.is_served(1).await);
 }
 
@@ -120,8 +122,8 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     cluster.node(2).set_start_mode(StartMode::Unjoined);
     cluster.start_all();
     let (api, unjoined) = (cluster.address(1), cluster.address(2));
-    until("readiness", TIME, || get(port, "/readyz")).await;
-    until("the waiting node", TIME, || TcpStream::connect(&unjoined)).await;
+    until("readiness", TIMEOUT, || get(port, "/readyz")).await;
+    until("the waiting node", TIMEOUT, || TcpStream::connect(&unjoined)).await;
     let mut quiet = Http2::connect(&api).await;
     let (internal, metrics) = (cluster.node(1).location.internal.clone(), format!("127.0.0.1:{port}"));
 
@@ -134,7 +136,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     cases.push(hold(&api, &settings, true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nX: ", true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n", false));
-    within("every unfinished handshake", TIME, join_all(cases)).await;
+    within("every unfinished handshake", TIMEOUT, join_all(cases)).await;
     wait_closed(port, "api", "handshake_timeout").await;
     wait_closed(port, "metrics", "handshake_timeout").await;
     assert!(quiet.is_served(1).await, "a client that completed its handshake may stay silent");
@@ -142,24 +144,24 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     // Open more scrapers than the port allows. None reads its response.
     let mut hung = Vec::new();
     for _ in 0..100 {
-        let mut stream = TcpStream::connect(&metrics).await.expect("it listens");
+        let mut stream = TcpStream::connect(&metrics).await.expect("connect to the port");
         drop(stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").await);
         hung.push(stream);
     }
-    within("a probe", TIME, get(port, "/healthz")).await.expect("hung scrapers do not keep it out");
+    within("a probe", TIMEOUT, get(port, "/healthz")).await.expect("hung scrapers do not block probes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn accept_errors_neither_spin_nor_end_the_node() {
+async fn accept_errors_cause_no_busy_loop_or_exit() {
     let server = DevServer::start(&[]).await;
     let limit = getrlimit(Resource::Nofile).maximum;
     let set_limit = |current| prlimit(Some(server.pid), Resource::Nofile, Rlimit { current, maximum: limit });
     let started = Instant::now();
-    set_limit(Some(3)).expect("the process is ours");
-    let (mut client, probe, ()) = within("recovery", TIME, async {
+    set_limit(Some(3)).expect("the test owns the process");
+    let (mut client, probe, ()) = within("recovery", TIMEOUT, async {
         tokio::join!(Http2::connect(&server.address), get(server.metrics_port, "/healthz"), async {
             sleep_for(Duration::from_secs(1)).await;
-            set_limit(limit).expect("the process is ours");
+            set_limit(limit).expect("the test owns the process");
         })
     })
     .await;
@@ -171,7 +173,7 @@ async fn accept_errors_neither_spin_nor_end_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_connection_gets_goaway_and_no_call_is_cut() {
+async fn old_connection_gets_goaway_and_its_calls_finish() {
     let (mut cluster, port) = (Cluster::unstarted("age", 1), free_port());
     let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
     let set_age = |age: &str| {
@@ -189,7 +191,7 @@ async fn an_old_connection_gets_goaway_and_no_call_is_cut() {
     let mut earlier = Http2::connect(&address).await;
     set_age("1500ms");
     // The change applies to connections that are already open.
-    within("the first GOAWAY", TIME, earlier.await_goaway()).await;
+    within("the first GOAWAY", TIMEOUT, earlier.await_goaway()).await;
 
     let long_poll = async {
         let mut client = Http2::connect(&address).await;
@@ -206,7 +208,7 @@ async fn an_old_connection_gets_goaway_and_no_call_is_cut() {
         client.await_close().await;
     };
     let late = async { finishes_calls_after_goaway(begin_late_call(&address).await).await };
-    within("every case", TIME, async { tokio::join!(long_poll, never_finished, late) }).await;
+    within("every case", TIMEOUT, async { tokio::join!(long_poll, never_finished, late) }).await;
     wait_closed(port, "api", "grace_timeout").await;
     assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
 }
@@ -224,7 +226,7 @@ async fn idle_and_dead_connections_are_closed() {
         let server = DevServer::start(&["frontend.keepAliveTime=1", "frontend.keepAliveTimeout=1"]).await;
         Http2::connect(&server.address).await.await_close().await;
     };
-    within("both connections", TIME, async { tokio::join!(idle, dead) }).await;
+    within("both connections", TIMEOUT, async { tokio::join!(idle, dead) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,22 +234,22 @@ async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
         // Longer than the test's timeout: connections without calls must not delay the stop.
         let mut server = DevServer::start(&["frontend.shutdownDrainDuration=600"]).await;
-        let _silent = TcpStream::connect(&server.address).await.expect("it listens");
+        let _silent = TcpStream::connect(&server.address).await.expect("connect to the port");
         let _deaf = Http2::connect(&server.address).await;
         let client = begin_late_call(&server.address).await;
         server.terminate();
         finishes_calls_after_goaway(client).await;
-        assert!(server.process.wait().await.expect("it was started").success());
+        assert!(server.process.wait().await.expect("wait for the process").success());
     };
     let unfinished = async {
         let mut server = DevServer::start(&["frontend.shutdownDrainDuration=2"]).await;
         let _client = begin_late_call(&server.address).await;
         let signalled = Instant::now();
         server.terminate();
-        assert!(server.process.wait().await.expect("it was started").success());
+        assert!(server.process.wait().await.expect("wait for the process").success());
         assert!(signalled.elapsed() >= Duration::from_secs(2));
     };
-    within("both stops", TIME, async { tokio::join!(finished, unfinished) }).await;
+    within("both stops", TIMEOUT, async { tokio::join!(finished, unfinished) }).await;
 }
 
 /// Returns a connection on which the server has received the headers of stream 1 and is waiting for its message.
@@ -272,7 +274,7 @@ async fn finishes_calls_after_goaway(mut client: Http2) {
 
 /// Sends `opening` and waits until the server closes the connection. If `drips` is set, also sends a byte every 200 ms.
 async fn hold(address: &str, opening: &[u8], drips: bool) {
-    let mut stream = TcpStream::connect(address).await.expect("it listens");
+    let mut stream = TcpStream::connect(address).await.expect("connect to the port");
     let (mut reader, mut writer) = stream.split();
     let send = async {
         // The server may have closed it already.
@@ -291,7 +293,7 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
 
 async fn wait_closed(metrics_port: u16, port: &str, reason: &str) {
     let series = format!("listener_connections_closed{{port=\"{port}\",reason=\"{reason}\"}}");
-    until(&series, TIME, || async { metric(metrics_port, &series).await.ok_or("not counted") }).await;
+    until(&series, TIMEOUT, || async { metric(metrics_port, &series).await.ok_or("not counted") }).await;
 }
 
 fn poll() -> PollActivityTaskQueueRequest {
@@ -313,14 +315,14 @@ impl DevServer {
         let mut command = Command::new(server_binary());
         command.args(["start-dev", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
         command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
-        let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the program starts");
-        let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("it runs");
+        let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("spawn the server");
+        let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("the process is running");
         let address = format!("127.0.0.1:{port}");
-        Api::new(std::slice::from_ref(&address)).namespace_id().await.expect("it serves");
+        Api::new(std::slice::from_ref(&address)).namespace_id().await.expect("the node serves requests");
         Self { process, pid, address, metrics_port }
     }
 
     fn terminate(&self) {
-        kill_process(self.pid, Signal::TERM).expect("the process is ours");
+        kill_process(self.pid, Signal::TERM).expect("the test owns the process");
     }
 }

@@ -1,6 +1,6 @@
 //! End-to-end tests against clusters of real server processes.
 
-#![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
 
 mod admission;
 mod batch;
@@ -10,23 +10,60 @@ mod compatibility;
 mod configuration;
 mod connections;
 mod copies;
-mod damage;
+mod corruption;
 mod data_directory;
+mod dns;
 mod durability;
+mod environment;
 mod isolation;
-mod life;
 mod listeners;
-mod listings;
 mod memory;
-mod names;
+mod operations;
 mod quarantine;
-mod refusals;
+mod rejections;
 mod release;
-mod side_channels;
+mod shutdown;
 mod stalls;
-mod stopping;
+mod visibility;
 
 use std::process::Output;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::admin::ClusterStatusResponse;
+
+/// Waits for a status in which every group has a leader. On a busy machine, a status can lack a slow node's reply.
+async fn status_with_leaders(cluster: &Cluster) -> ClusterStatusResponse {
+    until("a leader for every group", RECOVERY_TIMEOUT, || async {
+        let status = cluster.status().await?;
+        for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
+            ensure!(leader_of(&status, group).is_some(), "group {group} has no leader");
+        }
+        Ok(status)
+    })
+    .await
+}
+
+/// Retries a read-only `bristlecone cluster` command until it succeeds, and returns its output.
+async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) -> Output {
+    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(number, arguments);
+        if output.status.success() { Ok(output) } else { Err(output) }
+    })
+    .await
+}
+
+/// Retries a `bristlecone cluster` command until it fails with `message`. Other errors, which an election can cause,
+/// are retried. The command must never succeed.
+async fn wait_cli_error(cluster: &Cluster, number: usize, arguments: &[&str], message: &str) {
+    until(message, RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(number, arguments);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        if stderr(&output).contains(message) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
 
 fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -38,7 +75,7 @@ fn stderr(output: &Output) -> String {
 
 /// Asserts that a command succeeded, and returns its standard output.
 #[track_caller]
-fn done(output: &Output) -> String {
+fn assert_success(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(0), "{}{}", stdout(output), stderr(output));
     stdout(output)
 }
@@ -50,9 +87,9 @@ fn json(output: &Output, code: i32) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
-/// Asserts that a command exited with code 1 and that its standard error contains `says`.
+/// Asserts that a command exited with code 1 and that its standard error contains `message`.
 #[track_caller]
-fn refused(output: &Output, says: &str) {
+fn assert_error(output: &Output, message: &str) {
     assert_eq!(output.status.code(), Some(1), "{}{}", stdout(output), stderr(output));
-    assert!(stderr(output).contains(says), "{}", stderr(output));
+    assert!(stderr(output).contains(message), "{}", stderr(output));
 }

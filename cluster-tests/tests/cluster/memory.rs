@@ -20,17 +20,17 @@ use futures::future::LocalBoxFuture;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use self::hostile::{Hostile, PATIENCE, poll_request};
-use super::refused;
+use self::hostile::{Hostile, TIMEOUT, poll_request};
+use super::assert_error;
 
 const LIMIT_MIB: u64 = 512;
 const HONEST_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
-fn a_limit_that_is_too_small_is_refused() {
+fn rejects_too_small_limit() {
     let arguments = ["start", "--data-dir", "unused", "--bootstrap", "--memory-limit", "100MiB"];
-    let output = Command::new(server_binary()).args(arguments).output().expect("the program runs");
-    refused(&output, "a memory limit of 100 MiB is too small: a node needs at least 256 MiB");
+    let output = Command::new(server_binary()).args(arguments).output().expect("run the command");
+    assert_error(&output, "a memory limit of 100 MiB is too small: a node needs at least 256 MiB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
         ("abandoned updates", attacks::abandoned_updates(hostile).boxed_local()),
         ("activity heartbeats", attacks::activity_heartbeats(hostile).boxed_local()),
         ("a burst of starts", attacks::burst_of_starts(hostile).boxed_local()),
-        ("listings of memos", attacks::listings_of_memos(hostile).boxed_local()),
+        ("pages of large memos", attacks::large_memo_pages(hostile).boxed_local()),
         ("unread responses", attacks::unread_responses(hostile).boxed_local()),
         ("unfinished requests", attacks::unfinished_requests(hostile).boxed_local()),
         ("padded requests", attacks::padded_requests(hostile).boxed_local()),
@@ -74,7 +74,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     // Check for leaks: all memory charges are released once the callers disconnect.
     for port in metrics_ports {
         for account in ["uploads", "requests", "responses"] {
-            until("an empty account", PATIENCE, || async {
+            until("an empty account", TIMEOUT, || async {
                 match metric(port, &format!("memory_budget_used_bytes{{account=\"{account}\"}}")).await {
                     Some(0.0) => Ok(()),
                     bytes => Err((account, bytes)),
@@ -98,24 +98,24 @@ struct Honest {
 
 impl Honest {
     fn new(addresses: Vec<String>) -> Self {
-        let connect = |address: String| (address.clone(), Api::once(&address).with_timeouts(PATIENCE, Duration::ZERO));
+        let connect = |address: String| (address.clone(), Api::once(&address).with_timeouts(TIMEOUT, Duration::ZERO));
         Self { nodes: addresses.into_iter().map(connect).collect(), rounds: AtomicU32::new(0) }
     }
 
     /// Runs rounds until `attack` completes, and returns the duration of the slowest.
     async fn work_during(&self, attack: impl Future<Output = ()>) -> Duration {
-        let is_over = AtomicBool::new(false);
+        let is_done = AtomicBool::new(false);
         let work = async {
             let mut slowest = Duration::ZERO;
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 let begun = Instant::now();
-                until("an honest round", PATIENCE, || self.round()).await;
+                until("an honest round", TIMEOUT, || self.round()).await;
                 slowest = slowest.max(begun.elapsed());
                 sleep_for(HONEST_PAUSE).await;
             }
             slowest
         };
-        tokio::join!(work, attack.map(|()| is_over.store(true, Ordering::Relaxed))).0
+        tokio::join!(work, attack.map(|()| is_done.store(true, Ordering::Relaxed))).0
     }
 
     /// Runs one workflow. An election on a slow machine may fail the round, but a rejection for memory fails the test.
@@ -124,7 +124,7 @@ impl Honest {
         let (address, api) = &self.nodes[number % self.nodes.len()];
         if let Err(status) = run_workflow(api, &format!("honest-{number}")).await {
             assert_ne!(status.code(), Code::ResourceExhausted, "the honest client was rejected: {status}");
-            println!("    an honest round is repeated: {status}");
+            println!("    retrying an honest round: {status}");
             return Err(status.into());
         }
         fetch_status(address).await.map(drop)

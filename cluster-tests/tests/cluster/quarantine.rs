@@ -37,9 +37,9 @@ use super::isolation::{
     ACTIVITY_PREFIX, call, complete, fails, operator, patient, poll_activity, poll_workflow, queue, register,
     rewrite_rows, schedule_activity, start, start_activity, update_request,
 };
-use super::{done, json, refused};
+use super::{assert_error, assert_success, json};
 
-const TIME: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than the store's limit on keys.
 const TOO_LONG: usize = 17_000;
 /// Not a valid protobuf message.
@@ -68,7 +68,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
 
     // If an outbox message causes it, the sender records the rejection.
     create_schedule(&api, "poison", &long, true).await;
-    until("the end of the backfill", TIME, || async {
+    until("the backfill to finish", TIMEOUT, || async {
         let described = call!(
             api,
             describe_schedule,
@@ -85,9 +85,9 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     // If a timer causes it, the workflow is quarantined, and quarantined again after a release.
     start_quarantined(&api, "delayed").await;
     expect_quarantined(&cluster, &["delayed"]).await;
-    let health = done(&cluster.cli(1, &["health"]));
+    let health = assert_success(&cluster.cli(1, &["health"]));
     assert!(health.starts_with("healthy\n") && health.contains("quarantined workflows: 1"), "{health}");
-    done(&cluster.cli(1, &["release", "delayed"]));
+    assert_success(&cluster.cli(1, &["release", "delayed"]));
     wait_for_quarantine(&api, "delayed").await;
     delete(&api, "delayed", "").await;
     expect_quarantined(&cluster, &[]).await;
@@ -99,7 +99,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
+async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     const WORKFLOWS: [&str; 5] = ["bad-record", "bad-head", "bad-first-event", "bad-listing-and-head", "bad-outbox"];
     let mut cluster = start_with_long_ids("corrupt").await;
     let api = patient(&Api::new(&cluster.addresses()));
@@ -156,13 +156,13 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
 
     let task = poll_activity(&api, NAMESPACE, "shared").await;
     assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, bystander);
-    done(&cluster.cli(1, &["release", "hoarder"]));
+    assert_success(&cluster.cli(1, &["release", "hoarder"]));
     let task = poll_activity(&api, NAMESPACE, "shared").await;
     assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, "hoarder", "a release restores its tasks");
 
     for (number, (workflow_id, run_id)) in WORKFLOWS.iter().zip(&runs).enumerate() {
         wait_for_quarantine(&api, workflow_id).await;
-        refused(&cluster.cli(1, &["release", workflow_id]), "only deleted");
+        assert_error(&cluster.cli(1, &["release", workflow_id]), "only deleted");
         delete(&api, workflow_id, if number % 2 == 0 { run_id } else { "" }).await;
         start(&api, NAMESPACE, workflow_id, "queue").await.expect("the id is free again");
     }
@@ -211,9 +211,9 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
 
     let request = DeleteNamespaceRequest { namespace: "doomed".into(), ..Default::default() };
     operator(&cluster.address(1)).delete_namespace(request).await.expect("deleted");
-    until("the removal of the namespace", TIME, || async {
+    until("the removal of the namespace", TIMEOUT, || async {
         let described = call!(api, describe_namespace, DescribeNamespaceRequest { id: doomed_id.clone() });
-        ensure!(described.is_err_and(|error| error.code() == Code::NotFound), "it is still there");
+        ensure!(described.is_err_and(|error| error.code() == Code::NotFound), "the namespace still exists");
         Ok(())
     })
     .await;
@@ -239,7 +239,7 @@ async fn whatever_is_corrupt_is_quarantined_and_can_be_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_corrupt_file_met_by_a_history_read_ends_the_node() {
+async fn node_exits_when_history_read_finds_corrupt_file() {
     let mut cluster = Cluster::start("corrupt-read", 1).await;
     let api = patient(&Api::new(&cluster.addresses()));
     start(&api, NAMESPACE, "large", "queue").await.expect("started");
@@ -252,15 +252,15 @@ async fn a_corrupt_file_met_by_a_history_read_ends_the_node() {
     cluster.start_all();
     cluster.wait_healthy().await;
 
-    let files = fs::read_dir(cluster.node(1).data_dir().join("state")).expect("there").flatten();
+    let files = fs::read_dir(cluster.node(1).data_dir().join("state")).expect("the path exists").flatten();
     let blobs = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|found| found == "blob"));
-    let size = |path: &PathBuf| fs::metadata(path).expect("there").len();
-    let blob = blobs.max_by_key(size).expect("the stop flushed");
+    let size = |path: &PathBuf| fs::metadata(path).expect("the path exists").len();
+    let blob = blobs.max_by_key(size).expect("the stop flushed a blob file");
     let file = OpenOptions::new().write(true).open(&blob).expect("writable");
     file.write_all_at(&[0; 64], size(&blob) / 2).expect("written");
 
     Api::once(&cluster.address(1)).history("large", "").await.expect_err("a blob is corrupt");
-    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(3));
+    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(3));
     assert!(cluster.node(1).log().contains("is corrupt"));
 }
 
@@ -300,9 +300,10 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
 /// Gives "hoarder" more activities than a shard offers at one time, and queues one activity of another workflow in the
 /// same slot behind them. Returns that workflow's id.
 async fn fill_offer_window(api: &Api) -> String {
-    let namespace_id = api.namespace_id().await.expect("it exists");
+    let namespace_id = api.namespace_id().await.expect("look up the namespace id");
     let shares_slot = |id: &String| slot_of(&namespace_id, id) == slot_of(&namespace_id, "hoarder");
-    let bystander = (0_u32..).map(|number| format!("bystander-{number}")).find(shares_slot).expect("one");
+    let bystander =
+        (0_u32..).map(|number| format!("bystander-{number}")).find(shares_slot).expect("a matching id exists");
     for (workflow_id, activities) in [("hoarder", 600), (bystander.as_str(), 1)] {
         start(api, NAMESPACE, workflow_id, "shared").await.expect("started");
         let commands = (0..activities).map(|number: u32| schedule_activity(&number.to_string(), "shared")).collect();
@@ -338,7 +339,7 @@ async fn start_quarantined(api: &Api, workflow_id: &str) {
 }
 
 async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
-    until("the quarantine", TIME, || async {
+    until("the quarantine", TIMEOUT, || async {
         let error = api.describe(workflow_id).await.err();
         let is_quarantined =
             |error: &tonic::Status| error.code() == Code::FailedPrecondition && error.message().contains("quarantined");
@@ -350,7 +351,7 @@ async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
 
 /// Waits until `cluster quarantined` lists exactly the `expected` ids.
 async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
-    until("the list of quarantined workflows", TIME, || async {
+    until("the list of quarantined workflows", TIMEOUT, || async {
         let listed = json(&cluster.cli(1, &["quarantined", "-o", "json"]), 0);
         let workflows = listed["workflows"].as_array().into_iter().flatten();
         let ids: BTreeSet<&str> = workflows.filter_map(|workflow| workflow["workflow_id"].as_str()).collect();

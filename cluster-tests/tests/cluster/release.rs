@@ -10,25 +10,25 @@ use bristlecone_storage::state::{BatchBuilder, Read, RocksOptions, RocksStore, S
 use prost::Message;
 use tonic::Code;
 
-use super::{done, refused};
+use super::{assert_error, assert_success};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_workflow_that_is_out_of_service_is_released() {
+async fn releases_quarantined_workflow() {
     let mut cluster = Cluster::start("release", 1).await;
     let api = Api::new(&cluster.addresses());
     api.start("w", "W", "unpolled", &(), "once").await.expect("started");
-    let namespace_id = api.namespace_id().await.expect("it exists");
+    let namespace_id = api.namespace_id().await.expect("look up the namespace id");
     assert!(cluster.node(1).stop().await.success());
     quarantine(&cluster.node(1).data_dir().join("state"), &namespace_id, "w", "a step failed");
     cluster.start_all();
     cluster.wait_healthy().await;
 
-    let refusal = api.signal("w", "s", &1, "first").await.expect_err("it is out of service");
-    assert_eq!(refusal.code(), Code::FailedPrecondition);
-    assert!(refusal.message().contains("a step failed"), "{refusal}");
-    refused(&cluster.cli(1, &["release", "another"]), "no such workflow");
-    done(&cluster.cli(1, &["release", "w"]));
-    api.signal("w", "s", &1, "second").await.expect("it goes on");
+    let rejection = api.signal("w", "s", &1, "first").await.expect_err("the workflow is quarantined");
+    assert_eq!(rejection.code(), Code::FailedPrecondition);
+    assert!(rejection.message().contains("a step failed"), "{rejection}");
+    assert_error(&cluster.cli(1, &["release", "another"]), "no such workflow");
+    assert_success(&cluster.cli(1, &["release", "w"]));
+    api.signal("w", "s", &1, "second").await.expect("the workflow is released");
 }
 
 /// Marks an entity as quarantined, as a shard does after its steps have failed.
@@ -36,7 +36,8 @@ fn quarantine(state: &Path, namespace_id: &str, workflow_id: &str, reason: &str)
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node has stopped");
     let key = Key::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row: EntityRow::Record };
     let key = key.encode(slot_of(namespace_id, workflow_id));
-    let entity = record::Entity::decode(store.get(&key).expect("readable").expect("there")).expect("a chain");
+    let entity = record::Entity::decode(store.get(&key).expect("readable").expect("the path exists"))
+        .expect("decode the entity");
     let mut batch = BatchBuilder::new();
     batch.put(&key, &record::Entity { quarantined: reason.into(), ..entity }.encode_to_vec());
     store.write(&[batch.finish().expect("small")]).and_then(|()| store.flush()).expect("writable");

@@ -36,13 +36,13 @@ use tonic::{Code, Status};
 
 use super::isolation::{poll_activity, poll_workflow, register, schedule_activity, start};
 
-const TIME: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
 /// The cluster's limit on scheduled starts per second.
 const RATE: f64 = 2.0;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expensive_and_waiting_requests() {
+async fn expensive_and_waiting_requests_do_not_stall_others() {
     let mut cluster = Cluster::unstarted("stalls", 3);
     for number in cluster.numbers() {
         cluster
@@ -52,11 +52,11 @@ async fn expensive_and_waiting_requests() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIMEOUT);
     // The queries take 30 s to time out, so run everything else concurrently.
     tokio::join!(unanswered_queries(&cluster, &api), query_without_poller(&api), async {
-        scheduled_starts_keep_to_the_rate(&api).await;
-        others_are_served_beside_expensive_requests(&cluster, &api).await;
+        scheduled_starts_are_rate_limited(&api).await;
+        others_are_served_during_expensive_requests(&cluster, &api).await;
     });
     if is_full() {
         drop(cluster);
@@ -72,13 +72,13 @@ async fn queues_beyond_the_limit_are_served() {
     cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
     cluster.start_all();
     cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIME);
+    let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIMEOUT);
     for workflow in 0..WORKFLOWS {
         let names = (0..ACTIVITIES).map(|number| format!("{workflow}-{number}"));
         start_and_complete(&api, &format!("w{workflow}"), names.map(|name| schedule_activity(&name, &name)).collect())
             .await;
     }
-    until("offers without room", TIME, || async {
+    until("offers beyond the queue limit", TIMEOUT, || async {
         metric(metrics_port, "task_queue_offers_not_held").await.filter(|count| *count > 0.0).ok_or("none")
     })
     .await;
@@ -96,7 +96,7 @@ async fn queues_beyond_the_limit_are_served() {
     }
 }
 
-async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Api) {
+async fn others_are_served_during_expensive_requests(cluster: &Cluster, api: &Api) {
     let bystanders = start_bystanders(cluster, api).await;
     let (terms_before, done) = (terms(cluster).await, Cell::new(false));
     let attack = async {
@@ -106,7 +106,8 @@ async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Ap
         done.set(true);
     };
     let signals = bystanders.iter().map(async |workflow_id| {
-        let (api, mut slowest) = (Api::once(&cluster.address(1)).with_timeouts(TIME, Duration::ZERO), Duration::ZERO);
+        let (api, mut slowest) =
+            (Api::once(&cluster.address(1)).with_timeouts(TIMEOUT, Duration::ZERO), Duration::ZERO);
         while !done.get() {
             let request = SignalWorkflowExecutionRequest {
                 namespace: BYSTANDER.into(),
@@ -130,7 +131,7 @@ async fn others_are_served_beside_expensive_requests(cluster: &Cluster, api: &Ap
 /// Starts one workflow of another namespace in each shard.
 async fn start_bystanders(cluster: &Cluster, api: &Api) -> Vec<String> {
     let namespace_id = register(api, BYSTANDER).await;
-    let status = cluster.status().await.expect("a status");
+    let status = super::status_with_leaders(cluster).await;
     let by_shard: BTreeMap<u64, String> =
         (0..100).map(|id| id.to_string()).map(|id| (shard_of(&status, &namespace_id, &id), id)).collect();
     for workflow_id in by_shard.values() {
@@ -148,7 +149,7 @@ async fn start_bystanders(cluster: &Cluster, api: &Api) -> Vec<String> {
 }
 
 async fn terms(cluster: &Cluster) -> Vec<Option<u64>> {
-    let status = cluster.status().await.expect("a status");
+    let status = super::status_with_leaders(cluster).await;
     status.shards.iter().map(|shard| leader_of(&status, shard.group_id).map(|(_, group)| group.term)).collect()
 }
 
@@ -165,7 +166,7 @@ async fn backfills_in_excluded_time(api: &Api) {
     let mut backfills = vec![backfill(0, 60); 999];
     backfills.push(backfill(366 * 86_400 - 1, 366 * 86_400));
     create_schedule(api, "excluded", spec, backfills).await.expect("created");
-    until("the one time that is not excluded", TIME, || api.describe("excluded-2021-01-01T00:00:00Z")).await;
+    until("the only start that is not excluded", TIMEOUT, || api.describe("excluded-2021-01-01T00:00:00Z")).await;
 }
 
 async fn huge_spec(api: &Api) {
@@ -193,13 +194,13 @@ async fn timers_due_together(api: &Api) {
     assert_eq!(fired, count, "all timers fire before the next workflow task");
 }
 
-async fn scheduled_starts_keep_to_the_rate(api: &Api) {
+async fn scheduled_starts_are_rate_limited(api: &Api) {
     const STARTS: i64 = 12;
     let begun = Instant::now();
     for id in (0..STARTS).map(|number| format!("rate{number}")) {
         create_schedule(api, &id, every_second_of_2020(), vec![backfill(0, 0)]).await.expect("created");
     }
-    until("all starts", TIME, || async {
+    until("all starts", TIMEOUT, || async {
         let started = api.count("WorkflowId STARTS_WITH 'rate'").await?;
         let allowed = RATE * (begun.elapsed().as_secs_f64() + 1.0) + 1.0;
         assert!(started as f64 <= allowed, "{started} starts after {:?}", begun.elapsed());
@@ -219,7 +220,7 @@ async fn unanswered_queries(cluster: &Cluster, api: &Api) {
         client.query_workflow(query("silent")).await.expect_err("it times out")
     });
     let polls = join_all(cluster.numbers().into_iter().map(|_| poll(api, "silent")));
-    let (errors, _) = within("the queries", TIME, async { tokio::join!(join_all(queries), polls) }).await;
+    let (errors, _) = within("the queries", TIMEOUT, async { tokio::join!(join_all(queries), polls) }).await;
     for error in errors {
         let expected = (Code::DeadlineExceeded, "query timed out before a worker could process it");
         assert_eq!((error.code(), error.message()), expected);
@@ -245,7 +246,7 @@ async fn start_and_complete(api: &Api, workflow_id: &str, commands: Vec<Command>
 }
 
 async fn poll(api: &Api, name: &str) -> PollWorkflowTaskQueueResponse {
-    until("a task", TIME, || async {
+    until("a task", TIMEOUT, || async {
         let request =
             PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(name), ..Default::default() };
         let task = api.call(request, |mut c, r| async move { c.poll_workflow_task_queue(r).await }).await?;

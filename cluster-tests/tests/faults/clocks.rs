@@ -8,25 +8,25 @@ use bristlecone_cluster_tests::wait::sleep_for;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
 
 const HOUR: i64 = 3_600;
-const SAYS: &str = "clock skew: the wall clock";
+const SKEW_MESSAGE: &str = "clock skew: the wall clock";
 /// The number of timers pending while the clock is skewed. None may fire early.
 const TIMERS: usize = 60;
 const TIMER: Duration = Duration::from_secs(8);
 /// How late a timer may fire. It allows for failovers on a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(10);
 /// The number of clock jumps, and the time between them.
-const STROBES: u32 = 20;
-const STROBE: Duration = Duration::from_millis(200);
+const JUMPS: u32 = 20;
+const JUMP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts workflows with a run timeout, and returns how late each timed out according to the test's clock.
 async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
-    let mut under_way = JoinSet::new();
+    let mut pending = JoinSet::new();
     for number in 0..TIMERS {
         let api = Api::new(&addresses);
-        under_way.spawn(async move {
+        pending.spawn(async move {
             let id = format!("timer-{round}-{number}");
             let begun = Instant::now();
             let run_id = api.start_with_run_timeout(&id, TIMER).await.expect("started");
@@ -36,44 +36,47 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
             started.elapsed().saturating_sub(TIMER)
         });
     }
-    under_way.join_all().await
+    pending.join_all().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f13_a_clock_is_wrong() {
-    let (mut stage, skews) = Stage::preloaded("clocks", ClockSkew::install).await;
+async fn f13_clock_skew() {
+    let (mut harness, skews) = Harness::preloaded("clocks", ClockSkew::install).await;
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let ahead = if round % 2 == 0 { HOUR } else { -HOUR };
         let skew = &skews[victim - 1];
-        let timers = tokio::spawn(timers(stage.cluster.addresses(), round));
-        let led = stage.led_by(victim).await;
-        let said = stage.cluster.node(victim).log().matches(SAYS).count();
-        stage.measure();
-        let terms = stage.terms().await;
+        let timers = tokio::spawn(timers(harness.cluster.addresses(), round));
+        let led = harness.wait_leads_shards(victim).await;
+        let logged = harness.cluster.node(victim).log().matches(SKEW_MESSAGE).count();
+        harness.begin_outage();
+        let terms = harness.terms().await;
         let begun = Instant::now();
         skew.set(ahead);
-        stage.wait_leads_nothing(victim).await;
-        stage.times.add("it leads nothing after", begun.elapsed());
-        stage.probes.wait_until_responsive(WELL_AGAIN).await;
-        stage.note(&led);
-        stage.load.wait_for(PROGRESS).await;
-        let elected = stage.terms().await - terms;
+        harness.wait_leads_nothing(victim).await;
+        harness.times.add("time to give up leadership", begun.elapsed());
+        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.record_outage(&led);
+        harness.load.wait_for(PROGRESS).await;
+        let elected = harness.terms().await - terms;
         // The bound covers the node's shards and the meta group. Leadership must not bounce back to the node.
         assert!(elected <= 2 * (led.len() as u64 + 1), "{elected} elections for {led:?}");
-        assert!(stage.cluster.node(victim).log().matches(SAYS).count() > said, "the node says why");
-        for strobe in 0..STROBES {
-            skew.set(if strobe % 2 == 0 { 0 } else { -ahead });
-            sleep_for(STROBE).await;
+        assert!(
+            harness.cluster.node(victim).log().matches(SKEW_MESSAGE).count() > logged,
+            "the node must log the clock skew"
+        );
+        for jump in 0..JUMPS {
+            skew.set(if jump % 2 == 0 { 0 } else { -ahead });
+            sleep_for(JUMP_INTERVAL).await;
         }
         skew.set(0);
-        for late in timers.await.expect("timers keep time") {
+        for late in timers.await.expect("no timer fired early") {
             assert!(late < LATE_MAX, "a timer is {late:?} late");
-            stage.times.add("timers are late by", late);
+            harness.times.add("timer delay", late);
         }
-        stage.recover().await;
+        harness.recover().await;
     }
-    stage.remarks.push(format!("none of {} timers was early", rounds * TIMERS));
-    stage.clear("F-13 a clock an hour off, then to and fro", rounds).await;
+    harness.remarks.push(format!("none of {} timers was early", rounds * TIMERS));
+    harness.finish("F-13 a clock is an hour off, then jumps", rounds).await;
 }

@@ -3,15 +3,16 @@
 //! Every test checks that load flows before, during and after the fault, that no acknowledged write is lost, that no
 //! workflow is stuck, that no read is stale, and that all replicas converge. It then prints its measurements.
 //!
-//! The `fN_` prefix is the test's number in `scripts/faults`. `BRISTLECONE_ROUNDS` sets how often the fault is injected.
+//! The `fN_` prefix is the test's number in `scripts/faults`. `BRISTLECONE_ROUNDS` sets the number of rounds.
 
 mod clocks;
-mod cuts;
-mod damage;
-mod deaths;
+mod corruption;
+mod crashes;
 mod disks;
+mod fsync;
 mod members;
 mod moves;
+mod network;
 mod overload;
 mod power;
 mod requests;
@@ -19,7 +20,6 @@ mod restarts;
 mod slow;
 mod snapshots;
 mod soak;
-mod syncs;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::leader_of;
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::{Node, server_binary};
@@ -49,11 +49,11 @@ const FAILOVER_TARGET: Duration = Duration::from_secs(2);
 /// Workflows that must complete before a fault, and again after it.
 const PROGRESS: u32 = 6;
 /// How long the shards may take to respond steadily again after any fault. Far longer than expected.
-const WELL_AGAIN: Duration = Duration::from_secs(40);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A cluster under load, and the measurements taken from it.
-struct Stage {
-    times: Times,
+struct Harness {
+    times: Timings,
     /// Extra lines for the report.
     remarks: Vec<String>,
     /// Latency and throughput targets, and whether each was met.
@@ -65,15 +65,15 @@ struct Stage {
     cluster: Cluster,
 }
 
-impl Stage {
+impl Harness {
     /// Starts three nodes, with Rust SDK workers on nodes 1 and 2 and a Python SDK worker on node 2.
-    async fn set(name: &str) -> Self {
-        Self::at_work(name, three_nodes(name)).await
+    async fn start(name: &str) -> Self {
+        Self::start_with(name, three_nodes(name)).await
     }
 
     /// Like [`Self::start`], for network and disk faults. Skips the test if the nodes cannot be isolated.
     async fn on_machines(name: &str) -> Self {
-        Self::at_work(name, Cluster::on_machines(name, 3).unwrap_or_else(|error| skip(error))).await
+        Self::start_with(name, Cluster::on_machines(name, 3).unwrap_or_else(|error| skip(error))).await
     }
 
     /// Like [`Self::start`], with a library preloaded into each node. Skips the test if that is not possible.
@@ -83,32 +83,32 @@ impl Stage {
         }
         let mut cluster = three_nodes(name);
         let installed = [1, 2, 3].map(|number| install(cluster.node(number)));
-        (Self::at_work(name, cluster).await, installed)
+        (Self::start_with(name, cluster).await, installed)
     }
 
     /// Starts the nodes of `cluster` and the load.
-    async fn at_work(name: &str, cluster: Cluster) -> Self {
+    async fn start_with(name: &str, cluster: Cluster) -> Self {
         let addresses = cluster.addresses();
         let workers = [cluster.address(1), cluster.address(2)];
-        Self::at_work_through(name, cluster, &workers, &addresses).await
+        Self::start_with_addresses(name, cluster, &workers, &addresses).await
     }
 
     /// Like [`Self::start_with`], with workers and clients connected to the given addresses.
-    async fn at_work_through(name: &str, mut cluster: Cluster, workers: &[String], clients: &[String]) -> Self {
+    async fn start_with_addresses(name: &str, mut cluster: Cluster, workers: &[String], clients: &[String]) -> Self {
         cluster.start_all();
         cluster.wait_healthy().await;
-        let mut at_work = Vec::new();
+        let mut started = Vec::new();
         for address in workers {
-            at_work.push(Worker::start(address, QUEUE).await);
+            started.push(Worker::start(address, QUEUE).await);
         }
         let python = PythonWorker::start(
-            workers.last().expect("there are some"),
+            workers.last().expect("the list is not empty"),
             PYTHON_QUEUE,
             &cluster.node(2).dir.join("python.log"),
         );
         let load =
             Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, if python.is_some() { PYTHON_QUEUE } else { QUEUE }]);
-        let status = cluster.status().await.expect("a healthy cluster answers");
+        let status = until("the status", SETTLE_TIMEOUT, || cluster.status()).await;
         let probes = Probes::start(name, clients, &status).await;
         if python.is_some() {
             // The Python worker exits if its node is down while it connects, so no fault may begin before it works.
@@ -118,10 +118,10 @@ impl Stage {
         }
         load.wait_for(PROGRESS).await;
         Self {
-            times: Times::default(),
+            times: Timings::default(),
             remarks: Vec::new(),
             targets: Vec::new(),
-            workers: at_work,
+            workers: started,
             python,
             load,
             probes,
@@ -132,7 +132,7 @@ impl Stage {
     /// Waits until the cluster is healthy and the load makes progress.
     async fn recover(&mut self) {
         self.cluster.wait_healthy().await;
-        self.probes.wait_until_responsive(WELL_AGAIN).await;
+        self.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
         self.load.wait_for(PROGRESS).await;
     }
 
@@ -143,18 +143,18 @@ impl Stage {
     }
 
     /// Records the target that shards are unavailable for less than `limit` at the 99th percentile.
-    fn target_unavailable(&mut self, limit: Duration) {
+    fn target_outage(&mut self, limit: Duration) {
         let p99 = self.times.percentile(UNAVAILABLE, 99);
         self.target(&format!("p99 of unavailability under {limit:?}"), p99 < limit);
     }
 
     /// Starts measuring shard outages.
-    fn measure(&self) {
+    fn begin_outage(&self) {
         drop(self.probes.take());
     }
 
     /// Records the outage of each of these shards since [`Self::begin_outage`].
-    fn note(&mut self, groups: &[u64]) {
+    fn record_outage(&mut self, groups: &[u64]) {
         let gaps = self.probes.take();
         for gap in groups.iter().filter_map(|group| gaps.get(group)) {
             self.times.add(UNAVAILABLE, *gap);
@@ -162,13 +162,13 @@ impl Stage {
     }
 
     /// Measures throughput and latency for the given time.
-    async fn flow(&self, time: Duration) -> Flow {
+    async fn measure_throughput(&self, time: Duration) -> Throughput {
         drop(self.probes.take_latencies());
         let (done, begun) = (self.load.done(), Instant::now());
         sleep_for(time).await;
         let times = self.probes.take_latencies();
         let seconds = begun.elapsed().as_secs_f64();
-        Flow {
+        Throughput {
             workflows: f64::from(self.load.done() - done) / seconds,
             signals: times.len() as f64 / seconds,
             p50: percentile(&times, 50),
@@ -198,7 +198,7 @@ impl Stage {
 
     /// Returns the cluster status, retrying until a node responds.
     async fn status(&self) -> ClusterStatusResponse {
-        until("the status", WELL_AGAIN, || self.cluster.status()).await
+        until("the status", SETTLE_TIMEOUT, || self.cluster.status()).await
     }
 
     /// Returns the group ids of all shards.
@@ -208,16 +208,16 @@ impl Stage {
 
     /// Stops the load, verifies every acknowledged write, and prints the report. A lost or duplicated write, stuck
     /// workflow or stale read panics before the report is printed.
-    async fn clear(mut self, row: &str, rounds: usize) -> Times {
+    async fn finish(mut self, title: &str, rounds: usize) -> Timings {
         let addresses = self.cluster.addresses();
         let ((signals, reads), workflows) = tokio::join!(self.probes.finish(&addresses), self.load.finish(&addresses));
         for worker in self.workers {
             worker.stop().await;
         }
         self.cluster.assert_equal_replicas().await;
-        let sdks = if self.python.is_some() { "Rust and Python" } else { "Rust alone" };
+        let sdks = if self.python.is_some() { "Rust and Python" } else { "Rust only" };
         println!(
-            "{row}: {rounds} rounds; acknowledged {workflows} workflows ({sdks}), {signals} further signals, {reads} \
+            "{title}: {rounds} rounds; acknowledged {workflows} workflows ({sdks}), {signals} further signals, {reads} \
              reads; lost 0, duplicated 0, stuck 0, stale 0"
         );
         for (what, times) in &self.times.0 {
@@ -240,7 +240,10 @@ impl Stage {
         bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
         bench.args(["--count", &count.to_string(), "--target", &self.cluster.addresses().join(",")]);
         let filled = tokio::task::spawn_blocking(move || bench.stdout(Stdio::null()).status());
-        assert!(filled.await.expect("it ends").expect("the program runs").success(), "the cluster was not filled");
+        assert!(
+            filled.await.expect("wait for completion").expect("run the command").success(),
+            "failed to start the open workflows"
+        );
     }
 
     /// Asserts that the workflows started by [`Self::open_workflows`] are still open.
@@ -250,8 +253,18 @@ impl Stage {
         assert_eq!(open, count as i64, "open workflows are lost");
     }
 
+    /// Waits until a node leads at least one shard, and returns its shards. On a busy machine, a node can lose its
+    /// shards for a while even after the cluster was healthy.
+    async fn wait_leads_shards(&self, number: usize) -> Vec<u64> {
+        until("a shard led by the node", RECOVERY_TIMEOUT, || async {
+            Some(self.led_by(number).await).filter(|led| !led.is_empty()).ok_or(number)
+        })
+        .await
+    }
+
+    /// Waits until a node leads no shard.
     async fn wait_leads_nothing(&self, number: usize) {
-        until("leaders elsewhere", WELL_AGAIN, || async {
+        until("leadership to move away", SETTLE_TIMEOUT, || async {
             let led = self.led_by(number).await;
             if led.is_empty() { Ok(()) } else { Err(led) }
         })
@@ -260,16 +273,16 @@ impl Stage {
 
     /// Removes a dead member, starts a new member with an empty disk in its place, and waits for recovery.
     async fn replace(&mut self, number: usize, id: u64) {
-        self.swap(number, id);
+        self.begin_replace(number, id);
         self.recover().await;
     }
 
     /// Like [`Self::replace`], without waiting for recovery.
-    fn swap(&mut self, number: usize, id: u64) {
+    fn begin_replace(&mut self, number: usize, id: u64) {
         let removed = self.cluster.cli(number % 3 + 1, &["remove", &id.to_string()]);
         assert!(removed.status.success(), "{removed:?}");
         self.cluster.replace(number);
-        self.cluster.node(number).start().expect("the program starts");
+        self.cluster.node(number).start().expect("spawn the server");
     }
 
     /// Returns the shards that a node currently leads.
@@ -291,29 +304,29 @@ fn three_nodes(name: &str) -> Cluster {
 
 /// Measured durations by label, each list in ascending order.
 #[derive(Debug, Default)]
-struct Times(BTreeMap<&'static str, Vec<Duration>>);
+struct Timings(BTreeMap<&'static str, Vec<Duration>>);
 
-impl Times {
+impl Timings {
     fn add(&mut self, what: &'static str, time: Duration) {
         let times = self.0.entry(what).or_default();
         times.insert(times.partition_point(|known| *known < time), time);
     }
 
     fn percentile(&self, what: &str, percent: usize) -> Duration {
-        percentile(self.0.get(what).expect("it was measured"), percent)
+        percentile(self.0.get(what).expect("the label has measurements"), percent)
     }
 }
 
 /// Workflows and signals per second, and signal latency.
 #[derive(Debug, Clone, Copy)]
-struct Flow {
+struct Throughput {
     workflows: f64,
     signals: f64,
     p50: Duration,
     p99: Duration,
 }
 
-impl fmt::Display for Flow {
+impl fmt::Display for Throughput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { workflows, signals, p50, p99 } = self;
         write!(f, "{workflows:.1} workflows/s, {signals:.0} signals/s at p50 {p50:.1?}, p99 {p99:.1?}")

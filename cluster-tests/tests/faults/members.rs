@@ -7,63 +7,63 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::{Cluster, until};
 use tokio::time::Instant;
 
-use super::{Stage, WELL_AGAIN, rounds};
+use super::{Harness, SETTLE_TIMEOUT, rounds};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f16_a_node_is_replaced_with_an_empty_disk() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("replaced").await;
+    let mut harness = Harness::start("replaced").await;
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let lost = stage.cluster.id_of(victim).await;
-        let led = stage.led_by(victim).await;
-        stage.measure();
-        stage.cluster.node(victim).kill();
-        stage.probes.wait_until_responsive(WELL_AGAIN).await;
-        stage.note(&led);
-        stage.load.wait_for(1).await;
+        let lost = harness.cluster.id_of(victim).await;
+        let led = harness.led_by(victim).await;
+        harness.begin_outage();
+        harness.cluster.node(victim).kill();
+        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.record_outage(&led);
+        harness.load.wait_for(1).await;
         let begun = Instant::now();
-        stage.swap(victim, lost);
-        stage.cluster.wait_healthy().await;
-        stage.times.add("three replicas again after", begun.elapsed());
-        stage.recover().await;
-        assert!(stage.cluster.id_of(victim).await > lost, "a node id is never used again");
+        harness.begin_replace(victim, lost);
+        harness.cluster.wait_healthy().await;
+        harness.times.add("time to restore three replicas", begun.elapsed());
+        harness.recover().await;
+        assert!(harness.cluster.id_of(victim).await > lost, "node ids are never reused");
     }
-    stage.clear("F-16 an empty disk", rounds).await;
+    harness.finish("F-16 an empty disk", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f17_a_node_is_drained_and_stopped_without_one_failed_request() {
+async fn f17_drain_and_stop_fail_no_request() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("drained").await;
-    let shards = stage.shards().await;
+    let mut harness = Harness::start("drained").await;
+    let shards = harness.shards().await;
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let (name, others) = (format!("n{victim}"), [victim % 3 + 1, (victim + 1) % 3 + 1]);
-        stage.measure();
-        let clients = Clients::start(&stage.cluster, &[1, 2, 3]);
+        harness.begin_outage();
+        let clients = Clients::start(&harness.cluster, &[1, 2, 3]);
         clients.wait_for_more().await;
-        let drained = stage.cluster.cli(1, &["drain", &name]);
+        let drained = harness.cluster.cli(1, &["drain", &name]);
         assert!(drained.status.success(), "{drained:?}");
-        assert!(stage.led_by(victim).await.is_empty());
+        assert!(harness.led_by(victim).await.is_empty());
         clients.wait_for_more().await;
-        let back = stage.cluster.cli(1, &["undrain", &name]);
+        let back = harness.cluster.cli(1, &["undrain", &name]);
         assert!(back.status.success(), "{back:?}");
-        stage.cluster.wait_healthy().await;
+        harness.cluster.wait_healthy().await;
         clients.wait_for_more().await;
         clients.finish().await;
 
         // A stopping node transfers its leadership, so clients of the other nodes see no errors.
-        let clients = Clients::start(&stage.cluster, &others);
+        let clients = Clients::start(&harness.cluster, &others);
         clients.wait_for_more().await;
-        assert!(stage.cluster.node(victim).stop().await.success());
+        assert!(harness.cluster.node(victim).stop().await.success());
         clients.wait_for_more().await;
-        stage.cluster.node(victim).start().expect("the program starts");
-        stage.recover().await;
+        harness.cluster.node(victim).start().expect("spawn the server");
+        harness.recover().await;
         clients.finish().await;
-        stage.note(&shards);
+        harness.record_outage(&shards);
     }
-    stage.clear("F-17 drained and stopped", rounds).await;
+    harness.finish("F-17 drained and stopped", rounds).await;
 }
 
 /// Clients that never retry.
@@ -87,7 +87,7 @@ impl Clients {
 
     async fn wait_for_more(&self) {
         let goal = self.answered.load(Ordering::Relaxed) + 200;
-        until("answers", WELL_AGAIN, || async {
+        until("more responses", SETTLE_TIMEOUT, || async {
             let answered = self.answered.load(Ordering::Relaxed);
             if answered >= goal { Ok(()) } else { Err(answered) }
         })
@@ -97,7 +97,7 @@ impl Clients {
     async fn finish(self) {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
-            let failures = task.await.expect("a client ends well");
+            let failures = task.await.expect("the client does not panic");
             assert!(failures.is_empty(), "{failures:?}");
         }
     }

@@ -8,97 +8,97 @@ use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
-use super::{BASELINE, Stage, WELL_AGAIN, percentile, rounds};
+use super::{BASELINE, Harness, SETTLE_TIMEOUT, percentile, rounds};
 
 /// One new node and one old node leave, so each round also replaces a node.
 #[tokio::test(flavor = "multi_thread")]
 async fn f18_two_nodes_join_and_two_leave() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("five").await;
-    let before = stage.flow(BASELINE).await;
-    let shards = stage.shards().await;
+    let mut harness = Harness::start("five").await;
+    let before = harness.measure_throughput(BASELINE).await;
+    let shards = harness.shards().await;
     let mut third = 3;
     for _ in 0..rounds {
-        stage.measure();
-        let (guest, heir) = (stage.cluster.add(), stage.cluster.add());
-        wait_at_rest(&mut stage).await;
-        for number in [third, guest] {
-            let id = stage.cluster.id_of(number).await;
-            leave(&mut stage, number, id).await;
+        harness.begin_outage();
+        let (temporary, successor) = (harness.cluster.add(), harness.cluster.add());
+        wait_settled(&mut harness).await;
+        for number in [third, temporary] {
+            let id = harness.cluster.id_of(number).await;
+            leave(&mut harness, number, id).await;
         }
-        third = heir;
-        stage.note(&shards);
+        third = successor;
+        harness.record_outage(&shards);
     }
-    let p99 = percentile(&stage.probes.take_latencies(), 99);
-    stage.remarks.push(format!("before: {before}; p99 all the while {p99:.1?}"));
-    stage.target("p99 under three times that before", p99 < 3 * before.p99);
-    stage.clear("F-18 from three nodes to five, and back", rounds).await;
+    let p99 = percentile(&harness.probes.take_latencies(), 99);
+    harness.remarks.push(format!("before: {before}; p99 during the moves {p99:.1?}"));
+    harness.target("p99 under three times the baseline", p99 < 3 * before.p99);
+    harness.finish("F-18 from three nodes to five, and back", rounds).await;
 }
 
 /// Each round has two crashes: one while a node joins, and one while it leaves.
 #[tokio::test(flavor = "multi_thread")]
-async fn f26_leaders_die_while_shards_move() {
+async fn f26_leaders_crash_while_shards_move() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("moves").await;
+    let mut harness = Harness::start("moves").await;
     for round in 0..rounds {
-        let guest = stage.cluster.add();
-        kill_in_a_move(&mut stage, round % 2 == 0).await;
-        wait_at_rest(&mut stage).await;
-        let id = stage.cluster.id_of(guest).await;
+        let temporary = harness.cluster.add();
+        kill_during_move(&mut harness, round % 2 == 0).await;
+        wait_settled(&mut harness).await;
+        let id = harness.cluster.id_of(temporary).await;
         // The node keeps leaving after the command that requested it is killed.
-        let mut asking = stage.cluster.spawn_cli(1, &["leave", &id.to_string()]);
-        until("a node that leaves", WELL_AGAIN, || async {
-            let mut members = stage.status().await.members.into_iter();
-            members.find(|member| member.state() == State::Leaving).ok_or("none does")
+        let mut command = harness.cluster.spawn_cli(1, &["leave", &id.to_string()]);
+        until("a leaving node", SETTLE_TIMEOUT, || async {
+            let mut members = harness.status().await.members.into_iter();
+            members.find(|member| member.state() == State::Leaving).ok_or("none yet")
         })
         .await;
-        asking.kill().and_then(|()| asking.wait()).expect("it is ours");
-        kill_in_a_move(&mut stage, round % 2 == 1).await;
-        leave(&mut stage, guest, id).await;
+        command.kill().and_then(|()| command.wait()).expect("the test owns the process");
+        kill_during_move(&mut harness, round % 2 == 1).await;
+        leave(&mut harness, temporary, id).await;
     }
     until("the removal of former replicas", RECOVERY_TIMEOUT, || async {
-        let status = stage.status().await;
+        let status = harness.status().await;
         if replicas_follow_map(&status) { Ok(()) } else { Err(status) }
     })
     .await;
-    stage.clear("F-26 the leader of the metadata, or of a shard, dies while the shard moves", rounds).await;
+    harness.finish("F-26 the meta or shard leader crashes while a shard moves", rounds).await;
 }
 
-async fn kill_in_a_move(stage: &mut Stage, of_metadata: bool) {
-    let shard = wait_for_move(stage).await;
-    let victim = stage.cluster.leader(if of_metadata { META_GROUP } else { shard }).await;
-    let led = stage.led_by(victim).await;
-    stage.measure();
-    stage.cluster.node(victim).kill();
-    stage.probes.wait_until_responsive(WELL_AGAIN).await;
-    stage.note(&led);
-    stage.cluster.node(victim).start().expect("the program starts");
-    until("its return", WELL_AGAIN, || stage.cluster.status_of(victim)).await;
+async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {
+    let shard = wait_for_move(harness).await;
+    let victim = harness.cluster.leader(if of_metadata { META_GROUP } else { shard }).await;
+    let led = harness.led_by(victim).await;
+    harness.begin_outage();
+    harness.cluster.node(victim).kill();
+    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+    harness.record_outage(&led);
+    harness.cluster.node(victim).start().expect("spawn the server");
+    until("the node to restart", SETTLE_TIMEOUT, || harness.cluster.status_of(victim)).await;
 }
 
-async fn leave(stage: &mut Stage, number: usize, id: u64) {
+async fn leave(harness: &mut Harness, number: usize, id: u64) {
     let begun = Instant::now();
-    let left = stage.cluster.cli(1, &["leave", &id.to_string(), "--timeout", "60"]);
+    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--timeout", "60"]);
     assert!(left.status.success(), "{left:?}");
-    stage.times.add("a node has left after", begun.elapsed());
-    stage.cluster.forget(number);
-    wait_at_rest(stage).await;
+    harness.times.add("time for a node to leave", begun.elapsed());
+    harness.cluster.forget(number);
+    wait_settled(harness).await;
 }
 
-async fn wait_for_move(stage: &Stage) -> u64 {
-    until("a shard that moves", WELL_AGAIN, || async { moving(&stage.status().await).ok_or("none does") }).await
+async fn wait_for_move(harness: &Harness) -> u64 {
+    until("a moving shard", SETTLE_TIMEOUT, || async { moving(&harness.status().await).ok_or("none yet") }).await
 }
 
 /// Waits until every node has a replica and no shard is moving.
-async fn wait_at_rest(stage: &mut Stage) {
-    until("shards at rest", WELL_AGAIN, || async {
-        let status = stage.status().await;
+async fn wait_settled(harness: &mut Harness) {
+    until("shard moves to finish", SETTLE_TIMEOUT, || async {
+        let status = harness.status().await;
         let homes: BTreeSet<&u64> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
-        let rests = moving(&status).is_none() && homes.len() == stage.cluster.numbers().len();
-        if rests { Ok(()) } else { Err(status) }
+        let is_settled = moving(&status).is_none() && homes.len() == harness.cluster.numbers().len();
+        if is_settled { Ok(()) } else { Err(status) }
     })
     .await;
-    stage.recover().await;
+    harness.recover().await;
 }
 
 /// Returns whether each node holds exactly the replicas that the shard map assigns to it.

@@ -12,14 +12,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, interval};
 use tonic::{Code, Status};
 
-use super::{Stage, WELL_AGAIN, percentile, rounds, three_nodes};
+use super::{Harness, SETTLE_TIMEOUT, percentile, rounds, three_nodes};
 
 /// The number of concurrent starts used to measure peak throughput.
-const AT_ONCE: usize = 96;
+const CONCURRENCY: usize = 96;
 /// The offered load, as a multiple of peak throughput.
-const TIMES: f64 = 10.0;
+const OVERLOAD_FACTOR: f64 = 10.0;
 /// The duration of the peak measurement, and of one round of overload.
-const SPELL: Duration = Duration::from_secs(8);
+const WINDOW: Duration = Duration::from_secs(8);
 /// The deadline of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests in flight that a load generator on the same machine can sustain.
@@ -80,12 +80,12 @@ fn connections(addresses: &[String]) -> Vec<Api> {
 }
 
 /// Runs a closed-loop load and returns the successful starts per second.
-async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
+async fn closed_loop(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
     let stop = Arc::new(AtomicBool::new(false));
     let starters: Vec<_> = apis
         .iter()
         .cycle()
-        .take(AT_ONCE)
+        .take(CONCURRENCY)
         .map(|api| {
             let (api, outcomes, stop) = (api.clone(), Arc::clone(outcomes), Arc::clone(&stop));
             tokio::spawn(async move {
@@ -96,28 +96,28 @@ async fn at_once(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
         })
         .collect();
     let begun = Instant::now();
-    sleep_for(SPELL).await;
-    let most = outcomes.done() / begun.elapsed().as_secs_f64();
+    sleep_for(WINDOW).await;
+    let peak_rate = outcomes.done() / begun.elapsed().as_secs_f64();
     stop.store(true, Ordering::Relaxed);
     for starter in starters {
-        starter.await.expect("a starter ends well");
+        starter.await.expect("the task does not panic");
     }
-    most
+    peak_rate
 }
 
 /// Runs an open-loop load at `rate`. Returns the number of unsent requests and the successful starts per second.
-async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Duration) -> (u64, f64) {
-    let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Duration) -> (u64, f64) {
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let mut apis = apis.iter().cycle();
     let mut ticks = interval(TICK);
     let begun = Instant::now();
-    let (mut due, mut kept_back) = (0u64, 0u64);
+    let (mut due, mut unsent) = (0u64, 0u64);
     while begun.elapsed() < time {
         ticks.tick().await;
         while due < (begun.elapsed().as_secs_f64() * rate) as u64 {
             due += 1;
-            let (Ok(permit), Some(api)) = (Arc::clone(&room).try_acquire_owned(), apis.next()) else {
-                kept_back += 1;
+            let (Ok(permit), Some(api)) = (Arc::clone(&permits).try_acquire_owned(), apis.next()) else {
+                unsent += 1;
                 continue;
             };
             let (api, outcomes) = (api.clone(), Arc::clone(outcomes));
@@ -129,66 +129,66 @@ async fn at_rate(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Durati
     }
     let done = outcomes.done() / begun.elapsed().as_secs_f64();
     // Wait for the requests in flight, whose deadline is short.
-    drop(room.acquire_many(IN_FLIGHT_MAX as u32).await);
-    (kept_back, done)
+    drop(permits.acquire_many(IN_FLIGHT_MAX as u32).await);
+    (unsent, done)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f19_ten_times_as_much_as_it_can_do() {
+async fn f19_tenfold_overload() {
     let rounds = rounds(1);
     let mut cluster = three_nodes("overload");
     for number in cluster.numbers() {
         cluster.node(number).flags.push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
     }
-    let mut stage = Stage::at_work("overload", cluster).await;
-    let apis = connections(&stage.cluster.addresses());
+    let mut harness = Harness::start_with("overload", cluster).await;
+    let apis = connections(&harness.cluster.addresses());
     let calm = Arc::new(Outcomes::default());
-    let most = at_once(&apis, &calm).await;
-    let (memory, terms) = (stage.memory(), stage.terms().await);
+    let peak_rate = closed_loop(&apis, &calm).await;
+    let (memory, terms) = (harness.memory(), harness.terms().await);
     let storm = Arc::new(Outcomes::default());
-    stage.measure();
-    let (kept_back, done) = at_rate(&apis, &storm, most * TIMES, SPELL * rounds as u32).await;
-    let memory_then = stage.memory();
+    harness.begin_outage();
+    let (unsent, done) = open_loop(&apis, &storm, peak_rate * OVERLOAD_FACTOR, WINDOW * rounds as u32).await;
+    let memory_after = harness.memory();
     let begun = Instant::now();
-    stage.probes.wait_until_responsive(WELL_AGAIN).await;
+    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
     let back = begun.elapsed();
-    let shards = stage.shards().await;
-    stage.note(&shards);
-    let elections = stage.terms().await - terms;
-    stage.recover().await;
+    let shards = harness.shards().await;
+    harness.record_outage(&shards);
+    let elections = harness.terms().await - terms;
+    harness.recover().await;
     let mut shed_after = storm.shed_after.lock().clone();
     shed_after.sort();
     let unavailable = std::mem::take(&mut *storm.unavailable.lock());
     let count = |value: &AtomicU64| value.load(Ordering::Relaxed);
-    stage.remarks.push(format!(
-        "peak {most:.0} starts/s; at tenfold load: {done:.0}/s succeeded ({:.0} %), {} RESOURCE_EXHAUSTED \
-         (p99 {:.0?}), {} UNAVAILABLE, {} timed out after {REQUEST_TIMEOUT:?}, {kept_back} not sent \
+    harness.remarks.push(format!(
+        "peak {peak_rate:.0} starts/s; at tenfold load: {done:.0}/s succeeded ({:.0} %), {} RESOURCE_EXHAUSTED \
+         (p99 {:.0?}), {} UNAVAILABLE, {} timed out after {REQUEST_TIMEOUT:?}, {unsent} not sent \
          (limit of {IN_FLIGHT_MAX} in flight)",
-        done / most * 100.0,
+        done / peak_rate * 100.0,
         count(&storm.shed),
         percentile(&shed_after, 99),
         unavailable.len(),
         count(&storm.unanswered),
     ));
-    stage.remarks.push(format!(
-        "{elections} elections; node memory {memory} MiB before, {memory_then} MiB after; recovered in {back:.1?}"
+    harness.remarks.push(format!(
+        "{elections} elections; node memory {memory} MiB before, {memory_after} MiB after; recovered in {back:.1?}"
     ));
     let wrong = std::mem::take(&mut *storm.wrong.lock());
-    assert!(wrong.is_empty(), "{} refusals such as {:?}", wrong.len(), wrong.first());
-    stage.target("goodput of at least 80 % of the peak", done >= most * 0.8);
-    stage.target("well again in 10 s", back < Duration::from_secs(10));
-    let api = &Api::new(&stage.cluster.addresses());
+    assert!(wrong.is_empty(), "{} unexpected errors, such as {:?}", wrong.len(), wrong.first());
+    harness.target("goodput of at least 80 % of the peak", done >= peak_rate * 0.8);
+    harness.target("recovery within 10 s", back < Duration::from_secs(10));
+    let api = &Api::new(&harness.cluster.addresses());
     let acknowledged = [&calm, &storm].map(|outcomes| std::mem::take(&mut *outcomes.acknowledged.lock())).concat();
-    let look_for = |id| async move {
+    let verify = |id| async move {
         api.describe(id).await.unwrap_or_else(|status| panic!("{id} was acknowledged and is lost: {status}"));
     };
-    stream::iter(acknowledged.iter().map(String::as_str)).for_each_concurrent(AT_ONCE, look_for).await;
-    let peaks: Vec<u64> = stage.cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
+    stream::iter(acknowledged.iter().map(String::as_str)).for_each_concurrent(CONCURRENCY, verify).await;
+    let peaks: Vec<u64> = harness.cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
     assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB), "peaks of {peaks:?} MiB");
-    stage.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
-    stage.clear("F-19 ten times too much", rounds).await;
+    harness.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
+    harness.finish("F-19 tenfold overload", rounds).await;
     // Assert these last, so that a failure still prints the measurements.
     assert_eq!(unavailable.first(), None, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
     assert_eq!(elections, 0, "overload causes no election");
-    assert!(done >= most / 10.0, "goodput has collapsed from {most:.0}/s to {done:.0}/s");
+    assert!(done >= peak_rate / 10.0, "goodput has collapsed from {peak_rate:.0}/s to {done:.0}/s");
 }

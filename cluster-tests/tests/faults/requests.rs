@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::relay::Relay;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 
-use super::{PROGRESS, Stage, rounds, three_nodes};
+use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds, three_nodes};
 
 /// Signals per round. Each is delivered two or three times.
 const FLOOD: usize = 20_000;
@@ -26,21 +26,21 @@ async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f15_every_request_comes_two_or_three_times() {
+async fn f15_duplicated_and_reordered_requests() {
     let rounds = rounds(1);
     let cluster = three_nodes("twice");
     let relays = relays(&cluster, true).await;
     let addresses: Vec<String> = relays.iter().map(|relay| relay.address.clone()).collect();
-    let mut stage = Stage::at_work_through("twice", cluster, &addresses[..2], &addresses).await;
+    let mut harness = Harness::start_with_addresses("twice", cluster, &addresses[..2], &addresses).await;
     let flood = Flood::start(&addresses);
     for round in 1..=rounds {
         flood.wait_for(round * FLOOD).await;
     }
-    let signals = flood.finish(&stage.cluster.addresses()).await;
+    let signals = flood.finish(&harness.cluster.addresses()).await;
     let copies: u64 = relays.iter().map(Relay::copies).sum();
-    stage.remarks.push(format!("and a flood of {signals} signals, each found once; {copies} copies of requests"));
-    assert!(copies > 100, "hardly anything came twice");
-    stage.clear("F-15 every request two or three times, in another order", rounds).await;
+    harness.remarks.push(format!("{signals} flood signals, each recorded once; {copies} duplicated requests"));
+    assert!(copies > 100, "too few requests were duplicated");
+    harness.finish("F-15 duplicated and reordered requests", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,23 +50,23 @@ async fn f21_a_worker_hangs_beyond_its_timeouts() {
     let relay = Relay::start(&[cluster.address(3)], false).await;
     let workers = [cluster.address(1), relay.address.clone()];
     let clients = cluster.addresses();
-    let mut stage = Stage::at_work_through("late", cluster, &workers, &clients).await;
+    let mut harness = Harness::start_with_addresses("late", cluster, &workers, &clients).await;
     for _ in 0..rounds {
-        let refused = relay.rejected_completions();
+        let rejected = relay.rejected_completions();
         relay.hold();
         // This is the duration of the fault. The worker's tasks time out and go to the other worker.
         sleep_for(PAUSE).await;
-        stage.load.wait_for(PROGRESS).await;
+        harness.load.wait_for(PROGRESS).await;
         relay.release();
-        until("a late completion", PAUSE, || async {
-            if relay.rejected_completions() > refused { Ok(()) } else { Err("none was refused yet") }
+        until("a late completion", SETTLE_TIMEOUT, || async {
+            if relay.rejected_completions() > rejected { Ok(()) } else { Err("none was rejected yet") }
         })
         .await;
-        stage.load.wait_for(PROGRESS).await;
+        harness.load.wait_for(PROGRESS).await;
     }
-    stage.remarks.push(format!(
+    harness.remarks.push(format!(
         "one of two workers hung for {PAUSE:?} per round; {} late completions were rejected, none counted twice",
         relay.rejected_completions()
     ));
-    stage.clear("F-21 a worker that completes too late", rounds).await;
+    harness.finish("F-21 a worker that completes too late", rounds).await;
 }

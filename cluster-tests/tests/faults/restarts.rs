@@ -9,7 +9,7 @@ use bristlecone_cluster_tests::until;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Stage, rounds};
+use super::{Harness, rounds};
 
 /// Open workflows in the long and in the short form.
 const OPEN_FULL: usize = 100_000;
@@ -42,37 +42,37 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
 #[tokio::test(flavor = "multi_thread")]
 async fn f22_a_restart_with_many_open_workflows() {
     let rounds = rounds(1);
-    let mut stage = Stage::set("restart").await;
+    let mut harness = Harness::start("restart").await;
     let open = if is_full() { OPEN_FULL } else { OPEN_SHORT };
-    stage.open_workflows(open).await;
-    let api = Api::new(&stage.cluster.addresses());
+    harness.open_workflows(open).await;
+    let api = Api::new(&harness.cluster.addresses());
     let (mut due_meanwhile, mut memory) = (0, 0);
     for round in 1..=rounds {
         let (due, all) = (Instant::now() + LEAD, (round * DUE) as i64);
         start_due(&api, round, due).await;
         due_meanwhile += all - api.count(FIRED).await.expect("counted");
-        stage.cluster.kill_all();
+        harness.cluster.kill_all();
         sleep_until(due).await;
         let begun = Instant::now();
-        stage.cluster.start_all();
-        until("an answer about all shards", SERVES_WITHIN, || api.count(FIRED)).await;
-        stage.times.add("serving after", begun.elapsed());
-        until("all that was due", FIRED_WITHIN, || async {
+        harness.cluster.start_all();
+        until("a count across all shards", SERVES_WITHIN, || api.count(FIRED)).await;
+        harness.times.add("time until serving", begun.elapsed());
+        until("all overdue timers", FIRED_WITHIN, || async {
             let fired = api.count(FIRED).await?;
             ensure!(fired >= all, "{fired} of {all} fired");
             Ok(())
         })
         .await;
-        stage.times.add("all due ones fired after", begun.elapsed());
-        stage.recover().await;
-        assert_eq!(api.count(FIRED).await.expect("counted"), all, "more fired than was due");
-        memory = memory.max(stage.memory());
+        harness.times.add("time until all overdue timers fired", begun.elapsed());
+        harness.recover().await;
+        assert_eq!(api.count(FIRED).await.expect("counted"), all, "more timers fired than were due");
+        memory = memory.max(harness.memory());
     }
-    stage.assert_open(open).await;
-    assert!(memory < MEMORY_MIB_MAX, "a node took {memory} MiB");
-    let longest = |what| stage.times.percentile(what, 100).as_secs();
-    let (serving, fired) = (longest("serving after"), longest("all due ones fired after"));
-    stage.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
-    stage.remarks.push(format!("{due_meanwhile} came due while no node ran; {memory} MiB a node at most"));
-    stage.clear(&format!("F-22 a restart with {open} open workflows"), rounds).await;
+    harness.assert_open(open).await;
+    assert!(memory < MEMORY_MIB_MAX, "a node used {memory} MiB");
+    let longest = |what| harness.times.percentile(what, 100).as_secs();
+    let (serving, fired) = (longest("time until serving"), longest("time until all overdue timers fired"));
+    harness.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
+    harness.remarks.push(format!("{due_meanwhile} timers came due during the outage; at most {memory} MiB per node"));
+    harness.finish(&format!("F-22 a restart with {open} open workflows"), rounds).await;
 }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use bristlecone_cluster_tests::Node;
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::{Node, until};
 
-use super::{Stage, rounds};
+use super::{Harness, SETTLE_TIMEOUT, rounds};
 
 /// How long throughput is measured, before and during the fault.
-const SPELL: Duration = Duration::from_secs(4);
+const WINDOW: Duration = Duration::from_secs(4);
 /// How long the cluster has to adapt to a slow disk or a starved node.
 const DISK_SETTLES: Duration = Duration::from_secs(10);
 const CPU_SETTLES: Duration = Duration::from_secs(15);
@@ -21,48 +21,53 @@ const CPU_PERCENT: u32 = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f8_a_disk_is_slow() {
-    let stage = Stage::on_machines("slow-disk").await;
+    let harness = Harness::on_machines("slow-disk").await;
     let limit = |node: &Node| Limit::writes(&node.disk().dir, WRITES_PER_SECOND, BYTES_PER_SECOND);
-    slowed(stage, "F-8 a slow disk", limit, DISK_SETTLES).await;
+    slowed(harness, "F-8 a slow disk", limit, DISK_SETTLES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f24_a_node_is_starved() {
     let limit = |_: &Node| Limit::cpu(CPU_PERCENT);
-    slowed(Stage::set("starved").await, "F-24 a node with 5 % of a core", limit, CPU_SETTLES).await;
+    slowed(Harness::start("starved").await, "F-24 a node with 5 % of a core", limit, CPU_SETTLES).await;
 }
 
 /// Throttles one node per round, and measures latency before the fault and after the cluster has adapted.
-async fn slowed(mut stage: Stage, row: &str, limit: impl Fn(&Node) -> anyhow::Result<Limit>, settles: Duration) {
+async fn slowed(mut harness: Harness, title: &str, limit: impl Fn(&Node) -> anyhow::Result<Limit>, settles: Duration) {
     let rounds = rounds(1);
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let limit = limit(stage.cluster.node(victim)).unwrap_or_else(|error| skip(error));
-        let led = stage.led_by(victim).await;
-        let before = stage.flow(SPELL).await;
-        stage.times.add("p99 of signals before", before.p99);
-        stage.measure();
-        limit.apply_to(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
+        let limit = limit(harness.cluster.node(victim)).unwrap_or_else(|error| skip(error));
+        let led = harness.led_by(victim).await;
+        let before = harness.measure_throughput(WINDOW).await;
+        harness.times.add("signal p99 before", before.p99);
+        harness.begin_outage();
+        limit
+            .apply_to(harness.cluster.node(victim).pid().expect("the process is running"))
+            .expect("the process is running");
         sleep_for(settles).await;
-        stage.note(&led);
-        let during = stage.flow(SPELL).await;
+        harness.record_outage(&led);
+        let during = until("signals during the fault", SETTLE_TIMEOUT, || async {
+            let measured = harness.measure_throughput(WINDOW).await;
+            if measured.signals > 0.0 { Ok(measured) } else { Err(measured) }
+        })
+        .await;
         // The probes talk to node 1.
-        let what = if victim == 1 { "p99 of signals through the slow node" } else { "p99 of signals through another" };
-        stage.times.add(what, during.p99);
-        assert!(during.signals > 0.0, "nothing goes through");
-        stage.wait_leads_nothing(victim).await;
-        stage.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
+        let what = if victim == 1 { "signal p99 through the slow node" } else { "signal p99 through another node" };
+        harness.times.add(what, during.p99);
+        harness.wait_leads_nothing(victim).await;
+        harness.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
         drop(limit);
-        // A stalled node declines leadership for a minute, and twice as long after each further stall. Wait for that only
+        // A stalled node declines leadership for a minute, doubled after each further stall. Wait for that only
         // in the second round; a restart clears it.
         if round != 1 {
-            stage.cluster.node(victim).kill();
-            stage.cluster.node(victim).start().expect("the program starts");
+            harness.cluster.node(victim).kill();
+            harness.cluster.node(victim).start().expect("spawn the server");
         }
-        stage.recover().await;
+        harness.recover().await;
     }
-    let p99 = |what| stage.times.percentile(what, 50);
-    let is_met = p99("p99 of signals through another") < 2 * p99("p99 of signals before");
-    stage.target("p99 through other nodes under twice that before", is_met);
-    stage.clear(row, rounds).await;
+    let p99 = |what| harness.times.percentile(what, 50);
+    let is_met = p99("signal p99 through another node") < 2 * p99("signal p99 before");
+    harness.target("p99 through other nodes under twice the baseline", is_met);
+    harness.finish(title, rounds).await;
 }

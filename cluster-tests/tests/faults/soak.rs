@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::wait::sleep_for;
 use rand::RngExt;
 
-use super::{PROGRESS, Stage, WELL_AGAIN, rounds};
+use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
 
 const CPU_PERCENT: u32 = 10;
 /// How much a node's memory may grow under this light load as its caches fill.
@@ -41,11 +41,11 @@ const FAULTS: [Fault; 10] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f25_one_fault_after_another() {
-    let mut stage = Stage::on_machines("soak").await;
+async fn f25_random_fault_sequence() {
+    let mut harness = Harness::on_machines("soak").await;
     let rounds = rounds(4);
     let mut drawn = [0; FAULTS.len()];
-    let first = stage.memory();
+    let first = harness.memory();
     for round in 0..rounds {
         let (kind, victim, length) = {
             let mut rng = rand::rng();
@@ -54,60 +54,62 @@ async fn f25_one_fault_after_another() {
         let length = Duration::from_millis(length);
         drawn[kind] += 1;
         println!("round {round}: {:?} of node {victim}, {length:?}", FAULTS[kind]);
-        let id = stage.cluster.id_of(victim).await;
-        let shards = stage.shards().await;
-        stage.measure();
+        let id = harness.cluster.id_of(victim).await;
+        let shards = harness.shards().await;
+        harness.begin_outage();
         match FAULTS[kind] {
             Fault::Kill => {
-                stage.cluster.node(victim).kill();
-                stage.probes.wait_until_responsive(WELL_AGAIN).await;
-                stage.cluster.node(victim).start().expect("the program starts");
+                harness.cluster.node(victim).kill();
+                harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+                harness.cluster.node(victim).start().expect("spawn the server");
             }
             Fault::KillAll => {
-                stage.cluster.kill_all();
-                stage.cluster.start_all();
+                harness.cluster.kill_all();
+                harness.cluster.start_all();
             }
-            Fault::PowerCut => stage.cluster.power_cycle(&[victim]),
-            Fault::PowerCutAll => stage.cluster.power_cycle(&[1, 2, 3]),
+            Fault::PowerCut => harness.cluster.power_cycle(&[victim]),
+            Fault::PowerCutAll => harness.cluster.power_cycle(&[1, 2, 3]),
             Fault::Restart => {
-                assert!(stage.cluster.node(victim).stop().await.success());
-                stage.cluster.node(victim).start().expect("the program starts");
+                assert!(harness.cluster.node(victim).stop().await.success());
+                harness.cluster.node(victim).start().expect("spawn the server");
             }
             Fault::Hang => {
-                stage.cluster.node(victim).pause();
+                harness.cluster.node(victim).pause();
                 sleep_for(length).await;
-                stage.cluster.node(victim).resume();
+                harness.cluster.node(victim).resume();
             }
             Fault::CutOff => {
-                stage.cluster.network().cut(victim);
+                harness.cluster.network().cut(victim);
                 sleep_for(length).await;
-                stage.cluster.network().heal(victim);
+                harness.cluster.network().heal(victim);
             }
             Fault::Mute => {
-                stage.cluster.network().mute(victim);
+                harness.cluster.network().mute(victim);
                 sleep_for(length).await;
-                stage.cluster.network().unmute(victim);
+                harness.cluster.network().unmute(victim);
             }
             Fault::Starve => {
                 let limit = Limit::cpu(CPU_PERCENT).unwrap_or_else(|error| skip(error));
-                limit.apply_to(stage.cluster.node(victim).pid().expect("it runs")).expect("it runs");
+                limit
+                    .apply_to(harness.cluster.node(victim).pid().expect("the process is running"))
+                    .expect("the process is running");
                 sleep_for(length).await;
                 // Restart the node, or it may decline leadership for a minute or more. F-24 covers that cooldown.
-                stage.cluster.node(victim).kill();
-                stage.cluster.node(victim).start().expect("the program starts");
+                harness.cluster.node(victim).kill();
+                harness.cluster.node(victim).start().expect("spawn the server");
             }
             Fault::Replace => {
-                stage.cluster.node(victim).kill();
-                stage.swap(victim, id);
+                harness.cluster.node(victim).kill();
+                harness.begin_replace(victim, id);
             }
         }
-        stage.load.wait_for(PROGRESS).await;
-        stage.recover().await;
-        stage.note(&shards);
+        harness.load.wait_for(PROGRESS).await;
+        harness.recover().await;
+        harness.record_outage(&shards);
     }
-    let last = stage.memory();
+    let last = harness.memory();
     assert!(last < first + GROWTH_MIB_MAX, "a node grew from {first} to {last} MiB");
     let drawn: Vec<String> = FAULTS.iter().zip(drawn).map(|(fault, times)| format!("{fault:?} {times}")).collect();
-    stage.remarks.push(format!("{}; memory of a node {first} MiB at first, {last} at last", drawn.join(", ")));
-    stage.clear("F-25 one fault after another", rounds).await;
+    harness.remarks.push(format!("{}; node memory {first} MiB at the start, {last} MiB at the end", drawn.join(", ")));
+    harness.finish("F-25 a random sequence of faults", rounds).await;
 }

@@ -36,8 +36,8 @@ struct Frame {
 impl Http2 {
     /// Connects and completes the handshake.
     pub async fn connect(address: &str) -> Self {
-        let mut stream = TcpStream::connect(address).await.expect("it listens");
-        stream.write_all(PREFACE).await.expect("it is open");
+        let mut stream = TcpStream::connect(address).await.expect("connect to the port");
+        stream.write_all(PREFACE).await.expect("the target is still open");
         let mut client = Self { stream, pings: Vec::new(), goaways: Vec::new() };
         client.send(SETTINGS, 0, 0, &[]).await;
         assert_eq!(client.next().await.expect("the server's settings").kind, SETTINGS);

@@ -34,7 +34,9 @@ use tonic::Code::{self, Cancelled, DeadlineExceeded, InvalidArgument, ResourceEx
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::hostile::{HOSTILE, Hostile, PATIENCE, each, endpoint, path, poll_request, queue, start_request, storm};
+use super::hostile::{
+    HOSTILE, Hostile, TIMEOUT, call_many, endpoint, for_each_concurrent, path, poll_request, queue, start_request,
+};
 
 /// Just below the limits of a payload and of a request.
 const BLOB_BYTES: usize = 2_000_000;
@@ -73,8 +75,8 @@ pub fn schedule_activity(id: &str, queue_name: &str) -> Command {
 pub async fn many_commands(hostile: &Hostile) {
     for (commands, count) in [(2_000_000, 3), (15_000, size(96, 300))] {
         let request = Bytes::from([2 << 3 | 2, 0].repeat(commands));
-        let send = |n| hostile.send::<RespondWorkflowTaskCompletedRequest>(n, request.clone(), PATIENCE, true);
-        storm(count, count, &[InvalidArgument, ResourceExhausted], send).await;
+        let send = |n| hostile.send::<RespondWorkflowTaskCompletedRequest>(n, request.clone(), TIMEOUT, true);
+        call_many(count, count, &[InvalidArgument, ResourceExhausted], send).await;
     }
 }
 
@@ -84,18 +86,23 @@ pub async fn large_queries(hostile: &Hostile) {
     let query = format!("WorkflowId IN ({})", ids.join(","));
     let count = CountWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query };
     let calls = size(12, 300);
-    let call = |_| hostile.call(0, &count, PATIENCE);
-    let codes = storm(calls, calls, &[Code::Ok, ResourceExhausted], call).await;
+    let call = |_| hostile.call(0, &count, TIMEOUT);
+    let codes = call_many(calls, calls, &[Code::Ok, ResourceExhausted], call).await;
     assert!(codes.contains_key(&ResourceExhausted), "{codes:?}");
-    hostile.insist::<_, ()>(0, &count).await;
+    hostile.call_until_ok::<_, ()>(0, &count).await;
 }
 
 pub async fn many_sort_keys(hostile: &Hostile) {
     let ids = &hostile.ids("sorted", size(600, 1_500));
-    each(ids.len(), 64, |n| async move { hostile.insist(n, &start_request(&ids[n], "sorted")).await }).await;
+    for_each_concurrent(
+        ids.len(),
+        64,
+        |n| async move { hostile.call_until_ok(n, &start_request(&ids[n], "sorted")).await },
+    )
+    .await;
     let query = format!("ORDER BY {}", ["RunId"; 40_000].join(","));
     let list = ListWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query, ..Default::default() };
-    storm(3, 3, &[Code::Ok, InvalidArgument, ResourceExhausted], |n| hostile.call(n, &list, PATIENCE)).await;
+    call_many(3, 3, &[Code::Ok, InvalidArgument, ResourceExhausted], |n| hostile.call(n, &list, TIMEOUT)).await;
 }
 
 /// Sends oversized heartbeats, then more acceptable ones than fit into the namespace's budget.
@@ -108,22 +115,25 @@ pub async fn worker_heartbeats(hostile: &Hostile) {
                 worker_heartbeat: vec![WorkerHeartbeat { worker_instance_key, worker_identity, ..Default::default() }],
                 ..Default::default()
             };
-            hostile.call(0, &request, PATIENCE).await
+            hostile.call(0, &request, TIMEOUT).await
         };
-        let codes = storm(size(130, 200), 2, &[Code::Ok, ResourceExhausted], record).await;
+        let codes = call_many(size(130, 200), 2, &[Code::Ok, ResourceExhausted], record).await;
         assert!(codes.contains_key(&ResourceExhausted));
     }
     let list = ListWorkersRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
-    let page: ListWorkersResponse = hostile.insist(1, &list).await;
-    assert!(!page.workers.is_empty() && !page.next_page_token.is_empty(), "they take more than one page");
+    let page: ListWorkersResponse = hostile.call_until_ok(1, &list).await;
+    assert!(!page.workers.is_empty() && !page.next_page_token.is_empty(), "the workers span several pages");
     let foreign = ListWorkersRequest { namespace: NAMESPACE.to_owned(), next_page_token: page.next_page_token, ..list };
-    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &foreign, PATIENCE)).await;
+    call_many(1, 1, &[InvalidArgument], |n| hostile.call(n, &foreign, TIMEOUT)).await;
 }
 
 /// Sends nine updates to each run. No worker handles them, and their callers time out.
 pub async fn abandoned_updates(hostile: &Hostile) {
     let ids = &hostile.ids("updated", size(30, 80));
-    each(ids.len(), 16, |n| async move { hostile.insist(n, &start_request(&ids[n], "updated")).await }).await;
+    for_each_concurrent(ids.len(), 16, |n| async move {
+        hostile.call_until_ok(n, &start_request(&ids[n], "updated")).await
+    })
+    .await;
     let send = |n: usize| async move {
         let request = UpdateWorkflowExecutionRequest {
             namespace: HOSTILE.to_owned(),
@@ -137,7 +147,7 @@ pub async fn abandoned_updates(hostile: &Hostile) {
         };
         hostile.call(n, &request, Duration::from_secs(1)).await
     };
-    let codes = storm(ids.len() * 9, 6, &[Code::Ok, ResourceExhausted, DeadlineExceeded, Cancelled], send).await;
+    let codes = call_many(ids.len() * 9, 6, &[Code::Ok, ResourceExhausted, DeadlineExceeded, Cancelled], send).await;
     assert!(codes.contains_key(&ResourceExhausted));
 }
 
@@ -145,21 +155,21 @@ pub async fn abandoned_updates(hostile: &Hostile) {
 pub async fn activity_heartbeats(hostile: &Hostile) {
     let ids = &hostile.ids("beating", size(200, 600));
     let namespace = || HOSTILE.to_owned();
-    each(ids.len(), 4, |n| async move {
+    for_each_concurrent(ids.len(), 4, |n| async move {
         let task_token = start_activities(hostile, n, &ids[n], "beating", 1).await.remove(0);
         let details = blobs();
         let heartbeat =
             RecordActivityTaskHeartbeatRequest { namespace: namespace(), task_token, details, ..Default::default() };
-        hostile.insist::<_, ()>(n, &heartbeat).await;
+        hostile.call_until_ok::<_, ()>(n, &heartbeat).await;
     })
     .await;
 
     let describe =
         |n: usize| DescribeWorkflowExecutionRequest { namespace: namespace(), execution: Some(execution(&ids[n], "")) };
-    let describe_once = |n| async move { hostile.call(n, &describe(n), PATIENCE).await };
-    storm(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], describe_once).await;
-    let described: DescribeWorkflowExecutionResponse = hostile.insist(0, &describe(0)).await;
-    assert_eq!(described.pending_activities[0].heartbeat_details, blobs(), "what was evicted is loaded again");
+    let describe_once = |n| async move { hostile.call(n, &describe(n), TIMEOUT).await };
+    call_many(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], describe_once).await;
+    let described: DescribeWorkflowExecutionResponse = hostile.call_until_ok(0, &describe(0)).await;
+    assert_eq!(described.pending_activities[0].heartbeat_details, blobs(), "evicted state is reloaded");
 
     let wait = |n: usize| async move {
         let execution = Some(execution(&ids[n], ""));
@@ -170,16 +180,16 @@ pub async fn activity_heartbeats(hostile: &Hostile) {
             wait_new_event: true,
             ..Default::default()
         };
-        let response: GetWorkflowExecutionHistoryResponse = hostile.insist(n, &close).await;
+        let response: GetWorkflowExecutionHistoryResponse = hostile.call_until_ok(n, &close).await;
         usize::from(response.history.is_some_and(|history| !history.events.is_empty()))
     };
     let terminate = async {
         sleep_for(HOLD).await;
-        each(ids.len(), 16, |n| async move {
+        for_each_concurrent(ids.len(), 16, |n| async move {
             let workflow_execution = Some(execution(&ids[n], ""));
             let request =
                 TerminateWorkflowExecutionRequest { namespace: namespace(), workflow_execution, ..Default::default() };
-            drop(hostile.call(n, &request, PATIENCE).await);
+            drop(hostile.call(n, &request, TIMEOUT).await);
         })
         .await;
     };
@@ -191,31 +201,34 @@ pub async fn burst_of_starts(hostile: &Hostile) {
     let ids = &hostile.ids("burst", 300);
     let start = |n: usize| async move {
         hostile
-            .call(n, &StartWorkflowExecutionRequest { input: blobs(), ..start_request(&ids[n], "burst") }, PATIENCE)
+            .call(n, &StartWorkflowExecutionRequest { input: blobs(), ..start_request(&ids[n], "burst") }, TIMEOUT)
             .await
     };
-    let codes = storm(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], start).await;
+    let codes = call_many(ids.len(), ids.len(), &[Code::Ok, ResourceExhausted], start).await;
     assert!(codes.contains_key(&Code::Ok) && codes.contains_key(&ResourceExhausted));
 }
 
 /// Lists runs with large memos. Every page must fit a client's default size limit, and each run must appear once.
-pub async fn listings_of_memos(hostile: &Hostile) {
+pub async fn large_memo_pages(hostile: &Hostile) {
     let (large, medium) = (size(20, 400), 60);
-    each(large + medium, 2, |n| async move {
+    for_each_concurrent(large + medium, 2, |n| async move {
         let memo =
             Payload { data: blob().data.slice(..if n < large { BLOB_BYTES } else { 100_000 }), ..Default::default() };
         let memo = Some(Memo { fields: [("m".to_owned(), memo)].into() });
         hostile
-            .insist::<_, ()>(n, &StartWorkflowExecutionRequest { memo, ..start_request(&format!("memo-{n}"), "memo") })
+            .call_until_ok::<_, ()>(
+                n,
+                &StartWorkflowExecutionRequest { memo, ..start_request(&format!("memo-{n}"), "memo") },
+            )
             .await;
     })
     .await;
     let query = "WorkflowType = 'memo'".to_owned();
     let mut list = ListWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query, ..Default::default() };
-    storm(48, 48, &[Code::Ok, ResourceExhausted], |n| hostile.call(n, &list, PATIENCE)).await;
+    call_many(48, 48, &[Code::Ok, ResourceExhausted], |n| hostile.call(n, &list, TIMEOUT)).await;
     let mut listed = BTreeSet::new();
     loop {
-        let page: ListWorkflowExecutionsResponse = hostile.insist(listed.len(), &list).await;
+        let page: ListWorkflowExecutionsResponse = hostile.call_until_ok(listed.len(), &list).await;
         for run in page.executions {
             assert!(listed.insert(run.execution.expect("named").workflow_id), "listed twice");
         }
@@ -230,7 +243,10 @@ pub async fn listings_of_memos(hostile: &Hostile) {
 /// Requests large histories from a client that keeps its flow-control window closed.
 pub async fn unread_responses(hostile: &Hostile) {
     hostile
-        .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("unread", "unread") })
+        .call_until_ok::<_, ()>(
+            0,
+            &StartWorkflowExecutionRequest { input: blobs(), ..start_request("unread", "unread") },
+        )
         .await;
     let read = GetWorkflowExecutionHistoryRequest {
         namespace: HOSTILE.to_owned(),
@@ -241,9 +257,9 @@ pub async fn unread_responses(hostile: &Hostile) {
     let channel = endpoint(&hostile.addresses[0]).initial_stream_window_size(16).connect_lazy();
     let request = || raw_request::<GetWorkflowExecutionHistoryRequest>(Body::new(Full::new(message.clone())));
     let calls = join_all((0..size(300, 1_000)).map(|_| channel.clone().oneshot(request())));
-    let responses = within("the headers of all responses", PATIENCE, calls).await;
+    let responses = within("the headers of all responses", TIMEOUT, calls).await;
     let code = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers()).map(|it| it.code());
-    let codes: Vec<_> = responses.iter().map(|response| code(response.as_ref().expect("answered"))).collect();
+    let codes: Vec<_> = responses.iter().map(|response| code(response.as_ref().expect("a response arrives"))).collect();
     assert!(codes.contains(&None) && codes.contains(&Some(ResourceExhausted)), "{codes:?}");
     sleep_for(HOLD).await;
 }
@@ -273,14 +289,14 @@ pub async fn unfinished_requests(hostile: &Hostile) {
             }));
         });
     }
-    until("all bodies sent or rejected", PATIENCE, || async {
+    until("all bodies sent or rejected", TIMEOUT, || async {
         let settled = settled.load(Ordering::Relaxed);
         if settled == counts.iter().sum::<usize>() { Ok(()) } else { Err(settled) }
     })
     .await;
     // A large request waits only until the stalled ones become eligible for eviction.
     hostile
-        .insist::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("late", "late") })
+        .call_until_ok::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("late", "late") })
         .await;
 }
 
@@ -288,11 +304,11 @@ pub async fn unfinished_requests(hostile: &Hostile) {
 pub async fn padded_requests(hostile: &Hostile) {
     let ids = &hostile.ids("padded", size(140, 600));
     let padding = &vec![0; REQUEST_BYTES];
-    each(ids.len(), 3, |n| async move {
+    for_each_concurrent(ids.len(), 3, |n| async move {
         let input = Some(Payloads { payloads: vec![Payload { data: "1".into(), ..Default::default() }] });
         let mut request = StartWorkflowExecutionRequest { input, ..start_request(&ids[n], "padded") }.encode_to_vec();
         encode_field(9_999, padding, &mut request);
-        hostile.insist_encoded::<StartWorkflowExecutionRequest>(hostile.leader, request.into()).await;
+        hostile.send_until_ok::<StartWorkflowExecutionRequest>(hostile.leader, request.into()).await;
     })
     .await;
 }
@@ -303,9 +319,9 @@ pub async fn many_small_payloads(hostile: &Hostile) {
     let payload = Payload { metadata: [("k".to_owned(), Bytes::new())].into(), ..Default::default() };
     let input = Some(Payloads { payloads: vec![payload; 5_000] });
     let input = &StartWorkflowExecutionRequest { input, ..Default::default() }.encode_to_vec();
-    each(ids.len(), 3, |n| async move {
+    for_each_concurrent(ids.len(), 3, |n| async move {
         let request = [&start_request(&ids[n], "small").encode_to_vec()[..], input].concat();
-        hostile.insist_encoded::<StartWorkflowExecutionRequest>(n, request.into()).await;
+        hostile.send_until_ok::<StartWorkflowExecutionRequest>(n, request.into()).await;
     })
     .await;
 }
@@ -317,7 +333,7 @@ pub async fn one_heavy_workflow(hostile: &Hostile) {
     for task_token in start_activities(hostile, hostile.leader, id, "heavy", size(6, 60)).await {
         let (namespace, details) = (HOSTILE.to_owned(), empty_payloads(60_000));
         let heartbeat = RecordActivityTaskHeartbeatRequest { namespace, task_token, details, ..Default::default() };
-        rejections.extend(hostile.call(hostile.leader, &heartbeat, PATIENCE).await.err());
+        rejections.extend(hostile.call(hostile.leader, &heartbeat, TIMEOUT).await.err());
     }
     let is_explained =
         |status: &tonic::Status| status.code() == ResourceExhausted && status.message().contains("pending state");
@@ -325,8 +341,8 @@ pub async fn one_heavy_workflow(hostile: &Hostile) {
     let describe =
         DescribeWorkflowExecutionRequest { namespace: HOSTILE.to_owned(), execution: Some(execution(id, "")) };
     for node in 0..3 {
-        let described: DescribeWorkflowExecutionResponse = hostile.insist(node, &describe).await;
-        assert!(described.pending_activities[0].heartbeat_details.is_some(), "what was accepted can be read");
+        let described: DescribeWorkflowExecutionResponse = hostile.call_until_ok(node, &describe).await;
+        assert!(described.pending_activities[0].heartbeat_details.is_some(), "accepted heartbeats are readable");
     }
 }
 
@@ -336,7 +352,7 @@ pub async fn scheduled_starts(hostile: &Hostile) {
     const EPOCH: i64 = 1_700_000_000;
     let ids = &hostile.ids("scheduled", size(4, 40));
     let time = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
-    each(ids.len(), 4, |n| async move {
+    for_each_concurrent(ids.len(), 4, |n| async move {
         let workflow = NewWorkflowExecutionInfo {
             workflow_id: ids[n].clone(),
             workflow_type: Some(WorkflowType { name: "Scheduled".to_owned() }),
@@ -364,13 +380,13 @@ pub async fn scheduled_starts(hostile: &Hostile) {
             initial_patch: Some(SchedulePatch { backfill_request: vec![backfill], ..Default::default() }),
             ..Default::default()
         };
-        hostile.insist::<_, ()>(n, &create).await;
+        hostile.call_until_ok::<_, ()>(n, &create).await;
     })
     .await;
     let query = "WorkflowType = 'Scheduled'".to_owned();
     let count = &CountWorkflowExecutionsRequest { namespace: HOSTILE.to_owned(), query };
-    until("every scheduled start", PATIENCE, || async {
-        let CountWorkflowExecutionsResponse { count, .. } = hostile.insist(0, count).await;
+    until("every scheduled start", TIMEOUT, || async {
+        let CountWorkflowExecutionsResponse { count, .. } = hostile.call_until_ok(0, count).await;
         if count == MINUTES * ids.len() as i64 { Ok(()) } else { Err(count) }
     })
     .await;
@@ -385,16 +401,16 @@ fn empty_payloads(count: usize) -> Option<Payloads> {
 async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, count: usize) -> Vec<Bytes> {
     let command = |number: usize| schedule_activity(&number.to_string(), kind);
     let namespace = || HOSTILE.to_owned();
-    hostile.insist::<_, ()>(node, &start_request(id, kind)).await;
-    let task: PollWorkflowTaskQueueResponse = hostile.insist(node, &poll_request(HOSTILE, kind)).await;
+    hostile.call_until_ok::<_, ()>(node, &start_request(id, kind)).await;
+    let task: PollWorkflowTaskQueueResponse = hostile.call_until_ok(node, &poll_request(HOSTILE, kind)).await;
     let (task_token, commands) = (task.task_token, (0..count).map(command).collect());
     let done =
         RespondWorkflowTaskCompletedRequest { namespace: namespace(), task_token, commands, ..Default::default() };
-    hostile.insist::<_, ()>(node, &done).await;
+    hostile.call_until_ok::<_, ()>(node, &done).await;
     let poll = PollActivityTaskQueueRequest { namespace: namespace(), task_queue: queue(kind), ..Default::default() };
     let mut tokens = Vec::new();
     for _ in 0..count {
-        tokens.push(hostile.insist::<_, PollActivityTaskQueueResponse>(node, &poll).await.task_token);
+        tokens.push(hostile.call_until_ok::<_, PollActivityTaskQueueResponse>(node, &poll).await.task_token);
     }
     tokens
 }
@@ -403,7 +419,7 @@ async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, 
 pub async fn idle_connections(hostile: &Hostile) {
     let mut connections = Vec::new();
     for _ in 0..700 {
-        let mut stream = TcpStream::connect(&hostile.addresses[0]).await.expect("it listens");
+        let mut stream = TcpStream::connect(&hostile.addresses[0]).await.expect("connect to the port");
         drop(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await);
         connections.push(stream);
     }
@@ -416,17 +432,17 @@ pub async fn large_names_and_metadata(hostile: &Hostile) {
     let huge = || "x".repeat(REQUEST_BYTES);
     let namespace = || HOSTILE.to_owned();
     let poll = PollWorkflowTaskQueueRequest { worker_instance_key: huge(), ..poll_request(HOSTILE, "q") };
-    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &poll, PATIENCE)).await;
+    call_many(1, 1, &[InvalidArgument], |n| hostile.call(n, &poll, TIMEOUT)).await;
     let shutdown = ShutdownWorkerRequest { namespace: namespace(), sticky_task_queue: huge(), ..Default::default() };
-    storm(1, 1, &[InvalidArgument], |n| hostile.call(n, &shutdown, PATIENCE)).await;
+    call_many(1, 1, &[InvalidArgument], |n| hostile.call(n, &shutdown, TIMEOUT)).await;
     let grow = |n: usize| async move {
         let data = [(n.to_string(), "x".repeat(300_000))].into();
         let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
         hostile
-            .call(0, &UpdateNamespaceRequest { namespace: namespace(), update_info, ..Default::default() }, PATIENCE)
+            .call(0, &UpdateNamespaceRequest { namespace: namespace(), update_info, ..Default::default() }, TIMEOUT)
             .await
     };
-    let codes = storm(8, 1, &[Code::Ok, InvalidArgument], grow).await;
+    let codes = call_many(8, 1, &[Code::Ok, InvalidArgument], grow).await;
     assert!(codes.get(&Code::Ok) <= Some(&3) && codes.contains_key(&InvalidArgument));
 }
 

@@ -25,7 +25,7 @@ use tonic::{Code, Request, Status};
 
 pub const HOSTILE: &str = "hostile";
 /// Far longer than anything should take.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Connections to each node.
 const CONNECTIONS: usize = 4;
@@ -43,7 +43,7 @@ impl Hostile {
     pub async fn register(cluster: &Cluster) -> Self {
         let addresses = cluster.addresses();
         let channels = (0..CONNECTIONS).flat_map(|_| &addresses).map(|address| endpoint(address).connect_lazy());
-        let status = cluster.status().await.expect("a healthy cluster answers");
+        let status = cluster.status().await.expect("fetch the cluster status");
         let leader = cluster.leader(status.shards[0].group_id).await - 1;
         let mut hostile = Self { leader, channels: channels.collect(), addresses, namespace_id: String::new(), status };
         let register = RegisterNamespaceRequest {
@@ -51,20 +51,21 @@ impl Hostile {
             workflow_execution_retention_period: Some(prost_types::Duration { seconds: 86_400, nanos: 0 }),
             ..Default::default()
         };
-        hostile.insist::<_, ()>(0, &register).await;
+        hostile.call_until_ok::<_, ()>(0, &register).await;
         let describe = DescribeNamespaceRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
         for node in 0..hostile.addresses.len() {
-            let described = until("the namespace", PATIENCE, || hostile.call(node, &describe, PATIENCE)).await;
+            let described = until("the namespace", TIMEOUT, || hostile.call(node, &describe, TIMEOUT)).await;
             let described = DescribeNamespaceResponse::decode(described).expect("valid");
-            hostile.namespace_id = described.namespace_info.expect("it is described").id;
+            hostile.namespace_id = described.namespace_info.expect("the response has namespace info").id;
         }
         hostile
     }
 
     /// Returns workflow ids that all belong to the targeted shard, so that one leader takes the whole load.
     pub fn ids(&self, prefix: &str, count: usize) -> Vec<String> {
-        let is_aimed = |id: &String| shard_of(&self.status, &self.namespace_id, id) == self.status.shards[0].group_id;
-        (0..).map(|number| format!("{prefix}-{number}")).filter(is_aimed).take(count).collect()
+        let is_targeted =
+            |id: &String| shard_of(&self.status, &self.namespace_id, id) == self.status.shards[0].group_id;
+        (0..).map(|number| format!("{prefix}-{number}")).filter(is_targeted).take(count).collect()
     }
 
     /// Makes one attempt on the connection selected by `number`. Accepts responses up to 4 MiB, the client default.
@@ -91,14 +92,14 @@ impl Hostile {
     }
 
     /// Retries until the request succeeds. A rejection for lack of memory must be temporary.
-    pub async fn insist<Q: Message + Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
-        A::decode(self.insist_encoded::<Q>(number, request.encode_to_vec().into()).await).expect("a valid response")
+    pub async fn call_until_ok<Q: Message + Name, A: Message + Default>(&self, number: usize, request: &Q) -> A {
+        A::decode(self.send_until_ok::<Q>(number, request.encode_to_vec().into()).await).expect("a valid response")
     }
 
-    pub async fn insist_encoded<Q: Name>(&self, number: usize, bytes: Bytes) -> Bytes {
-        let end = Instant::now() + PATIENCE;
+    pub async fn send_until_ok<Q: Name>(&self, number: usize, bytes: Bytes) -> Bytes {
+        let end = Instant::now() + TIMEOUT;
         loop {
-            match self.send::<Q>(number, bytes.clone(), PATIENCE, false).await {
+            match self.send::<Q>(number, bytes.clone(), TIMEOUT, false).await {
                 Ok(response) => return response,
                 Err(status) => {
                     let is_transient = matches!(status.code(), Code::ResourceExhausted | Code::Unavailable);
@@ -112,11 +113,16 @@ impl Hostile {
 
 /// Runs `count` calls, `concurrency` of them in parallel, and counts their status codes. Only the `allowed` codes may
 /// occur, plus UNAVAILABLE, which an election on a slow machine can cause.
-pub async fn storm<W>(count: usize, at_once: usize, allowed: &[Code], call: impl Fn(usize) -> W) -> HashMap<Code, usize>
+pub async fn call_many<W>(
+    count: usize,
+    concurrency: usize,
+    allowed: &[Code],
+    call: impl Fn(usize) -> W,
+) -> HashMap<Code, usize>
 where
     W: Future<Output = Result<Bytes, Status>>,
 {
-    let mut outcomes = stream::iter(0..count).map(call).buffer_unordered(at_once);
+    let mut outcomes = stream::iter(0..count).map(call).buffer_unordered(concurrency);
     let mut codes = HashMap::new();
     while let Some(outcome) = outcomes.next().await {
         let code = outcome.as_ref().map_or_else(Status::code, |_| Code::Ok);
@@ -134,12 +140,12 @@ where
 }
 
 /// Runs `work` for each number below `count`, with the given concurrency.
-pub async fn each<W: Future<Output = ()>>(count: usize, at_once: usize, work: impl Fn(usize) -> W) {
-    stream::iter(0..count).for_each_concurrent(at_once, work).await;
+pub async fn for_each_concurrent<W: Future<Output = ()>>(count: usize, concurrency: usize, work: impl Fn(usize) -> W) {
+    stream::iter(0..count).for_each_concurrent(concurrency, work).await;
 }
 
 pub fn endpoint(address: &str) -> Endpoint {
-    Endpoint::from_shared(format!("http://{address}")).expect("host and port")
+    Endpoint::from_shared(format!("http://{address}")).expect("address is host:port")
 }
 
 /// Returns the path of the RPC whose request type is `Q`.

@@ -8,11 +8,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::attacks::schedule_activity;
-use super::hostile::{HOSTILE, Hostile, PATIENCE, each, poll_request, queue, start_request};
+use super::hostile::{HOSTILE, Hostile, TIMEOUT, for_each_concurrent, poll_request, queue, start_request};
 use super::{Honest, metric};
 
 const WORKFLOWS: usize = 10;
-const QUEUES_OF_WORKFLOW: usize = 500;
+const QUEUES_PER_WORKFLOW: usize = 500;
 
 fn name(workflow: usize, number: usize) -> String {
     format!("{workflow}-{number:0500}")
@@ -26,7 +26,7 @@ async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
     cluster.wait_healthy().await;
     let hostile = &Hostile::register(&cluster).await;
     let honest = Honest::new(cluster.addresses());
-    honest.work_during(each(WORKFLOWS, 1, |workflow| schedule_on_many_queues(hostile, workflow))).await;
+    honest.work_during(for_each_concurrent(WORKFLOWS, 1, |workflow| schedule_on_many_queues(hostile, workflow))).await;
     check_accounts(port, &["backlogs", "brokers"]).await;
     poll_some(hostile, 0).await;
 
@@ -38,21 +38,21 @@ async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
 }
 
 async fn schedule_on_many_queues(hostile: &Hostile, workflow: usize) {
-    hostile.insist::<_, ()>(0, &start_request(&workflow.to_string(), "queues")).await;
-    let task: PollWorkflowTaskQueueResponse = hostile.insist(0, &poll_request(HOSTILE, "queues")).await;
-    let commands = (0..QUEUES_OF_WORKFLOW).map(|n| schedule_activity(&n.to_string(), &name(workflow, n))).collect();
+    hostile.call_until_ok::<_, ()>(0, &start_request(&workflow.to_string(), "queues")).await;
+    let task: PollWorkflowTaskQueueResponse = hostile.call_until_ok(0, &poll_request(HOSTILE, "queues")).await;
+    let commands = (0..QUEUES_PER_WORKFLOW).map(|n| schedule_activity(&n.to_string(), &name(workflow, n))).collect();
     let (namespace, task_token) = (HOSTILE.to_owned(), task.task_token);
     let done = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
-    hostile.insist::<_, ()>(0, &done).await;
+    hostile.call_until_ok::<_, ()>(0, &done).await;
 }
 
 /// Polls every hundredth queue, beginning with `first`.
 async fn poll_some(hostile: &Hostile, first: usize) {
-    each(WORKFLOWS * QUEUES_OF_WORKFLOW / 100, 10, |n| async move {
+    for_each_concurrent(WORKFLOWS * QUEUES_PER_WORKFLOW / 100, 10, |n| async move {
         let (workflow, number) = (n % WORKFLOWS, n / WORKFLOWS * 100 + first);
         let (namespace, task_queue) = (HOSTILE.to_owned(), queue(&name(workflow, number)));
         let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
-        let task: PollActivityTaskQueueResponse = hostile.insist(0, &poll).await;
+        let task: PollActivityTaskQueueResponse = hostile.call_until_ok(0, &poll).await;
         assert_eq!(task.activity_id, number.to_string());
     })
     .await;
@@ -63,10 +63,10 @@ async fn check_accounts(port: u16, accounts: &[&str]) {
         let read = |name: &'static str| async move {
             metric(port, &format!("memory_budget_{name}{{account=\"{account}\"}}")).await.unwrap_or(0.0)
         };
-        until("evictions that keep the account within its capacity", PATIENCE, || async {
+        until("evictions that keep the account within its capacity", TIMEOUT, || async {
             let (evictions, used) = (read("evictions").await, read("used_bytes").await);
-            let is_kept = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
-            if is_kept { Ok(()) } else { Err((account, evictions, used)) }
+            let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
+            if is_bounded { Ok(()) } else { Err((account, evictions, used)) }
         })
         .await;
     }

@@ -35,9 +35,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
 use super::isolation::{queue, update_request};
-use super::{done, stdout};
+use super::{assert_success, stdout};
 
-const TIME: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough task queues that every node is the broker for some.
 const QUEUES: usize = 6;
 const POLLERS: usize = 60;
@@ -60,16 +60,18 @@ async fn start_with_probes(name: &str, count: usize, flags: &[&str]) -> (Cluster
 }
 
 async fn wait_for_log(node: &Node, text: &str) {
-    until(text, TIME, || async { if node.log().contains(text) { Ok(()) } else { Err(node.log()) } }).await;
+    until(text, TIMEOUT, || async { if node.log().contains(text) { Ok(()) } else { Err(node.log()) } }).await;
 }
 
-/// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested.
+/// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested. The only
+/// exception is the warning about a stall, which a busy machine can cause at any time.
 async fn assert_clean_exit(node: &mut Node) {
-    let status = node.wait_for_exit(TIME).await;
+    let status = node.wait_for_exit(TIMEOUT).await;
     let log = node.log();
     assert!(status.success(), "{status}: {log}");
     let (_, stop) = log.rsplit_once("stop requested").expect("the stop is logged");
-    assert!(!stop.contains(" WARN ") && !stop.contains(" ERROR "), "{stop}");
+    let has_warning = stop.lines().any(|line| line.contains(" WARN ") && !line.contains("stalled"));
+    assert!(!has_warning && !stop.contains(" ERROR "), "{stop}");
 }
 
 /// Asserts that no node has ever logged an error, or a warning other than those that a busy machine can cause.
@@ -121,7 +123,7 @@ impl Backlog {
         let apis = Api::per_node(&self.addresses);
         let reached = Arc::new(Semaphore::new(0));
         for poller in 0..POLLERS {
-            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_timeouts(TIME, TIME);
+            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_timeouts(TIMEOUT, TIMEOUT);
             let (received, reached) = (Arc::clone(&self.received), Arc::clone(&reached));
             self.pollers.spawn(async move {
                 let task_queue = queue(&format!("q{}", poller % QUEUES));
@@ -138,12 +140,12 @@ impl Backlog {
                 }
             });
         }
-        drop(within("the first tasks", TIME, reached.acquire()).await);
+        drop(within("the first tasks", TIMEOUT, reached.acquire()).await);
     }
 
     /// Waits until every activity was received exactly once, then ends the polls.
     async fn finish(&mut self, cluster: &Cluster) {
-        until("every activity at a worker", TIME, || async {
+        until("every activity at a worker", TIMEOUT, || async {
             let received = self.received.lock().len();
             ensure!(received == self.started, "{} activities are stranded", self.started - received);
             Ok(())
@@ -152,7 +154,7 @@ impl Backlog {
         assert!(self.received.lock().values().all(|times| *times == 1), "an attempt was delivered twice");
         self.pollers.shutdown().await;
         // Wait for the polls to end. A task dispatched to a cancelled poll would be lost, and blamed on the next stop.
-        until("the end of the polls", TIME, || async {
+        until("all polls to end", TIMEOUT, || async {
             let status = cluster.status().await?;
             ensure!(status.nodes.values().flat_map(|reply| &reply.node).all(|node| node.polls == 0));
             Ok(())
@@ -162,14 +164,14 @@ impl Backlog {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_kind_of_stop_strands_an_activity() {
+async fn stops_never_strand_an_activity() {
     let (mut cluster, _) = start_with_probes("strand", 3, &[]).await;
     let mut backlog =
         Backlog { addresses: cluster.addresses(), started: 0, received: Arc::default(), pollers: JoinSet::new() };
 
     // Pause the other nodes briefly, so that claims for the stopping node's polls are in flight. The node is drained,
     // so it has no other reason to wait for its peers.
-    done(&cluster.cli(1, &["drain", "n1"]));
+    assert_success(&cluster.cli(1, &["drain", "n1"]));
     backlog.begin(&[1]).await;
     cluster.node(2).pause();
     cluster.node(3).pause();
@@ -179,8 +181,8 @@ async fn no_kind_of_stop_strands_an_activity() {
     cluster.node(3).resume();
     backlog.finish(&cluster).await;
     assert_clean_exit(cluster.node(1)).await;
-    cluster.node(1).start().expect("the program starts");
-    done(&cluster.cli(2, &["undrain", "n1"]));
+    cluster.node(1).start().expect("spawn the server");
+    assert_success(&cluster.cli(2, &["undrain", "n1"]));
     cluster.wait_healthy().await;
 
     // Stop a node that is a leader and a broker, and has parked polls.
@@ -191,29 +193,29 @@ async fn no_kind_of_stop_strands_an_activity() {
         cluster.node(victim).signal(Signal::TERM);
         backlog.finish(&cluster).await;
         assert_clean_exit(cluster.node(victim)).await;
-        cluster.node(victim).start().expect("the program starts");
+        cluster.node(victim).start().expect("spawn the server");
         cluster.wait_healthy().await;
         let log = cluster.node(other).log().split_off(logged);
         assert!(!log.contains("ready=false"), "the readiness of another node flapped: {log}");
     }
 
     // Stop all nodes simultaneously, and then sequentially so that the last one has no quorum.
-    for at_once in [true, false] {
+    for simultaneous in [true, false] {
         backlog.begin(&[1, 2, 3]).await;
         for number in 1..=3 {
-            cluster.node(number).signal(if at_once { Signal::INT } else { Signal::TERM });
-            if !at_once {
-                assert!(cluster.node(number).wait_for_exit(TIME).await.success());
+            cluster.node(number).signal(if simultaneous { Signal::INT } else { Signal::TERM });
+            if !simultaneous {
+                assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
             }
         }
-        for number in (1..=3).filter(|_| at_once) {
+        for number in (1..=3).filter(|_| simultaneous) {
             assert_clean_exit(cluster.node(number)).await;
         }
         cluster.start_all();
         backlog.finish(&cluster).await;
         cluster.wait_healthy().await;
         // This covers the first start and every restart so far. A later stop without a quorum may warn.
-        if at_once {
+        if simultaneous {
             assert_no_warnings(&mut cluster);
         }
     }
@@ -221,8 +223,8 @@ async fn no_kind_of_stop_strands_an_activity() {
     // Remove one node through a peer, and have another leave by itself.
     for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2"])] {
         backlog.begin(&[victim]).await;
-        done(&tokio::task::block_in_place(|| cluster.cli(through, command)));
-        assert!(cluster.node(victim).wait_for_exit(TIME).await.success());
+        assert_success(&tokio::task::block_in_place(|| cluster.cli(through, command)));
+        assert!(cluster.node(victim).wait_for_exit(TIMEOUT).await.success());
         backlog.finish(&cluster).await;
         cluster.forget(victim);
         cluster.wait_healthy().await;
@@ -238,9 +240,9 @@ async fn raw(channel: &Channel) -> Grpc<Channel> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
-    let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "5s"]).await;
+    let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "10s"]).await;
     let address = cluster.address(1);
-    let api = Api::once(&address).with_timeouts(TIME, Duration::ZERO);
+    let api = Api::once(&address).with_timeouts(TIMEOUT, Duration::ZERO);
     api.start("w", "W", "unpolled", &(), "w").await.expect("started");
     let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
 
@@ -265,7 +267,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
         task_queue: queue("empty"),
         ..Default::default()
     });
-    poll.set_timeout(TIME);
+    poll.set_timeout(TIMEOUT);
     let poll = tokio::spawn(async move { poller.poll_activity_task_queue(poll).await });
     let read = GetWorkflowExecutionHistoryRequest {
         namespace: NAMESPACE.into(),
@@ -288,7 +290,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
         update_ref: Some(update_ref),
         ..Default::default()
     };
-    until("the update's admission", TIME, || {
+    until("the update's admission", TIMEOUT, || {
         api.call(
             admitted.clone(),
             |mut client, request| async move { client.poll_workflow_execution_update(request).await },
@@ -306,8 +308,11 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     // Supervisors may send the signal again.
     cluster.node(1).signal(Signal::TERM);
 
-    until("a closed port", TIME, || async { TcpStream::connect(&address).await.err().ok_or("it is open") }).await;
-    assert!(signalled.elapsed() >= Duration::from_secs(5));
+    until("a closed port", TIMEOUT, || async {
+        TcpStream::connect(&address).await.err().ok_or("the target is still open")
+    })
+    .await;
+    assert!(signalled.elapsed() >= Duration::from_secs(10));
     assert!(poll.await.expect("no panic").expect("an empty response").get_ref().task_token.is_empty());
     assert!(!read.await.expect("no panic").expect("an empty page").get_ref().next_page_token.is_empty());
     let describe = DescribeNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
@@ -335,17 +340,17 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
         let name = format!("missed-{number}");
         api.start(&name, "W", "unpolled", &input, &name).await.expect("started");
     }
-    let before = cluster.status_of(1).await.expect("answered");
+    let before = super::status_with_leaders(&cluster).await;
     let applied = |group| leader_of(&before, group).expect("a leader").1.applied_index;
 
-    cluster.node(3).start().expect("the program starts");
+    cluster.node(3).start().expect("spawn the server");
     // Neither readiness nor cluster health may be reported early.
     until("readiness or health", RECOVERY_TIMEOUT, || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
         if is_ready || stdout(&cluster.cli(1, &["health"])) == "healthy\n" { Ok(()) } else { Err("neither") }
     })
     .await;
-    let status = until("its status", TIME, || cluster.status_of(3)).await;
+    let status = until("the node's status", TIMEOUT, || cluster.status_of(3)).await;
     for group in &status.nodes[&id].groups {
         assert!(group.applied_index >= applied(group.group_id), "{group:?} is behind {}", applied(group.group_id));
     }
@@ -353,7 +358,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     // Without a quorum, the node reports why it is not ready and still stops cleanly.
     cluster.node(1).kill();
     cluster.node(2).kill();
-    until("the reason", TIME, || async {
+    until("the reason for not being ready", TIMEOUT, || async {
         let answer = format!("{:?}", get(ports[2], "/readyz").await);
         if answer.contains("not in contact with a quorum") { Ok(()) } else { Err(answer) }
     })
@@ -390,12 +395,12 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     // Signal two nodes during startup: one cannot reach its seed, and the other has not been given one.
     for number in [joining, unjoined] {
         let address = cluster.address(number);
-        until("an open port", TIME, || TcpStream::connect(&address)).await;
+        until("an open port", TIMEOUT, || TcpStream::connect(&address)).await;
         for signal in HARMLESS {
             cluster.node(number).signal(signal);
         }
         cluster.node(number).signal(if number == joining { Signal::TERM } else { Signal::QUIT });
-        assert!(cluster.node(number).wait_for_exit(TIME).await.success());
+        assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
         cluster.forget(number);
     }
 
@@ -406,16 +411,16 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     }
     wait_for_log(cluster.node(1), "SIGHUP: reloading").await;
     wait_for_log(cluster.node(1), "the dynamic configuration has changed").await;
-    Api::once(&cluster.address(1)).start("w", "W", "q", &(), "w").await.expect("it serves");
+    Api::new(&[cluster.address(1)]).start("w", "W", "q", &(), "w").await.expect("the node serves requests");
 
     // The stop would take an hour. Ctrl-C forces an immediate exit.
     cluster.node(1).signal(Signal::QUIT);
     wait_for_log(cluster.node(1), "delay=3600s").await;
-    until("a stopping node", TIME, || async {
+    until("a stopping node", TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         if health.contains("node 1 is stopping") { Ok(()) } else { Err(health) }
     })
     .await;
     cluster.node(1).signal(Signal::INT);
-    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(130));
+    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(130));
 }

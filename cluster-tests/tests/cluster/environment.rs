@@ -17,7 +17,7 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{done, refused};
+use super::{assert_error, assert_success};
 
 /// Creates an unstarted single-node cluster, and returns it with its metrics port.
 fn single(name: &str) -> (Cluster, u16) {
@@ -50,9 +50,9 @@ async fn wait_logged(node: &Node, text: &str) {
 /// Returns a full pipe. The next write blocks, as it would on a stopped terminal.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
-    fcntl_setfl(&writer, OFlags::NONBLOCK).expect("set");
+    fcntl_setfl(&writer, OFlags::NONBLOCK).expect("the value is set");
     while writer.write(&[b'\n'; 4096]).is_ok() {}
-    fcntl_setfl(&writer, OFlags::empty()).expect("set");
+    fcntl_setfl(&writer, OFlags::empty()).expect("the value is set");
     (reader, writer)
 }
 
@@ -82,7 +82,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
         let node = cluster.node(1);
         // Each of these flags causes some output.
         node.flags.extend(["--log-level=info", "--log-config", "--ui-port=1", "--unknown"].map(String::from));
-        node.start_command(node.dev_command(), redirect).expect("the program starts");
+        node.start_command(node.dev_command(), redirect).expect("spawn the server");
         assert_serves(node, "w").await;
         if fails {
             wait_dropped(port, "write_failed").await;
@@ -90,7 +90,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
         assert!(node.stop().await.success());
 
         node.flags = vec!["--config=missing.toml".to_string()];
-        node.start_command(node.command(), redirect).expect("the program starts");
+        node.start_command(node.command(), redirect).expect("spawn the server");
         assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
     }))
     .await;
@@ -106,7 +106,7 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     fs::write(&file, keys).expect("written");
     node.flags.extend([format!("--dynamic-config={}", file.display()), "--log-format=json".to_string()]);
     let (reader, writer) = full_pipe();
-    node.start_command(node.command(), |command| _ = command.stderr(writer)).expect("the program starts");
+    node.start_command(node.command(), |command| _ = command.stderr(writer)).expect("spawn the server");
     assert_serves(node, "w").await;
     wait_dropped(port, "buffer_full").await;
 
@@ -122,10 +122,10 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_cannot_flood_the_log_and_the_last_line_is_written() {
+async fn bad_connections_cannot_flood_the_log() {
     let (mut cluster, port) = single("log-flood");
     let node = cluster.node(1);
-    node.start().expect("the program starts");
+    node.start().expect("spawn the server");
     assert_serves(node, "w").await;
     let before = node.log().lines().count();
     for address in [node.location.internal.clone(), node.location.api.clone(), format!("127.0.0.1:{port}")] {
@@ -142,7 +142,7 @@ async fn a_stranger_cannot_flood_the_log_and_the_last_line_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
+async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files() {
     let limit = |bytes: u32| format!("limit.maxIDLength: [{{value: {bytes}}}]\n");
     type Replace = fn(&Path);
     let replacements: [(Replace, &str); 4] = [
@@ -159,12 +159,12 @@ async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
         let write = |bytes| {
             let fresh = path.with_extension("new");
             fs::write(&fresh, limit(bytes)).expect("written");
-            File::open(&fresh).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("set");
+            File::open(&fresh).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("the value is set");
             fs::rename(fresh, &path).expect("renamed");
         };
         write(90);
         node.flags.push(format!("--dynamic-config={}", path.display()));
-        node.start().expect("the program starts");
+        node.start().expect("spawn the server");
         let (api, id) = (Api::new(std::slice::from_ref(&node.location.api)), "x".repeat(50));
         assert_serves(node, &id).await;
         write(40);
@@ -182,13 +182,13 @@ async fn the_dynamic_configuration_follows_content_and_outlasts_bad_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_file_that_hangs_or_never_ends_does_not_hold_a_start() {
+async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
     let (mut cluster, _) = single("hung-file");
     let node = cluster.node(1);
     let path = node.dir.join("dynamic.yaml");
     make_fifo(&path);
     node.flags = vec![format!("--dynamic-config={}", path.display())];
-    node.start().expect("the program starts");
+    node.start().expect("spawn the server");
     // Opening succeeds once the node has opened the FIFO. Holding it open keeps the node's read blocked.
     let open = || async { rustix::fs::open(&path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) };
     let _writer = until("a reader", RECOVERY_TIMEOUT, open).await;
@@ -196,7 +196,7 @@ async fn a_configuration_file_that_hangs_or_never_ends_does_not_hold_a_start() {
 
     for flag in ["--config", "--dynamic-config"] {
         node.flags = vec![format!("{flag}=/dev/zero")];
-        refused(&node.command().output().expect("the program runs"), "/dev/zero: it is larger than");
+        assert_error(&node.command().output().expect("run the command"), "/dev/zero: it is larger than");
     }
 }
 
@@ -223,7 +223,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
     let file = node.dir.join("node.toml");
     fs::write(&file, format!("metrics-port = {port}\n")).expect("written");
     node.flags = vec![format!("--config={}", file.display())];
-    node.start_command(node.command(), set).expect("the program starts");
+    node.start_command(node.command(), set).expect("spawn the server");
     wait_logged(node, "BRISTLECONE_METRICS_PORT").await;
     wait_metric(port, "memory_budget_limit_bytes", |bytes| bytes > 0.0).await;
     cluster.wait_healthy().await;
@@ -233,12 +233,12 @@ async fn service_links_and_empty_variables_count_as_unset() {
     {
         let mut command = Command::new(server_binary());
         set(command.args(words));
-        done(&command.output().expect("the program runs"));
+        assert_success(&command.output().expect("run the command"));
     }
 }
 
 #[test]
-fn an_invalid_variable_is_named() {
+fn error_names_the_invalid_variable() {
     let cases: [(&str, &str, &[u8]); 12] = [
         ("start", "BRISTLECONE_METRICS_PORT", b"ninety"),
         ("start", "BRISTLECONE_NODE_NAME", b"\xff"),
@@ -258,6 +258,6 @@ fn an_invalid_variable_is_named() {
         command.args(words.split(' ')).env_clear().env(name, OsStr::from_bytes(value));
         // If the node ignores the variable, this directory makes it fail instead of running forever.
         command.env("BRISTLECONE_DATA_DIR", "/dev/null/data").env("BRISTLECONE_BOOTSTRAP", "true");
-        refused(&command.output().expect("the program runs"), name);
+        assert_error(&command.output().expect("run the command"), name);
     }
 }

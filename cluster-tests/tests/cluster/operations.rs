@@ -8,33 +8,34 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::{Cluster, until};
 
-use super::{done, json, refused};
+use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
 
-const TIME: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_json_and_exit_codes() {
+async fn cli_prints_tables_json_and_exit_codes() {
     let mut cluster = Cluster::start("codes", 3).await;
-    let table = done(&cluster.cli(2, &["status"]));
+    // The CLI also checks replication lag, so it may report health later than `Cluster::start` returns.
+    let table = assert_success(&wait_cli_success(&cluster, 2, &["status"]).await);
     for address in cluster.addresses() {
         assert!(table.contains(&address), "{table}");
     }
-    let status = json(&cluster.cli(2, &["status", "-o", "json"]), 0);
+    let status = json(&wait_cli_success(&cluster, 2, &["status", "-o", "json"]).await, 0);
     assert_eq!(status["healthy"], true);
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
     // The meta group, and one shard per node.
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
     assert_eq!(json(&cluster.cli(1, &["members", "-o", "json"]), 0).as_array().map(Vec::len), Some(3));
-    assert_eq!(done(&cluster.cli(3, &["health"])), "healthy\n");
+    assert_eq!(assert_success(&wait_cli_success(&cluster, 3, &["health"]).await), "healthy\n");
 
-    refused(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
-    refused(&cluster.cli(1, &["drain", "9"]), "no node 9");
-    refused(&cluster.cli(1, &["remove", "n3"]), "is still running");
-    refused(&cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]), "no group 99");
+    assert_error(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
+    assert_error(&cluster.cli(1, &["drain", "9"]), "no node 9");
+    assert_error(&cluster.cli(1, &["remove", "n3"]), "is still running");
+    assert_error(&cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]), "no group 99");
 
     let lost = cluster.id_of(3).await;
     cluster.node(3).kill();
-    until("bad health", TIME, || async {
+    until("an unhealthy status", TIMEOUT, || async {
         let health = cluster.cli(1, &["health", "-o", "json"]);
         ensure!(health.status.code() == Some(2), "still healthy");
         ensure!(super::stdout(&health).contains(&format!("node {lost} is unreachable")), "{health:?}");
@@ -42,16 +43,17 @@ async fn tables_json_and_exit_codes() {
     })
     .await;
     assert_eq!(json(&cluster.cli(1, &["status", "-o", "json"]), 2)["healthy"], false);
-    refused(&cluster.cli(3, &["status"]), "no node answers");
+    assert_error(&cluster.cli(3, &["status"]), "no node answers");
 
     // A removed node cannot come back, but a new node can reuse its address.
-    done(&cluster.cli(2, &["remove", "n3"]));
-    cluster.node(3).start().expect("the program starts");
-    let ended = cluster.node(3).wait_for_exit(TIME).await;
+    status_with_leaders(&cluster).await;
+    assert_success(&cluster.cli(2, &["remove", "n3"]));
+    cluster.node(3).start().expect("spawn the server");
+    let ended = cluster.node(3).wait_for_exit(TIMEOUT).await;
     assert!(!ended.success());
     assert!(cluster.node(3).log().contains("was removed"), "{}", cluster.node(3).log());
     cluster.replace(3);
-    cluster.node(3).start().expect("the program starts");
+    cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
     assert!(cluster.id_of(3).await > lost);
 }
@@ -59,12 +61,13 @@ async fn tables_json_and_exit_codes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_are_transferred_and_drained() {
     let mut cluster = Cluster::start("drain", 3).await;
-    let status = cluster.status().await.expect("answered");
+    let status = status_with_leaders(&cluster).await;
     for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
         let to = cluster.leader(group).await % 3 + 1;
         let id = cluster.id_of(to).await;
-        let moved =
-            done(&cluster.cli(1, &["transfer-leader", "--group", &group.to_string(), "--to", &format!("n{to}")]));
+        let moved = assert_success(
+            &cluster.cli(1, &["transfer-leader", "--group", &group.to_string(), "--to", &format!("n{to}")]),
+        );
         // Check the command's output, not the status: leaders are rebalanced soon afterwards.
         assert!(moved.contains(&format!("node {id} leads group {group}")), "{moved}");
     }
@@ -72,25 +75,25 @@ async fn leaders_are_transferred_and_drained() {
     let node = cluster.id_of(2).await;
     let drained = json(&cluster.cli(1, &["drain", "n2", "-o", "json"]), 0);
     assert_eq!((drained["node_id"].as_u64(), drained["left"].as_u64()), (Some(node), Some(0)));
-    let status = cluster.status().await.expect("answered");
+    let status = status_with_leaders(&cluster).await;
     for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
         let (leader, _) = leader_of(&status, group).expect("a leader");
         assert_ne!(leader, node, "group {group}");
     }
-    done(&cluster.cli(1, &["undrain", "n2"]));
+    assert_success(&cluster.cli(1, &["undrain", "n2"]));
     // This also waits until leaders are balanced again.
     cluster.wait_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dynamic_configuration_is_followed() {
+async fn dynamic_configuration_is_reloaded() {
     let mut cluster = Cluster::start("dynamic", 1).await;
     assert!(cluster.node(1).stop().await.success());
     let file = cluster.node(1).dir.join("dynamic.yaml");
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
-    cluster.node(1).start().expect("the program starts");
-    assert_eq!(cluster.node(1).wait_for_exit(TIME).await.code(), Some(1));
+    cluster.node(1).start().expect("spawn the server");
+    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(
         cluster.node(1).log().contains("line 1: limit.blobSize.error: expected a list"),
         "{}",
@@ -100,27 +103,27 @@ async fn the_dynamic_configuration_is_followed() {
     let limited =
         |bytes: usize| format!("limit.blobSize.error:\n- value: {bytes}\n  constraints: {{namespace: default}}\n");
     std::fs::write(&file, limited(10)).expect("written");
-    cluster.node(1).start().expect("the program starts");
+    cluster.node(1).start().expect("spawn the server");
     cluster.wait_healthy().await;
     let api = Api::new(&[cluster.address(1)]);
     let input = "more than ten bytes";
-    let refused = api.start("large", "W", "q", &input, "large").await.expect_err("it is too large");
-    assert_eq!(refused.message(), "Blob data size exceeds limit.");
+    let error = api.start("large", "W", "q", &input, "large").await.expect_err("it is too large");
+    assert_eq!(error.message(), "Blob data size exceeds limit.");
     std::fs::write(&file, limited(1_000_000)).expect("written");
-    until("the new limit", TIME, || api.start("large", "W", "q", &input, "large")).await;
+    until("the new limit", TIMEOUT, || api.start("large", "W", "q", &input, "large")).await;
     // After an invalid edit, the node keeps its previous configuration.
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
-    until("a warning", TIME, || {
+    until("a warning", TIMEOUT, || {
         let log = cluster.node(1).log();
         async move { if log.contains("failed to reload the dynamic configuration") { Ok(()) } else { Err(log) } }
     })
     .await;
-    api.start("large-too", "W", "q", &input, "large-too").await.expect("the limit is as it was");
+    api.start("large-too", "W", "q", &input, "large-too").await.expect("the previous limit still applies");
     // Rate limits can be set per namespace.
     std::fs::write(&file, "frontend.namespaceRPS:\n- value: 1\n  constraints: {namespace: default}\n")
         .expect("written");
     let once = Api::once(&cluster.address(1));
-    until("a refusal", TIME, || async {
+    until("a rate limit error", TIMEOUT, || async {
         match once.describe("large").await {
             Err(status) if status.message() == "namespace rate limit exceeded" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -130,40 +133,40 @@ async fn the_dynamic_configuration_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_waits_is_told_to_join_and_leaves_again() {
+async fn nodes_join_and_leave_by_command() {
     let mut cluster = Cluster::start("join", 3).await;
-    let written = write(&cluster, 20).await;
+    let written = start_workflows(&cluster, 20).await;
 
     let fourth = cluster.create(Location::local(), StartMode::Unjoined);
-    cluster.node(fourth).start().expect("the program starts");
-    until("a node that waits", TIME, || async {
+    cluster.node(fourth).start().expect("spawn the server");
+    until("the unjoined node to respond", TIMEOUT, || async {
         let output = cluster.cli(fourth, &["status"]);
         ensure!(super::stderr(&output).contains("belongs to no cluster yet"), "{output:?}");
         Ok(())
     })
     .await;
-    refused(&cluster.cli(fourth, &["join", "nonsense"]), "not HOST:PORT");
+    assert_error(&cluster.cli(fourth, &["join", "nonsense"]), "not HOST:PORT");
     let seed = cluster.node(2).location.internal.clone();
     let joined = json(&cluster.cli(fourth, &["join", &seed, "-o", "json"]), 0);
     assert_eq!(joined["node_id"].as_u64(), Some(cluster.id_of(fourth).await));
     // Shards have three replicas each, and some of those move to the fourth node.
     cluster.wait_healthy().await;
-    check(&cluster, &written).await;
+    assert_workflows_exist(&cluster, &written).await;
 
     let node = cluster.id_of(1).await;
-    done(&cluster.cli(2, &["leave", "n1"]));
-    let ended = cluster.node(1).wait_for_exit(TIME).await;
+    assert_success(&cluster.cli(2, &["leave", "n1"]));
+    let ended = cluster.node(1).wait_for_exit(TIMEOUT).await;
     assert!(ended.success(), "{ended}");
     let members = json(&cluster.cli(2, &["members", "-o", "json"]), 0);
     let gone = members.as_array().and_then(|all| all.iter().find(|member| member["id"] == node)).expect("listed");
     assert_eq!(gone["state"], "removed");
     cluster.forget(1);
     cluster.wait_healthy().await;
-    check(&cluster, &written).await;
+    assert_workflows_exist(&cluster, &written).await;
 }
 
 /// Starts workflows on an unpolled task queue, and returns their ids and run ids.
-async fn write(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
+async fn start_workflows(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
     let api = Api::new(&cluster.addresses());
     let mut written = Vec::new();
     for number in 0..count {
@@ -175,11 +178,11 @@ async fn write(cluster: &Cluster, count: usize) -> Vec<(String, String)> {
 }
 
 /// Asserts that every running node returns all of these workflows.
-async fn check(cluster: &Cluster, written: &[(String, String)]) {
+async fn assert_workflows_exist(cluster: &Cluster, written: &[(String, String)]) {
     for address in cluster.addresses() {
         let api = Api::new(&[address]);
         for (number, (id, run)) in written.iter().enumerate() {
-            let events = api.history(id, run).await.expect("it is kept");
+            let events = api.history(id, run).await.expect("the workflow exists");
             let started = events.first().and_then(|event| event.attributes.clone());
             let Some(
                 bristlecone_proto::temporal::api::history::v1::history_event::Attributes::WorkflowExecutionStartedEventAttributes(
@@ -187,7 +190,7 @@ async fn check(cluster: &Cluster, written: &[(String, String)]) {
                 ),
             ) = started
             else {
-                panic!("{id} does not begin with its start")
+                panic!("the history of {id} lacks a start event")
             };
             assert_eq!(started.input, Some(payloads(&number)));
         }

@@ -12,49 +12,49 @@ use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::{Cluster, until};
 use rand::{Rng, SeedableRng};
 
-const TIME: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_cluster() {
+async fn rejects_node_of_another_cluster() {
     let mut ours = Cluster::start("ours", 1).await;
     let mut other = Cluster::start("other", 1).await;
     let seed = ours.node(1).location.internal.clone();
 
     // A member of one cluster cannot join another.
     let output = other.cli(1, &["join", &seed]);
-    super::refused(&output, "");
+    super::assert_error(&output, "");
     assert!(!super::stderr(&output).is_empty());
 
     // Restarting it with the other cluster as its seed fails too.
     other.node(1).stop().await;
     other.node(1).set_start_mode(StartMode::Join { seeds: vec![seed] });
-    other.node(1).start().expect("the program starts");
-    let ended = other.node(1).wait_for_exit(TIME).await;
+    other.node(1).start().expect("spawn the server");
+    let ended = other.node(1).wait_for_exit(TIMEOUT).await;
     assert_eq!(ended.code(), Some(1), "{ended}");
     assert!(other.node(1).log().contains("cluster ID mismatch"), "{}", other.node(1).log());
     ours.wait_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_another_cluster_took_over() {
+async fn rejects_another_cluster_at_a_members_address() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
     ours.node(3).kill();
     // A node with an empty directory must not bootstrap at this address: it could be ours with its disk unmounted.
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
-    assert_eq!(other.node(1).wait_for_exit(TIME).await.code(), Some(1));
+    assert_eq!(other.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(other.node(1).log().contains("is expected at this address"), "{}", other.node(1).log());
     // A cluster that was bootstrapped elsewhere may move to the address.
     other.node(1).location = Location::local();
-    other.node(1).start().expect("the program starts");
+    other.node(1).start().expect("spawn the server");
     other.wait_healthy().await;
     other.node(1).stop().await;
     other.node(1).location = location;
-    other.node(1).start().expect("the program starts");
+    other.node(1).start().expect("spawn the server");
     // Our nodes dial the other cluster's node, and both sides log why the connection is rejected.
     for (cluster, number) in [(&mut ours, 1), (&mut other, 1)] {
-        until("a refusal in the log", TIME, || {
+        until("a rejection in the log", TIMEOUT, || {
             let log = cluster.node(number).log();
             async move {
                 ensure!(log.contains("cluster ID mismatch"), "{log}");
@@ -68,30 +68,30 @@ async fn an_address_that_another_cluster_took_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_directories_of_others() {
+async fn rejects_foreign_data_directories() {
     let mut cluster = Cluster::start("dirs", 3).await;
 
     // A directory that is in use.
     let twin = cluster.create(Location::local(), StartMode::Unjoined);
     let taken = cluster.node(2).data_dir();
     cluster.node(twin).set_data_dir(taken.clone());
-    cluster.node(twin).start().expect("the program starts");
-    assert_eq!(cluster.node(twin).wait_for_exit(TIME).await.code(), Some(1));
+    cluster.node(twin).start().expect("spawn the server");
+    assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("another process uses"), "{}", cluster.node(twin).log());
 
     // A copy that runs alongside the original. The cluster talks to only one of them.
     cluster.node(2).stop().await;
     let copied = cluster.node(twin).dir.join("copy");
     copy_dir(&taken, &copied);
-    cluster.node(2).start().expect("the program starts");
+    cluster.node(2).start().expect("spawn the server");
     cluster.wait_healthy().await;
     cluster.node(twin).set_data_dir(copied);
-    cluster.node(twin).start().expect("the program starts");
+    cluster.node(twin).start().expect("spawn the server");
     let complaint = "copy of its data directory";
-    until("a complaint about the copy", TIME, || {
+    until("a log line about the copy", TIMEOUT, || {
         let logs: Vec<String> = (1..=4).map(|number| cluster.node(number).log()).collect();
         async move {
-            ensure!(logs.iter().any(|log| log.contains(complaint)), "nobody complains");
+            ensure!(logs.iter().any(|log| log.contains(complaint)), "no node has logged it");
             Ok(())
         }
     })
@@ -100,19 +100,19 @@ async fn data_directories_of_others() {
 
     // A directory that has files but no identity.
     let stranger = cluster.node(twin).dir.join("stranger");
-    fs::create_dir_all(stranger.join("log")).expect("made");
+    fs::create_dir_all(stranger.join("log")).expect("created");
     fs::write(stranger.join("log").join("notes.txt"), "mine").expect("written");
     cluster.node(twin).set_data_dir(stranger.clone());
     cluster.node(twin).set_start_mode(StartMode::Bootstrap);
-    cluster.node(twin).start().expect("the program starts");
-    assert_eq!(cluster.node(twin).wait_for_exit(TIME).await.code(), Some(1));
+    cluster.node(twin).start().expect("spawn the server");
+    assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("no identity file"), "{}", cluster.node(twin).log());
     assert!(stranger.join("log").join("notes.txt").exists());
     cluster.forget(twin);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_mean_nothing() {
+async fn survives_garbage_on_every_port() {
     let mut cluster = Cluster::start("garbage", 3).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     for number in cluster.numbers() {
@@ -136,15 +136,15 @@ async fn bytes_that_mean_nothing() {
     cluster.wait_healthy().await;
     for number in cluster.numbers() {
         let id = format!("after-garbage-{number}");
-        Api::once(&cluster.address(number)).start(&id, "W", "q", &(), &id).await.expect("it serves");
+        Api::new(&[cluster.address(number)]).start(&id, "W", "q", &(), &id).await.expect("the node serves requests");
         let log = cluster.node(number).log();
         assert!(!log.contains("panic"), "{log}");
     }
 }
 
 fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("made");
-    for entry in fs::read_dir(from).expect("there") {
+    fs::create_dir_all(to).expect("created");
+    for entry in fs::read_dir(from).expect("the path exists") {
         let entry = entry.expect("readable");
         let (source, target) = (entry.path(), to.join(entry.file_name()));
         if source.is_dir() {
@@ -156,13 +156,13 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_reader_that_is_gone() {
+fn cli_exits_quietly_on_broken_pipe() {
     // `bristlecone … | head` must exit without an error.
     let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());
     let command = command.args(["debug", "rpcs"]).stdout(std::process::Stdio::piped());
-    let mut process = command.stderr(std::process::Stdio::piped()).spawn().expect("it starts");
+    let mut process = command.stderr(std::process::Stdio::piped()).spawn().expect("start succeeds");
     drop(process.stdout.take());
-    let output = process.wait_with_output().expect("it ends");
-    assert_eq!(super::done(&output), "");
+    let output = process.wait_with_output().expect("wait for completion");
+    assert_eq!(super::assert_success(&output), "");
     assert_eq!(super::stderr(&output), "");
 }

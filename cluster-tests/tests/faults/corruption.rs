@@ -8,9 +8,9 @@ use std::time::Duration;
 use bristlecone_cluster_tests::preload::TornWrite;
 use rand::RngExt;
 
-use super::{Stage, rounds};
+use super::{Harness, rounds};
 
-const TIME: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The message that a node logs when it finds a partial batch at the end of its log.
 const DISCARDED: &str = "discarding a torn batch";
 
@@ -22,7 +22,7 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
         Some((path, end))
     };
     let mut files: Vec<PathBuf> = fs::read_dir(data_dir.join("log"))
-        .expect("there")
+        .expect("the path exists")
         .map(|entry| entry.expect("readable").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "seg"))
         .collect();
@@ -31,37 +31,37 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f11_the_end_of_the_log_is_torn() {
+async fn f11_torn_write_at_end_of_log() {
     let rounds = rounds(6);
-    let (mut stage, faults) = Stage::preloaded("torn", TornWrite::install).await;
+    let (mut harness, faults) = Harness::preloaded("torn", TornWrite::install).await;
     for round in 0..rounds {
         let victim = round % 3 + 1;
-        let led = stage.led_by(victim).await;
-        stage.measure();
-        let node = stage.cluster.node(victim);
+        let led = harness.led_by(victim).await;
+        harness.begin_outage();
+        let node = harness.cluster.node(victim);
         let discarded = node.log().matches(DISCARDED).count();
         // Rotate so that each node sees each kind of torn write.
         faults[victim - 1].tear_next(TornWrite::PARTS[(round + round / 3) % 3]);
-        assert!(!node.wait_for_exit(TIME).await.success());
-        node.start().expect("the program starts");
-        stage.recover().await;
-        let now = stage.cluster.node(victim).log().matches(DISCARDED).count();
+        assert!(!node.wait_for_exit(TIMEOUT).await.success());
+        node.start().expect("spawn the server");
+        harness.recover().await;
+        let now = harness.cluster.node(victim).log().matches(DISCARDED).count();
         assert_eq!(now, discarded + 1, "the node found no torn batch");
-        stage.note(&led);
+        harness.record_outage(&led);
     }
-    stage.clear("F-11 a torn end of the log", rounds).await;
+    harness.finish("F-11 a torn write at the end of the log", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f12_a_bit_flips() {
+async fn f12_bit_flip_in_log_or_table() {
     let rounds = rounds(2);
-    let mut stage = Stage::set("flips").await;
+    let mut harness = Harness::start("flips").await;
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let id = stage.cluster.id_of(victim).await;
+        let id = harness.cluster.id_of(victim).await;
         // A graceful stop flushes the state store.
-        assert!(stage.cluster.node(victim).stop().await.success());
-        let data_dir = stage.cluster.node(victim).data_dir();
+        assert!(harness.cluster.node(victim).stop().await.success());
+        let data_dir = harness.cluster.node(victim).data_dir();
         let (file, end) = match round % 2 {
             0 => end_of_log(&data_dir),
             _ => {
@@ -71,29 +71,30 @@ async fn f12_a_bit_flips() {
             }
         };
         let at = flip_a_bit(&file, end);
-        let node = stage.cluster.node(victim);
-        node.start().expect("the program starts");
-        let ended = node.wait_for_exit(TIME).await;
-        assert!(!ended.success(), "bit {at} of {} was not noticed", file.display());
-        stage.replace(victim, id).await;
+        let node = harness.cluster.node(victim);
+        node.start().expect("spawn the server");
+        let ended = node.wait_for_exit(TIMEOUT).await;
+        assert!(!ended.success(), "the flip of bit {at} in {} was not detected", file.display());
+        harness.replace(victim, id).await;
     }
-    stage.clear("F-12 a bit of the log or of a table flips, all detected", rounds).await;
+    harness.finish("F-12 a bit flip in the log or a table, all detected", rounds).await;
 }
 
 /// Flips a random bit in the first `bytes` bytes of `file`, and returns its position.
 pub(super) fn flip_a_bit(file: &Path, bytes: u64) -> u64 {
     let at = rand::rng().random_range(0..bytes * 8);
-    let open = OpenOptions::new().read(true).write(true).open(file).expect("there");
+    let open = OpenOptions::new().read(true).write(true).open(file).expect("the path exists");
     let mut byte = [0];
-    open.read_exact_at(&mut byte, at / 8).expect("long enough");
+    open.read_exact_at(&mut byte, at / 8).expect("the offset is within the file");
     open.write_all_at(&[byte[0] ^ (1 << (at % 8))], at / 8).expect("writable");
     at
 }
 
 fn largest_table(data_dir: &Path) -> (PathBuf, u64) {
-    let tables = fs::read_dir(data_dir.join("state")).expect("there").map(|entry| entry.expect("readable").path());
+    let tables =
+        fs::read_dir(data_dir.join("state")).expect("the path exists").map(|entry| entry.expect("readable").path());
     let tables = tables.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
-    let sized = tables.map(|path| (fs::metadata(&path).expect("there").len(), path));
-    let (length, path) = sized.max().expect("a stop flushes the rows");
+    let sized = tables.map(|path| (fs::metadata(&path).expect("the path exists").len(), path));
+    let (length, path) = sized.max().expect("a graceful stop flushes a table");
     (path, length)
 }

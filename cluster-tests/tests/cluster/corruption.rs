@@ -8,108 +8,109 @@ use std::time::Duration;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 
-const TIME: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log() {
+async fn corrupt_log_is_detected() {
     let mut cluster = Cluster::start("log", 3).await;
-    let told = write(&cluster).await;
+    let histories = write(&cluster).await;
     cluster.node(3).stop().await;
     let segment = first_file(&cluster.node(3).data_dir().join("log"), |bytes| bytes.iter().any(|byte| *byte != 0));
     // Corrupt data that was synced long ago. Corruption at the end would look like a torn write.
     flip(&segment, 4_500);
-    refuses(&mut cluster, &segment).await;
-    repair(&mut cluster, &told).await;
+    assert_start_fails(&mut cluster, &segment).await;
+    repair(&mut cluster, &histories).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_table() {
+async fn corrupt_table_is_detected() {
     let mut cluster = Cluster::start("table", 3).await;
-    let told = write(&cluster).await;
+    let histories = write(&cluster).await;
     // A graceful stop flushes the state store.
     cluster.node(3).stop().await;
     let state = cluster.node(3).data_dir().join("state");
     let table = largest_file(&state, "sst");
-    let middle = fs::metadata(&table).expect("there").len() / 3;
+    let middle = fs::metadata(&table).expect("the path exists").len() / 3;
     flip(&table, middle);
-    refuses(&mut cluster, &table).await;
-    repair(&mut cluster, &told).await;
+    assert_start_fails(&mut cluster, &table).await;
+    repair(&mut cluster, &histories).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_identity() {
+async fn corrupt_identity_is_detected() {
     let mut cluster = Cluster::start("identity", 3).await;
-    let told = write(&cluster).await;
+    let histories = write(&cluster).await;
     cluster.node(3).stop().await;
     let identity = cluster.node(3).data_dir().join("identity");
     flip(&identity, 20);
-    refuses(&mut cluster, &identity).await;
-    repair(&mut cluster, &told).await;
+    assert_start_fails(&mut cluster, &identity).await;
+    repair(&mut cluster, &histories).await;
 }
 
 /// Starts workflows with enough input to fill several files, and returns their ids and encoded histories.
 async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
     let api = Api::new(&cluster.addresses());
-    let mut told = Vec::new();
+    let mut histories = Vec::new();
     for number in 0..60 {
         let id = format!("kept-{number}");
         api.start(&id, "Kept", "unpolled", &format!("{number:02000}"), &id).await.expect("started");
-        told.push((id.clone(), history(&api, &id).await));
+        histories.push((id.clone(), history(&api, &id).await));
     }
-    told
+    histories
 }
 
 async fn history(api: &Api, id: &str) -> Vec<u8> {
-    let events = api.history(id, "").await.expect("it is there");
+    let events = api.history(id, "").await.expect("it exists");
     events.iter().flat_map(prost::Message::encode_to_vec).collect()
 }
 
 /// Asserts that node 3 fails to start and names `file` in its error.
-async fn refuses(cluster: &mut Cluster, file: &Path) {
+async fn assert_start_fails(cluster: &mut Cluster, file: &Path) {
     let node = cluster.node(3);
-    node.start().expect("the program starts");
-    let ended = node.wait_for_exit(TIME).await;
+    node.start().expect("spawn the server");
+    let ended = node.wait_for_exit(TIMEOUT).await;
     assert!(!ended.success());
     let name = file.file_name().expect("a file").to_string_lossy().into_owned();
     let log = node.log();
-    assert!(log.lines().rev().take(5).any(|line| line.contains(&name)), "{name} is not named:\n{log}");
+    assert!(log.lines().rev().take(5).any(|line| line.contains(&name)), "the error does not name {name}:\n{log}");
 }
 
 /// Replaces node 3 with an empty one, and asserts that every node returns the expected histories.
-async fn repair(cluster: &mut Cluster, told: &[(String, Vec<u8>)]) {
+async fn repair(cluster: &mut Cluster, histories: &[(String, Vec<u8>)]) {
+    super::status_with_leaders(cluster).await;
     let removed = cluster.cli(1, &["remove", "n3"]);
-    super::done(&removed);
+    super::assert_success(&removed);
     cluster.replace(3);
-    cluster.node(3).start().expect("the program starts");
+    cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
     for number in cluster.numbers() {
-        let api = Api::once(&cluster.address(number));
-        for (id, expected) in told {
-            assert!(history(&api, id).await == *expected, "node {number} differs about {id}");
+        let api = Api::new(&[cluster.address(number)]);
+        for (id, expected) in histories {
+            assert!(history(&api, id).await == *expected, "node {number} returned a different history for {id}");
         }
     }
 }
 
 fn flip(file: &Path, offset: u64) {
-    let open = OpenOptions::new().read(true).write(true).open(file).expect("there");
+    let open = OpenOptions::new().read(true).write(true).open(file).expect("the path exists");
     let mut byte = [0];
-    open.read_exact_at(&mut byte, offset).expect("long enough");
+    open.read_exact_at(&mut byte, offset).expect("the offset is within the file");
     open.write_all_at(&[byte[0] ^ 0x10], offset).expect("writable");
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
-        fs::read_dir(dir).expect("there").map(|entry| entry.expect("readable").path()).collect();
+        fs::read_dir(dir).expect("the path exists").map(|entry| entry.expect("readable").path()).collect();
     files.sort();
     files
 }
 
 fn first_file(dir: &Path, wanted: impl Fn(&[u8]) -> bool) -> PathBuf {
     let found = files(dir).into_iter().find(|path| wanted(&fs::read(path).expect("readable")));
-    found.expect("one of them")
+    found.expect("a matching file exists")
 }
 
 fn largest_file(dir: &Path, extension: &str) -> PathBuf {
     let tables = files(dir).into_iter().filter(|path| path.extension().is_some_and(|found| found == extension));
-    tables.max_by_key(|path| fs::metadata(path).expect("there").len()).expect("one of them")
+    tables.max_by_key(|path| fs::metadata(path).expect("the path exists").len()).expect("a matching file exists")
 }

@@ -9,29 +9,30 @@ use bristlecone_cluster_tests::node::{StartMode, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::{Cluster, until};
 
-use super::{done, refused};
+use super::{assert_error, assert_success};
 
 /// Longer than every connect timeout.
 const SLOW: Duration = Duration::from_millis(2_200);
 const NEVER: Duration = Duration::from_secs(3_600);
-const HERE: Option<&str> = Some("127.0.0.1");
+const LOCALHOST: Option<&str> = Some("127.0.0.1");
 
 /// Returns `address` with its host replaced.
-fn on(host: &str, address: &str) -> String {
+fn with_host(host: &str, address: &str) -> String {
     address.replace("127.0.0.1", host)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_connect_whatever_the_name_server_does() {
+async fn nodes_connect_despite_dns_failures() {
     let mut cluster = Cluster::unstarted("names", 2);
     let [first, second] = [1, 2].map(|number| {
         let node = cluster.node(number);
-        node.flags = vec!["--internal-advertise".into(), on(&format!("n{number}.test"), &node.location.internal)];
+        node.flags =
+            vec!["--internal-advertise".into(), with_host(&format!("n{number}.test"), &node.location.internal)];
         let names = FakeDns::install(node);
-        names.set(&[("n1.test", SLOW, HERE), ("n2.test", SLOW, HERE)]);
+        names.set(&[("n1.test", SLOW, LOCALHOST), ("n2.test", SLOW, LOCALHOST)]);
         names
     });
-    let seeds = vec![on("n1.test", &cluster.node(1).location.internal)];
+    let seeds = vec![with_host("n1.test", &cluster.node(1).location.internal)];
     cluster.node(2).set_start_mode(StartMode::Join { seeds });
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -39,20 +40,20 @@ async fn nodes_connect_whatever_the_name_server_does() {
 
     let environment = cluster.node(2).environment.clone();
     let run = |arguments: &[&str]| {
-        Command::new(server_binary()).args(arguments).envs(environment.clone()).output().expect("the program runs")
+        Command::new(server_binary()).args(arguments).envs(environment.clone()).output().expect("run the command")
     };
-    done(&run(&["cluster", "members", "--address", &on("n1.test", &cluster.address(1))]));
-    second.set(&[("n1.test", Duration::ZERO, HERE), ("failing.test", Duration::ZERO, None)]);
-    refused(&run(&["cluster", "members", "--address", "failing.test:1"]), "lookup");
+    assert_success(&run(&["cluster", "members", "--address", &with_host("n1.test", &cluster.address(1))]));
+    second.set(&[("n1.test", Duration::ZERO, LOCALHOST), ("failing.test", Duration::ZERO, None)]);
+    assert_error(&run(&["cluster", "members", "--address", "failing.test:1"]), "lookup");
     let unused = cluster.node(2).dir.join("unused").display().to_string();
-    refused(&run(&["start", "--data-dir", &unused, "--listen", "failing.test:1"]), "the name lookup failed");
+    assert_error(&run(&["start", "--data-dir", &unused, "--listen", "failing.test:1"]), "the name lookup failed");
 
     // Node 2 moves and its DNS record is updated. Later node 1's lookups fail, and it keeps using the last result.
     cluster.node(2).kill();
-    cluster.node(2).location.internal = on("127.0.0.2", &cluster.node(2).location.internal);
+    cluster.node(2).location.internal = with_host("127.0.0.2", &cluster.node(2).location.internal);
     first.set(&[("n2.test", Duration::ZERO, Some("127.0.0.2"))]);
     for round in ["moved", "failing", "silent"] {
-        cluster.node(2).start().expect("the program starts");
+        cluster.node(2).start().expect("spawn the server");
         // A quorum needs both nodes, so calls through each of them require connections in both directions.
         for number in [1, 2] {
             let (api, id) = (Api::once(&cluster.address(number)), format!("{round}-{number}"));

@@ -7,10 +7,10 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_storage::state::keys::{Attribute, Key};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 
-use super::{done, json, refused};
+use super::{assert_error, assert_success, json};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_listings_show_is_verified_and_rebuilt() {
+async fn index_is_verified_and_rebuilt() {
     const RUNS: i64 = 30;
     let mut cluster = Cluster::start("listings", 1).await;
     let api = Api::new(&cluster.addresses());
@@ -20,24 +20,27 @@ async fn what_listings_show_is_verified_and_rebuilt() {
     let verified = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 0);
     assert!(verified["checked"].as_i64() >= Some(RUNS), "{verified}");
     assert_eq!(verified["found"]["missing"], 0);
-    refused(&cluster.command(1, "visibility", &["verify", "--namespace", "nobody-knows-this"]), "no namespace");
+    assert_error(&cluster.command(1, "visibility", &["verify", "--namespace", "no-such-namespace"]), "no namespace");
 
     assert!(cluster.node(1).stop().await.success());
-    let lost = lose_listings(&cluster.node(1).dir.join("data").join("state"));
+    let lost = delete_visibility_rows(&cluster.node(1).dir.join("data").join("state"));
     assert!(lost.records > 0 && lost.index_rows > 0);
-    cluster.node(1).start().expect("the program starts");
+    cluster.node(1).start().expect("spawn the server");
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
     let listed = api.list("WorkflowType = 'Listed'").await.expect("listed").len();
-    assert!(i64::try_from(listed).expect("few") < RUNS, "{listed} are listed");
+    assert!(i64::try_from(listed).expect("the count fits") < RUNS, "{listed} are listed");
 
     let verified = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 2);
     assert_eq!(verified["found"]["missing"], lost.records);
     let rebuilt = json(&cluster.command(1, "visibility", &["rebuild", "--namespace", "default", "-o", "json"]), 0);
     assert_eq!((&rebuilt["found"]["missing"], &rebuilt["left"]["missing"]), (&lost.records.into(), &0.into()));
-    let table = done(&cluster.command(1, "visibility", &["verify"]));
+    let table = assert_success(&cluster.command(1, "visibility", &["verify"]));
     assert!(table.lines().any(|line| line.split_whitespace().eq(["missing", "0"])), "{table}");
-    assert_eq!(api.list("WorkflowType = 'Listed'").await.expect("listed").len(), usize::try_from(RUNS).expect("few"));
+    assert_eq!(
+        api.list("WorkflowType = 'Listed'").await.expect("listed").len(),
+        usize::try_from(RUNS).expect("the count fits")
+    );
     assert_eq!(api.count("WorkflowType = 'Listed'").await.expect("counted"), RUNS);
 }
 
@@ -47,7 +50,7 @@ struct Lost {
 }
 
 /// Deletes every third visibility record and every fifth workflow type index row from a stopped node's store.
-fn lose_listings(state: &std::path::Path) -> Lost {
+fn delete_visibility_rows(state: &std::path::Path) -> Lost {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
     let (mut records, mut index_rows) = (Vec::new(), Vec::new());
     let everything = KeyRange::new(Vec::new(), vec![0xFF; 3]);
@@ -59,12 +62,12 @@ fn lose_listings(state: &std::path::Path) -> Lost {
         }
         ControlFlow::Continue(())
     });
-    scanned.expect("they are read");
+    scanned.expect("scan the store");
     let (records, index_rows): (Vec<_>, Vec<_>) =
         (records.into_iter().step_by(3).collect(), index_rows.into_iter().step_by(5).collect());
     let mut batch = BatchBuilder::new();
     records.iter().chain(&index_rows).for_each(|key| batch.delete(key));
-    store.write(&[batch.finish().expect("a small batch")]).expect("they are deleted");
-    store.flush().expect("for ever");
+    store.write(&[batch.finish().expect("a small batch")]).expect("delete the rows");
+    store.flush().expect("flush the store");
     Lost { records: records.len() as u64, index_rows: index_rows.len() as u64 }
 }

@@ -1,0 +1,44 @@
+//! A node must exit after a failed fsync, because the contents of its disk are then unknown.
+
+use std::time::Duration;
+
+use bristlecone_cluster_tests::preload::SyncFault;
+use bristlecone_cluster_tests::until;
+use tokio::time::Instant;
+
+use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+
+/// The file whose sync fails in each round: a log segment or a RocksDB table. The short form never reaches the table.
+const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
+/// The state store is flushed once a minute.
+const SYNCED_WITHIN: Duration = Duration::from_secs(180);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn f10_a_sync_fails_once() {
+    let rounds = rounds(2);
+    let (mut harness, faults) = Harness::preloaded("sync", SyncFault::install).await;
+    for (round, file) in (0..rounds).zip(FILES.iter().cycle()) {
+        let victim = 3 - round % 3;
+        let led = harness.led_by(victim).await;
+        harness.begin_outage();
+        let (node, fault) = (harness.cluster.node(victim), &faults[victim - 1]);
+        fault.fail_next(file);
+        until("a sync", SYNCED_WITHIN, || async { if fault.is_pending() { Err(file) } else { Ok(()) } }).await;
+        let failed = Instant::now();
+        assert!(
+            !node.wait_for_exit(SETTLE_TIMEOUT).await.success(),
+            "the node exited with success after a failed sync"
+        );
+        harness.times.add("time to exit", failed.elapsed());
+        let log = node.log();
+        let why = log.lines().rfind(|line| line.contains("it stops")).expect("the node logs that it is stopping");
+        assert!(why.contains(file) && why.contains("Input/output error"), "the log line lacks the cause: {why}");
+        assert!(!log.contains(SyncFault::RETRIED), "a failed sync was retried");
+        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.record_outage(&led);
+        harness.load.wait_for(PROGRESS).await;
+        harness.cluster.node(victim).start().expect("spawn the server");
+        harness.recover().await;
+    }
+    harness.finish("F-10 a sync fails once", rounds).await;
+}
