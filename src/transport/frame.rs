@@ -389,11 +389,11 @@ mod tests {
         assert_eq!(one(&forged(1, 1, u32::MAX)), FrameError::TooLong { kind: Kind::Hello, bytes, bytes_max });
         assert_eq!(one(&forged(9, 1, 0)), FrameError::Order(Kind::Ping));
         assert_eq!(one(&encode(&[hello(), hello()])), FrameError::Order(Kind::Hello));
-        let mut damaged = encode(&[hello()]);
-        damaged[HEADER_BYTES + 2] ^= 1;
-        assert_eq!(one(&damaged), FrameError::PayloadChecksum(Kind::Hello));
-        damaged[9] ^= 1;
-        assert_eq!(one(&damaged), FrameError::HeaderChecksum);
+        let mut corrupted = encode(&[hello()]);
+        corrupted[HEADER_BYTES + 2] ^= 1;
+        assert_eq!(one(&corrupted), FrameError::PayloadChecksum(Kind::Hello));
+        corrupted[9] ^= 1;
+        assert_eq!(one(&corrupted), FrameError::HeaderChecksum);
     }
 
     #[test]

@@ -76,7 +76,7 @@ class Timeouts:
             caught(activities.hang, False, schedule_to_close_timeout=timedelta(seconds=5)),
             caught(
                 activities.greet,
-                "nobody",
+                "missing",
                 task_queue="unpolled",
                 schedule_to_start_timeout=SHORT,
                 schedule_to_close_timeout=LONG,

@@ -39,7 +39,7 @@ impl Parent {
             Ok(()) => "ended".to_string(),
         });
 
-        let missing = ctx.external_workflow(format!("{prefix}-nobody"), None);
+        let missing = ctx.external_workflow(format!("{prefix}-missing"), None);
         let sent = missing.signal(Inbox::put, "x".to_string(), SignalWorkflowOptions::default()).await;
         outcomes.push(if sent.is_err() { "not found".to_string() } else { "delivered".to_string() });
         Ok(outcomes)

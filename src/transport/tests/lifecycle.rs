@@ -163,7 +163,7 @@ async fn inbound_connection_resets_the_backoff() {
     one.peers.set_address(2, "n2:1").expect("few nodes");
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(5) {
-        assert!(one.ask(2, "nobody listens").await.is_err());
+        assert!(one.ask(2, "no listener").await.is_err());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let two = Node::start_as(&net, "n2", identity(2), Some("n2:1")).await;
@@ -234,7 +234,7 @@ async fn calls_fail_fast_during_backoff() {
     let network = Arc::new(RefusingNetwork::default());
     let policy = Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default() });
     let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
-    peers.set_address(2, "nobody:1").expect("few nodes");
+    peers.set_address(2, "unreachable:1").expect("few nodes");
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(5) {
         let asked = Instant::now();
@@ -247,7 +247,7 @@ async fn calls_fail_fast_during_backoff() {
     let pauses = dialled.iter().zip(dialled.iter().skip(1)).map(|(a, b)| (*b - *a).as_millis()).collect::<Vec<_>>();
     assert!(pauses.starts_with(&[50, 100, 200, 400, 800, 1_000, 1_000]), "{pauses:?}");
     // A new address is dialled immediately.
-    peers.set_address(2, "somebody:1").expect("few nodes");
+    peers.set_address(2, "other:1").expect("few nodes");
     assert!(peers.call(2, read("hello", 0), TIMEOUT).await.is_err());
     assert_eq!(network.dialled.lock().len(), dialled.len() + 1);
 }

@@ -76,8 +76,8 @@ over_both!(garbage_closes_its_own_connection_only, |net: Net| async move {
     let mut huge = frame_of(Kind::Hello, 0, b"");
     huge[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
     let good = hello(Lane::Calls, 1);
-    let mut damaged = good.clone();
-    *damaged.last_mut().expect("a payload") ^= 1;
+    let mut corrupted = good.clone();
+    *corrupted.last_mut().expect("a payload") ^= 1;
     let second_hello = [&good[..], &good].concat();
     let then_garbage = [&good[..], b"then garbage, and more than one header of it"].concat();
     let misplaced = [&good[..], &frame_of(Kind::RaftCall, 1, b"on the wrong lane")].concat();
@@ -88,7 +88,7 @@ over_both!(garbage_closes_its_own_connection_only, |net: Net| async move {
     let bad = [
         http,
         huge.to_vec(),
-        damaged.to_vec(),
+        corrupted.to_vec(),
         second_hello,
         then_garbage,
         misplaced,

@@ -29,7 +29,7 @@ async fn stream_delivers_all_bytes_in_order_then_ends() {
         let (_, read) = tokio::join!(write, far.read_to_end(&mut received));
         assert_eq!(read.expect("an end"), sent.len());
         assert!(received == sent, "seed {seed}");
-        assert_eq!(far.write_all(b"to nobody").await.expect_err("gone").kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(far.write_all(b"after close").await.expect_err("gone").kind(), io::ErrorKind::BrokenPipe);
     }
 }
 
@@ -67,7 +67,7 @@ async fn a_writer_waits_for_a_reader() {
 async fn dial_is_refused_without_a_listener_and_hangs_across_a_cut() {
     let model = Model::new(1);
     let network = model.host("a");
-    assert_eq!(network.connect("b:1").await.expect_err("nobody").kind(), io::ErrorKind::ConnectionRefused);
+    assert_eq!(network.connect("b:1").await.expect_err("no listener").kind(), io::ErrorKind::ConnectionRefused);
     assert_eq!(network.connect("b").await.expect_err("no port").kind(), io::ErrorKind::InvalidInput);
     let listener = model.host("b").listen("b:1").await.expect("listens");
     assert_eq!(model.host("b").listen("b:1").await.expect_err("taken").kind(), io::ErrorKind::AddrInUse);
