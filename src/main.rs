@@ -1,4 +1,4 @@
-//! The binary `bristlecone`.
+//! Entry point of the `bristlecone` binary.
 
 use std::process::ExitCode;
 

@@ -1,75 +1,77 @@
-//! `bristlecone bench`: a load on any server of the API, and its figures.
+//! `bristlecone bench`: runs the load generator and prints its report.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::cluster::Output;
-use super::say::say;
+use super::output::print_line;
 use super::{Outcome, serve};
 use crate::bench::{self, Config, Scenario};
 
-/// Workers, starters and checks are the generator's own; any server of the same API can be measured.
+/// Arguments of `bench`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// What to measure.
+    /// Workload to run.
     #[arg(value_enum)]
     scenario: Scenario,
-    /// API addresses of the server's nodes.
+    /// API addresses of the server's nodes, separated by commas.
     #[arg(
         long,
         env = "TEMPORAL_ADDRESS",
         value_delimiter = ',',
         default_value = "127.0.0.1:7233",
-        value_name = "HOST:PORT,…"
+        value_name = "HOST:PORT,..."
     )]
     target: Vec<String>,
+    /// Namespace to run the workload in.
     #[arg(long, short, env = "TEMPORAL_NAMESPACE", default_value = "default")]
     namespace: String,
-    /// Workflows, signals, updates, queries or schedules.
+    /// Number of workflows, signals, updates, queries or schedules to measure.
     #[arg(long, short, default_value_t = 2_000)]
     count: u64,
-    /// Workflows before the measured ones.
+    /// Number of workflows to run before the measurement starts.
     #[arg(long, default_value_t = 200)]
     warmup: u64,
-    /// How many are under way at once.
+    /// Number of operations in flight.
     #[arg(long, default_value_t = 32)]
     concurrency: usize,
-    /// Starts (or calls) a second; latencies then count from when each was due.
+    /// Issue this many operations per second, and measure latency from the time each one was due.
     #[arg(long, conflicts_with = "concurrency")]
     rate: Option<f64>,
-    /// Polls of the workers, for each kind of task.
+    /// Number of concurrent polls for each task type.
     #[arg(long, default_value_t = 32)]
     pollers: usize,
-    /// Activities always go through the task queue.
+    /// Disable eager activity execution, so that every activity goes through the task queue.
     #[arg(long)]
     no_eager: bool,
-    /// Every workflow task comes with the whole history.
+    /// Disable sticky queues, so that every workflow task carries the full history.
     #[arg(long)]
     no_sticky: bool,
-    /// Milliseconds of a timer in the scenarios `timer` and `open` [default: 1000, 1 day].
+    /// Timer duration in the `timer` and `open` scenarios, in milliseconds [default: 1000, or one day for `open`].
     #[arg(long, value_name = "MS")]
     timer_ms: Option<u64>,
-    /// Priorities that the scenario `priorities` asks for; the server has to have as many (matching.priorityLevels).
+    /// Number of priority levels in the `priorities` scenario. Must not exceed the server's matching.priorityLevels.
     #[arg(long, default_value_t = 5)]
     priorities: u64,
-    /// Seconds until the first schedule is due in the scenario `schedules` [default: 10, and one for each thousand].
+    /// Delay until the first schedule is due in the `schedules` scenario [default: 10, plus 1 per 1000 schedules].
     #[arg(long, value_name = "SECONDS")]
     lead: Option<u64>,
-    /// Seconds over which schedules are due.
+    /// Period over which the schedules become due.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     within: u64,
-    /// Bytes of each input and result.
-    #[arg(long, default_value_t = 64)]
+    /// Size of each input and result.
+    #[arg(long, value_name = "BYTES", default_value_t = 64)]
     payload: usize,
-    /// A process of the server on this machine, with all its children; may be said several times.
+    /// Report the resource usage of this local server process and its children. May be repeated.
     #[arg(long, value_name = "PID")]
     server_pid: Vec<u32>,
-    /// A directory in which the server keeps its data; may be said several times.
+    /// Report the size of this server data directory. May be repeated.
     #[arg(long, value_name = "DIR")]
     server_dir: Vec<PathBuf>,
-    /// No progress bar.
+    /// Hide the progress bar.
     #[arg(long, short)]
     quiet: bool,
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
@@ -108,8 +110,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let output = args.output;
     let report = serve::block_on(bench::run(args.into_config()))?;
     match output {
-        Output::Table => say(&report),
-        Output::Json => say(serde_json::to_string_pretty(&report)?),
+        Output::Table => print_line(&report),
+        Output::Json => print_line(serde_json::to_string_pretty(&report)?),
     }
     Ok(if report.is_correct() { Outcome::Done } else { Outcome::Unhealthy })
 }

@@ -1,12 +1,13 @@
-//! `bristlecone completion`.
+//! `bristlecone completion`: generates shell completion scripts.
 
 use clap::CommandFactory;
 
-use super::say::show;
+use super::output::print_text;
 use super::{Cli, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
+    /// Shell to generate the script for.
     #[arg(value_enum)]
     shell: clap_complete::Shell,
 }
@@ -14,6 +15,6 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Outcome {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "bristlecone", &mut script);
-    show(String::from_utf8_lossy(&script));
+    print_text(String::from_utf8_lossy(&script));
     Outcome::Done
 }

@@ -1,4 +1,4 @@
-//! `bristlecone config validate`: the strict check of what a node would be started with.
+//! `bristlecone config validate`: checks a node's configuration without starting the node.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,33 +10,34 @@ use serde_json::json;
 use toml::{Spanned, Table, Value};
 
 use super::cluster::Output;
-use super::say::say;
+use super::output::print_line;
 use super::settings::Settings;
-use super::{Outcome, logging};
+use super::{Outcome, help, logging};
 use crate::config::{self, Problem, Setting, Severity};
 
-const EXIT_CODES: &str = "Exit codes: 0 valid, perhaps with notes; 1 errors: a node would not start; \
-2 warnings: a node would start, but probably not as intended.";
 const COMMAND_LINE: &str = "command line";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Reports every problem in a node's configuration and dynamic configuration. Takes the flags of `start`.
-    #[command(after_help = EXIT_CODES)]
+    /// Report all problems in a node's configuration and dynamic configuration.
+    ///
+    /// Accepts the same flags and environment variables as `start`.
+    #[command(after_help = help::CONFIG_VALIDATE)]
     Validate(Box<Args>),
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Files to check: a node's configuration if the name ends in .toml, otherwise a dynamic configuration.
+    /// Files to check. A .toml file is read as a node configuration, and any other as a dynamic configuration.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// A node's TOML configuration. The dynamic configuration that it names is checked too.
+    /// Node configuration file (TOML). The dynamic configuration file that it refers to is checked too.
     #[arg(long, env = "BRISTLECONE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
-    #[command(flatten, next_help_heading = "Flags of start")]
+    #[command(flatten, next_help_heading = "Node settings")]
     settings: Settings,
 }
 
@@ -48,15 +49,15 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
     let (errors, warnings, notes) = (count(Severity::Error), count(Severity::Warning), count(Severity::Note));
     match output {
         Output::Table => {
-            report.problems.iter().for_each(|found| say(found.text()));
-            say(format_args!(
+            report.problems.iter().for_each(|found| print_line(found.text()));
+            print_line(format_args!(
                 "checked {}: errors {errors}, warnings {warnings}, notes {notes}",
                 report.checked.join(", ")
             ));
         }
         Output::Json => {
             let valid = errors + warnings == 0;
-            say(format_args!(
+            print_line(format_args!(
                 "{:#}",
                 json!({ "valid": valid, "checked": report.checked, "problems": report.problems })
             ));
@@ -72,18 +73,18 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
 #[derive(Debug, Default)]
 struct Report {
     checked: Vec<String>,
-    problems: Vec<Found>,
+    problems: Vec<FileProblem>,
 }
 
 #[derive(Debug, Serialize)]
-struct Found {
+struct FileProblem {
     file: String,
     #[serde(flatten)]
     problem: Problem,
 }
 
-impl Found {
-    /// In the form that editors and CI systems recognize: `file:line: severity: text`.
+impl FileProblem {
+    /// Formats the problem as `file:line: severity: text`, which editors and CI systems recognize.
     fn text(&self) -> String {
         let line = self.problem.line.map(|line| format!(":{line}")).unwrap_or_default();
         let severity = format!("{:?}", self.problem.severity).to_lowercase();
@@ -94,7 +95,7 @@ impl Found {
 impl Report {
     fn add(&mut self, file: String, mut problems: Vec<Problem>) {
         problems.sort_by_key(|problem| problem.line);
-        self.problems.extend(problems.into_iter().map(|problem| Found { file: file.clone(), problem }));
+        self.problems.extend(problems.into_iter().map(|problem| FileProblem { file: file.clone(), problem }));
         self.checked.push(file);
     }
 }
@@ -106,12 +107,12 @@ fn check(args: Args) -> Report {
     let (mut node_files, mut dynamic_files): (Vec<_>, Vec<_>) =
         args.files.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "toml"));
     node_files.extend(args.config);
-    let mut of_flags = check_set(set.as_deref().unwrap_or_default(), None);
+    let mut flag_problems = check_set(set.as_deref().unwrap_or_default(), None);
     if node_files.is_empty() {
-        of_flags.extend(check_values(&flags, Table::new(), &BTreeMap::new()));
+        flag_problems.extend(check_values(&flags, Table::new(), &BTreeMap::new()));
     }
-    if set.is_some() || !of_flags.is_empty() {
-        report.add(COMMAND_LINE.into(), of_flags);
+    if set.is_some() || !flag_problems.is_empty() {
+        report.add(COMMAND_LINE.into(), flag_problems);
     }
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
@@ -126,7 +127,7 @@ fn check(args: Args) -> Report {
     report
 }
 
-/// The problems in a node's file, and the dynamic configuration that it names.
+/// Returns the problems in a node configuration file, and the path of the dynamic configuration that it refers to.
 fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathBuf>) {
     let error = |line, key: &str, message: &str| Problem::new(Severity::Error, line, key, message.trim());
     let text = match config::read_file(path) {
@@ -193,7 +194,7 @@ fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usiz
 fn first_error(flags: &Settings, file: &Table) -> Option<String> {
     let check = || {
         let mut file = file.clone();
-        // It is often given by a flag that differs from node to node, and is not opened here.
+        // The data directory is often passed as a per-node flag. This placeholder is never opened.
         file.entry("data-dir").or_insert_with(|| ".".into());
         let settings = flags.clone().or(file.try_into()?);
         logging::filter(settings.log_level())?;

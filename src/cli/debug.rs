@@ -1,26 +1,27 @@
-//! `bristlecone debug`: what is of use to those who work on the program.
+//! `bristlecone debug`: diagnostic commands for developers.
 
 use serde_json::json;
 
 use super::cluster::{Output, table};
-use super::say::say;
+use super::output::print_line;
 use super::{Outcome, rows};
 use crate::frontend::{RpcStatus, rpc_table};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
-    /// Lists the RPCs of Temporal's API and whether this server has them.
+    /// List the RPCs of Temporal's API and whether each is supported.
     Rpcs {
+        /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
     },
-    /// Counts the rows of a node that does not run, by table.
+    /// Count the rows in each table of a stopped node's state store.
     Rows(rows::Rows),
 }
 
 pub(super) fn run(command: &Command) -> anyhow::Result<Outcome> {
     let output = match command {
-        Command::Rows(wanted) => return rows::run(wanted),
+        Command::Rows(args) => return rows::run(args),
         Command::Rpcs { output } => output,
     };
     let rpcs = rpc_table();
@@ -28,26 +29,27 @@ pub(super) fn run(command: &Command) -> anyhow::Result<Outcome> {
         Output::Table => {
             let mut rows = table(&["RPC", "SERVED"]);
             for (name, status) in rpcs {
-                let (served, missing) = words(status);
+                let (served, missing) = support_columns(status);
                 rows.add_row([
                     name,
                     if missing.is_empty() { served.to_string() } else { format!("{served}: {missing}") },
                 ]);
             }
-            say(&rows);
+            print_line(&rows);
         }
         Output::Json => {
             let row = |(name, status): &(String, RpcStatus)| {
-                let (served, missing) = words(*status);
+                let (served, missing) = support_columns(*status);
                 json!({ "name": name, "served": served, "missing": missing })
             };
-            say(format_args!("{:#}", json!(rpcs.iter().map(row).collect::<Vec<_>>())));
+            print_line(format_args!("{:#}", json!(rpcs.iter().map(row).collect::<Vec<_>>())));
         }
     }
     Ok(Outcome::Done)
 }
 
-fn words(status: RpcStatus) -> (&'static str, &'static str) {
+/// Returns the support level of an RPC and, if it is partial, a description of the missing features.
+fn support_columns(status: RpcStatus) -> (&'static str, &'static str) {
     match status {
         RpcStatus::Served => ("yes", ""),
         RpcStatus::Partly(missing) => ("partly", missing),

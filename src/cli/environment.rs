@@ -30,9 +30,9 @@ struct Variable {
 ///
 /// # Errors
 /// The parser's error (which may be a request for help), and the variable that caused it, if one did.
-pub(super) fn parse<P: Parser>(words: &[OsString]) -> Result<(P, Variables), (clap::Error, Option<String>)> {
+pub(super) fn parse<P: Parser>(argv: &[OsString]) -> Result<(P, Variables), (clap::Error, Option<String>)> {
     let mut command = retain(P::command(), &|name| value(name).is_some() || std::env::var_os(name).is_none());
-    let matches = command.try_get_matches_from_mut(words).map_err(|error| (error, culprit::<P>(words)))?;
+    let matches = command.try_get_matches_from_mut(argv).map_err(|error| (error, culprit::<P>(argv)))?;
     let parsed = P::from_arg_matches(&matches).map_err(|error| (error, None))?;
     Ok((parsed, Variables::used(&command, &matches)))
 }
@@ -46,7 +46,7 @@ pub(super) fn log_service_links<A: clap::Args>() {
     }
 }
 
-/// The number of runtime threads. tokio reads this variable too, but panics if it is empty or invalid.
+/// Returns the number of runtime threads. tokio reads the same variable, but panics if it is empty or invalid.
 ///
 /// # Errors
 /// `TOKIO_WORKER_THREADS` is not a positive number.
@@ -88,7 +88,7 @@ impl Variables {
     }
 }
 
-/// The value of a variable, unless it counts as unset.
+/// Returns the value of a variable, unless it counts as unset.
 fn value(name: &OsStr) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty() && !is_service_link(name, value))
 }
@@ -105,10 +105,10 @@ fn retain(command: Command, keep: &dyn Fn(&OsStr) -> bool) -> Command {
         .mut_subcommands(|command| retain(command, keep))
 }
 
-/// The variable that makes parsing fail. clap's errors name at most the flag, so each variable is tried alone.
-fn culprit<P: Parser>(words: &[OsString]) -> Option<String> {
+/// Finds the variable that makes parsing fail. clap's errors name at most the flag, so each variable is tried alone.
+fn culprit<P: Parser>(argv: &[OsString]) -> Option<String> {
     let parses_with =
-        |only: Option<&OsStr>| retain(P::command(), &|name| Some(name) == only).try_get_matches_from(words).is_ok();
+        |only: Option<&OsStr>| retain(P::command(), &|name| Some(name) == only).try_get_matches_from(argv).is_ok();
     if !parses_with(None) {
         return None;
     }

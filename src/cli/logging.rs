@@ -1,4 +1,4 @@
-//! Where logs go and how they look, and what a panic leaves behind.
+//! Sets up logging: the level filter, the output format and the panic hook.
 
 mod writer;
 
@@ -15,23 +15,23 @@ use crate::stdio;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum LogFormat {
-    /// One line for people.
+    /// Human-readable text.
     #[default]
     #[value(alias = "text")]
     Pretty,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Libraries whose news below warnings is of no use to an operator. openraft warns of every single message to a node that
-/// is gone, thousands a second under load; `peer/link.rs` tells of such a node once.
+/// Filter directives for noisy libraries. openraft warns about every message to an unreachable node, which is thousands
+/// per second under load; the transport logs each outage once instead.
 const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,openraft=warn,openraft::core=error,\
                      openraft::engine::handler::replication_handler=error,openraft::replication=error,\
                      openraft::replication::snapshot_transmitter=warn";
 
-/// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node stops
-/// or a replica moves. These modules log nothing else that matters: the caller gets the same error as a result, and a
-/// group that fails is reported through `Observer::fatal`.
+/// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node
+/// stops or a replica moves. These modules log nothing else that matters: the caller gets the same error as a result,
+/// and a group that fails is reported through `Observer::fatal`.
 const STOPPED_GROUP: &str =
     "openraft::raft::raft_inner=off,openraft::raft::stream_append=off,openraft::core::heartbeat::worker=off";
 
@@ -43,10 +43,10 @@ const PANIC_WAIT: Duration = Duration::from_millis(200);
 /// `level` is `trace` … `error`, `off` (or `never`), or filter directives such as `info,bristlecone::shard=debug`.
 ///
 /// # Errors
-/// The level cannot be read.
+/// The level is invalid.
 pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     let filter = filter(level)?;
-    // Colours are for people: a file would keep their codes.
+    // Use colors only on a terminal, to keep escape codes out of log files.
     let ansi = std::io::stderr().is_terminal();
     let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines::new(format)).with_ansi(ansi);
     match format {
@@ -57,6 +57,7 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Builds the log filter for a `--log-level` value.
 pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let name = level.to_ascii_lowercase();
     let directives = match name.as_str() {
@@ -70,7 +71,8 @@ pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     EnvFilter::try_new(&directives).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))
 }
 
-/// A panic fails one request, quarantines one workflow or ends the node; the log is where its reason survives.
+/// Logs panics with a backtrace. A panic fails one request, quarantines one workflow or stops the node, and only the
+/// log records why.
 fn log_panics() {
     panic::set_hook(Box::new(|info| {
         let backtrace = std::backtrace::Backtrace::force_capture();
@@ -79,7 +81,7 @@ fn log_panics() {
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let was_idle = stdio::stderr().is_idle();
         tracing::error!(location, thread = thread.name().unwrap_or_default(), %backtrace, "panic: {message}");
-        // A panic that cannot unwind aborts the process next. A log that is already behind is not waited for.
+        // A panic that cannot unwind aborts the process next, so wait for the line unless the log is backed up.
         if was_idle {
             stdio::stderr().wait_until_idle(Instant::now() + PANIC_WAIT);
         }
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_and_directives_are_understood() {
+    fn parses_levels_and_directives() {
         assert_eq!(filter("never").expect("known").to_string(), "off");
         assert!(filter("info").expect("known").to_string().contains("openraft=warn"));
         assert_eq!(filter("warn,bristlecone=debug").expect("directives").to_string(), "bristlecone=debug,warn");

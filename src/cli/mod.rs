@@ -1,24 +1,14 @@
-//! The command line: one file per command.
+//! The command line interface, with one module per command.
 //!
-//! ```text
-//! start.rs      a node of a cluster        settings.rs   its flags, environment and file, made into a NodeConfig
-//! start_dev.rs  a node for development     unjoined.rs   a node that waits for `cluster join`
-//! serve.rs      runs a node to its end     logging.rs    logs, and what a panic says
-//! cluster/      the operator's commands    bench.rs      a load on any server
-//! visibility.rs  are listings right?        say.rs        what they print
-//! config.rs     checks configuration files  environment.rs  variables as a source of flags
-//! debug.rs, rows.rs, version.rs, completion.rs
-//! ```
+//! Doc comments on clap types are the `--help` text, and `docs/reference` is generated from them.
 //!
 //! # Contract
-//! Exit codes are [`Outcome`]; a command that could not do what it was told says why in one line on
-//! standard error.
-//!
-//! # Depends on
-//! `crate::node` (to run one); the admin service's client (to operate one).
-//!
-//! # Used by
-//! `src/main.rs`.
+//! | Exit code | Meaning |
+//! | --- | --- |
+//! | 0 | Success |
+//! | 1 | The command failed. The reason is printed on standard error |
+//! | 2 | The command found problems, or completed only in part |
+//! | 3 | A running node stopped because of a fatal error |
 
 mod bench;
 mod cluster;
@@ -26,9 +16,12 @@ mod completion;
 mod config;
 mod debug;
 mod environment;
+mod help;
 mod logging;
+#[cfg(test)]
+mod reference;
 mod rows;
-mod say;
+mod output;
 mod serve;
 mod settings;
 mod signals;
@@ -46,23 +39,20 @@ use clap::{Parser, Subcommand};
 
 use crate::stdio;
 
-const EXIT_CODES: &str = "Exit codes: 0 done, or healthy; 1 not done; 2 done in part, or the cluster is not healthy; \
-3 a running node could not go on.";
-
-/// What became of a command that ran; an error is 1.
+/// The result of a command that did not return an error. Errors exit with code 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// 0
+    /// Exit code 0: success.
     Done,
-    /// 2: the cluster is not healthy, or what was asked for is done in part.
+    /// Exit code 2: the command found problems, or completed only in part.
     Unhealthy,
-    /// 3: a running node could not go on.
+    /// Exit code 3: a running node stopped because of a fatal error.
     NodeFailed,
 }
 
-/// A durable-workflow server that speaks Temporal's gRPC API and needs no database.
+/// A durable-workflow server that implements Temporal's gRPC API and needs no external database.
 #[derive(Debug, Parser)]
-#[command(name = "bristlecone", version, after_help = EXIT_CODES)]
+#[command(name = "bristlecone", version, after_help = help::MAIN)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -70,47 +60,60 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs a node of a cluster.
+    /// Run a cluster node.
+    ///
+    /// On its first start, a node creates a cluster (--bootstrap) or joins one (--join). With neither flag, it waits for
+    /// `bristlecone cluster join`. Both flags are ignored once the data directory has been initialized.
+    ///
+    /// Flags override environment variables, which override the file given with --config.
+    #[command(after_help = help::START)]
     Start(Box<start::Args>),
-    /// Runs one node for development: in memory, nothing to set up.
+    /// Run a single-node development server.
+    ///
+    /// Accepts the flags of `temporal server start-dev`. Unknown flags are ignored with a warning.
+    #[command(after_help = help::START_DEV)]
     StartDev(start_dev::Args),
-    /// `start-dev` as SDK test environments spell it.
+    /// Provide `server start-dev` for SDK test environments.
     #[command(subcommand)]
     Server(Server),
-    /// Shows and changes a cluster.
-    #[command(subcommand, after_help = EXIT_CODES)]
+    /// Inspect and manage a cluster.
+    #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
-    /// Looks whether listings show what there is, and makes them so.
-    #[command(subcommand, after_help = EXIT_CODES)]
+    /// Verify or rebuild the visibility index.
+    #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
-    /// Checks configuration files.
+    /// Validate configuration files.
     #[command(subcommand)]
     Config(config::Command),
-    /// Puts a load on any server of the API and measures it; exits with 2 when a workflow came out wrong.
+    /// Benchmark any server that implements Temporal's API.
+    ///
+    /// The benchmark runs its own clients and workers, and verifies the results of the workflows.
+    #[command(after_help = help::BENCH)]
     Bench(bench::Args),
-    /// Looks into the program itself.
+    /// Show diagnostic information.
     #[command(subcommand)]
     Debug(debug::Command),
-    /// Prints the script that completes commands in a shell.
+    /// Generate a shell completion script.
+    #[command(after_help = help::COMPLETION)]
     Completion(completion::Args),
-    /// Prints the version.
+    /// Print the version and the commit that it was built from.
     Version(version::Args),
 }
 
 #[derive(Debug, Subcommand)]
 enum Server {
-    /// Runs one node for development: in memory, nothing to set up.
+    /// Run a single-node development server (same as `bristlecone start-dev`).
     StartDev(start_dev::Args),
 }
 
-/// Runs the command that the process was started with.
+/// Parses the process's arguments, runs the command and returns its exit code.
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
-    let words = start_dev::drop_unknown(as_plugin(std::env::args_os().collect()));
-    let (cli, variables) = match environment::parse::<Cli>(&words) {
+    let argv = start_dev::drop_unknown(as_plugin(std::env::args_os().collect()));
+    let (cli, variables) = match environment::parse::<Cli>(&argv) {
         Ok(parsed) => parsed,
         Err((error, variable)) => {
-            // Help and version come this way too. A closed standard output is not worth a word.
+            // clap also returns --help and --version as errors. Ignore a closed standard output.
             drop(error.print());
             if let Some(variable) = variable {
                 stdio::report(format_args!("the environment variable {variable} is invalid"));
@@ -119,7 +122,7 @@ pub fn run() -> ExitCode {
         }
     };
     if matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_)) {
-        // From here on, not even a fatal error waits for standard error.
+        // Start the background writer, so that not even a fatal error blocks on standard error.
         stdio::stderr();
     }
     match dispatch(cli.command) {
@@ -133,7 +136,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Writes the last log lines when the command returns or panics.
+/// Flushes pending log lines when the command returns or panics.
 struct FlushOnDrop;
 
 impl Drop for FlushOnDrop {
@@ -156,13 +159,14 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
     }
 }
 
-/// `temporal` runs `temporal-cluster` as its own subcommand: under that name the program is `bristlecone cluster`.
-fn as_plugin(mut words: Vec<OsString>) -> Vec<OsString> {
-    let name = words.first().and_then(|word| Path::new(word).file_stem());
+/// Runs as `bristlecone cluster` if the binary is named `temporal-cluster`. The Temporal CLI invokes a program with
+/// that name for `temporal cluster`.
+fn as_plugin(mut argv: Vec<OsString>) -> Vec<OsString> {
+    let name = argv.first().and_then(|word| Path::new(word).file_stem());
     if name.is_some_and(|name| name == "temporal-cluster") {
-        words.insert(1, "cluster".into());
+        argv.insert(1, "cluster".into());
     }
-    words
+    argv
 }
 
 #[cfg(test)]
@@ -171,20 +175,20 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_tree_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_plugin_of_the_official_cli_is_the_cluster_command() {
-        let words = as_plugin(vec!["/usr/bin/temporal-cluster".into(), "status".into()]);
-        assert!(matches!(Cli::try_parse_from(words).expect("known").command, Command::Cluster(_)));
+    fn temporal_cli_plugin_runs_the_cluster_command() {
+        let argv = as_plugin(vec!["/usr/bin/temporal-cluster".into(), "status".into()]);
+        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Cluster(_)));
         assert_eq!(as_plugin(vec!["bristlecone".into()]), ["bristlecone"]);
     }
 
     #[test]
-    fn the_sdks_alias_is_the_development_server() {
-        let words = ["bristlecone", "server", "start-dev", "--port", "7233"];
-        assert!(matches!(Cli::try_parse_from(words).expect("known").command, Command::Server(Server::StartDev(_))));
+    fn server_start_dev_is_an_alias() {
+        let argv = ["bristlecone", "server", "start-dev", "--port", "7233"];
+        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Server(Server::StartDev(_))));
     }
 }

@@ -1,4 +1,4 @@
-//! `bristlecone debug rows`: what a stopped node has stored, by table.
+//! `bristlecone debug rows`: counts the rows in each table of a stopped node's state store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -13,16 +13,21 @@ use serde_json::json;
 
 use super::Outcome;
 use super::cluster::{Output, table};
-use super::say::say;
+use super::output::print_line;
 
+/// JSON key for the rows of runs that have no visibility record.
+const ORPHANS: &str = "of runs that no listing knows";
+/// JSON key for entity rows.
+const ENTITIES: &str = "chains";
 #[derive(Debug, clap::Args)]
 pub(super) struct Rows {
-    /// Data directory of a node that does not run.
+    /// Data directory of a stopped node.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Only rows of the namespace with this id, and runs that no listing knows.
+    /// Count only the rows of the namespace with this id. Rows of runs without a visibility record are always counted.
     #[arg(long, value_name = "ID")]
     namespace: Option<String>,
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
@@ -30,10 +35,10 @@ pub(super) struct Rows {
 pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     let directory = rows.data_dir.join("state");
     let is_store = RealVfs.exists(&directory.join("CURRENT"))?;
-    anyhow::ensure!(is_store, "{} is no data directory of a node", rows.data_dir.display());
-    // A read-only copy cannot be locked and need not be, and a missing lock file is not created.
+    anyhow::ensure!(is_store, "{} is not a Bristlecone data directory", rows.data_dir.display());
+    // Fail only if a running node holds the lock. A read-only copy cannot be locked, and needs no lock.
     let _lock = match RealVfs.exists(&rows.data_dir.join("LOCK"))?.then(|| RealVfs.lock(&rows.data_dir)) {
-        Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => anyhow::bail!("{error}: stop its node first"),
+        Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => anyhow::bail!("{error}; stop the node first"),
         lock => lock,
     };
     let store = RocksStore::open_read_only(&directory, RocksOptions::small())
@@ -43,16 +48,22 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
         Output::Table => {
             let mut shown = table(&["TABLE", "ROWS"]);
             for (name, count) in counts {
-                shown.add_row([name.to_string(), count.to_string()]);
+                let label = match name {
+                    ENTITIES => "entities",
+                    ORPHANS => "orphaned run rows",
+                    name => name,
+                };
+                shown.add_row([label.to_string(), count.to_string()]);
             }
-            say(&shown);
+            print_line(&shown);
         }
-        Output::Json => say(format_args!("{:#}", json!(counts))),
+        Output::Json => print_line(format_args!("{:#}", json!(counts))),
     }
     Ok(Outcome::Done)
 }
 
-/// Rows by table. A run's own rows don't name its namespace: runs that no listing knows stand apart.
+/// Counts rows by table. Run and history keys contain no namespace, so a namespace filter cannot select them. Those
+/// without a visibility record are therefore counted separately.
 fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Result<BTreeMap<&'static str, u64>> {
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
     let mut known = BTreeSet::new();
@@ -69,25 +80,25 @@ fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Resul
         if let Key::Run { run, .. } | Key::History { run, .. } = &key {
             *runs.entry(run.to_string()).or_default() += 1;
         }
-        let (name, of) = about(&key);
-        let wanted = namespace.is_none_or(|wanted| of.iter().any(|id| id == wanted));
+        let (name, namespaces) = classify(&key);
+        let wanted = namespace.is_none_or(|wanted| namespaces.iter().any(|id| id == wanted));
         if wanted {
             *counts.entry(name).or_default() += 1;
         }
         ControlFlow::Continue(())
     })?;
     let orphans = runs.iter().filter(|(run, _)| !known.contains(*run)).map(|(_, rows)| *rows).sum();
-    counts.insert("of runs that no listing knows", orphans);
+    counts.insert(ORPHANS, orphans);
     Ok(counts)
 }
 
-/// The table of a row, and the namespaces that it names.
-fn about(key: &Key<'_>) -> (&'static str, Vec<String>) {
+/// Returns the table of a row and the namespace ids in its key.
+fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
     match key {
         Key::Entity { namespace, row: EntityRow::Receipt { namespace: sender, .. }, .. } => {
             ("receipts", vec![namespace.to_string(), sender.to_string()])
         }
-        Key::Entity { namespace, .. } => ("chains", vec![namespace.to_string()]),
+        Key::Entity { namespace, .. } => (ENTITIES, vec![namespace.to_string()]),
         Key::Run { .. } => ("runs", Vec::new()),
         Key::History { .. } => ("history", Vec::new()),
         Key::Task { namespace, .. } => ("tasks", vec![namespace.to_string()]),

@@ -1,4 +1,4 @@
-//! Runs a node until a signal, its removal or a failure ends it.
+//! Runs a node until it receives a signal, is removed from the cluster, or fails.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -13,30 +13,31 @@ use super::signals::Signals;
 use crate::config::DynamicConfig;
 use crate::node::{self, Ending, Env, Node, NodeConfig};
 
-/// How long a start may continue after a signal. A node that is nearly up already has roles in the cluster, and can give
-/// them up in order only once it is.
+/// How long startup may continue after a stop signal. A node that has almost started already has roles in the cluster,
+/// and can only give them up gracefully once startup completes.
 const START_GRACE: Duration = Duration::from_secs(1);
 
-/// A runtime with a thread per core.
+/// Creates a runtime with one worker thread per core, unless `TOKIO_WORKER_THREADS` overrides that.
 pub(super) fn runtime() -> anyhow::Result<Runtime> {
     let threads = super::environment::worker_threads()?;
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build().context("no runtime")
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+    runtime.context("cannot create the async runtime")
 }
 
-/// Runs a command on a runtime of its own.
+/// Runs a command on a new runtime.
 pub(super) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     finish(runtime()?, command)
 }
 
-/// Runs a command as the last use of a runtime.
+/// Runs a command, then shuts the runtime down without waiting for other tasks.
 pub(super) fn finish<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
     let outcome = runtime.block_on(command);
-    // What still runs belongs to a node that was stopped or has failed.
+    // Any remaining tasks belong to a node that has stopped or failed.
     runtime.shutdown_background();
     outcome
 }
 
-/// Starts the node, tells `announce` when it serves, and returns when it has stopped.
+/// Starts the node, calls `announce` once it is serving, and returns after it has stopped.
 pub(super) async fn node(
     config: NodeConfig,
     signals: &Signals,
@@ -91,7 +92,7 @@ fn outcome(ended: Result<(), String>) -> Outcome {
             Outcome::Done
         }
         Err(reason) => {
-            tracing::error!(reason, "the node cannot go on: it stops");
+            tracing::error!(reason, "node stopped because of a fatal error");
             Outcome::NodeFailed
         }
     }

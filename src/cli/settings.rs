@@ -1,8 +1,8 @@
-//! What `bristlecone start` is told, by flags, environment and file, made into a `NodeConfig`.
+//! Builds a `NodeConfig` from the flags, environment variables and configuration file of `bristlecone start`.
 //!
 //! # Contract
-//! A flag wins over `BRISTLECONE_*` in the environment, and that over the file. What contradicts itself is
-//! refused with the words that repair it.
+//! Flags override `BRISTLECONE_*` variables, which override the file. Conflicting settings are rejected with a message
+//! that says how to fix them.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -16,88 +16,103 @@ use crate::config;
 use crate::memory::Plan;
 use crate::node::{NodeConfig, Role};
 
-/// Shards of a new cluster: it grows into three nodes, and a shard splits when it is busy.
+/// Default number of shards in a new cluster, chosen so that each of three nodes can lead one.
 const SHARDS_DEFAULT: u32 = 3;
 const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
-/// Bytes for the store when neither the operator nor a control group sets a limit: the machine may be shared.
+/// Cap on the store's memory if neither the operator nor a cgroup sets a limit, because the machine may be shared.
 const STORE_BYTES_UNLIMITED: usize = 256 << 20;
 
-/// Every flag has the same name in the file and, with `BRISTLECONE_` before it, in the environment.
+/// Node settings. Each flag has a TOML key of the same name and an environment variable prefixed with `BRISTLECONE_`.
 #[derive(Debug, Default, Clone, clap::Args, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Settings {
-    /// Where the node keeps its data.
+    /// Directory for the node's data. Required.
     #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Name for people, unique in the cluster [default: n and the node's number].
+    /// Name of the node, which must be unique in the cluster [default: "n" followed by the node id].
     #[arg(long, env = "BRISTLECONE_NODE_NAME", value_name = "NAME")]
     node_name: Option<String>,
-    /// Where the gRPC API listens [default: 127.0.0.1:7233].
+    /// Listen address for the gRPC API [default: 127.0.0.1:7233].
     #[arg(long, env = "BRISTLECONE_LISTEN", value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Where other nodes reach this one [default: the port above the API's].
+    /// Listen address for traffic between nodes [default: the --listen address with the next port].
     #[arg(long, env = "BRISTLECONE_INTERNAL_LISTEN", value_name = "HOST:PORT")]
     internal_listen: Option<String>,
-    /// The API's address as others are told it [default: where it listens].
+    /// API address to advertise to clients and other nodes [default: the --listen address].
     #[arg(long, env = "BRISTLECONE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// The internal address as others are told it [default: where it listens].
+    /// Internal address to advertise to other nodes [default: the --internal-listen address].
     #[arg(long, env = "BRISTLECONE_INTERNAL_ADVERTISE", value_name = "HOST:PORT")]
     internal_advertise: Option<String>,
-    /// Founds a new cluster. Ignored by a data directory that is in use already, like --join.
-    #[arg(long, env = "BRISTLECONE_BOOTSTRAP", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", require_equals = true)]
+    /// Create a new cluster. Ignored if the data directory is already initialized [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_BOOTSTRAP",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
     bootstrap: Option<bool>,
-    /// Founds a new cluster that will have N nodes, with as many shards.
+    /// Create a new cluster sized for N nodes. Implies --bootstrap, and N shards unless --shards is set.
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
     bootstrap_expect: Option<u32>,
-    /// Shards of a new cluster [default: 3].
+    /// Number of shards in a new cluster, from 1 to 1024 [default: 3].
     #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N")]
     shards: Option<u32>,
-    /// Replicas of each shard of a new cluster [default: 3].
+    /// Number of replicas per shard in a new cluster, from 1 to 7 [default: 3].
     #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
     replication_factor: Option<u32>,
-    /// Joins the cluster of which one of these is a member (internal addresses).
-    #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,…")]
+    /// Join a cluster through any of these internal addresses. Ignored if the data directory is already initialized.
+    #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
     join: Option<Vec<String>>,
-    /// Serves Prometheus metrics at this port of the API's address.
+    /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz,
+    /// /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     metrics_port: Option<u16>,
-    /// Memory that the process stays below, as 8GiB or 70% of what is available; at least 256MiB [default: the
-    /// control group's limit, or half of the machine's memory].
+    /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least 256MiB
+    /// [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
     memory_limit: Option<String>,
-    /// How long a stopping node fails readiness checks and keeps serving before it drains, such as 5s [default:
+    /// How long a stopping node keeps serving while it fails readiness checks, such as 5s [default:
     /// frontend.shutdownFailHealthCheckDuration, or 0].
     #[arg(long, env = "BRISTLECONE_SHUTDOWN_DELAY", value_name = "DURATION")]
     shutdown_delay: Option<String>,
-    /// trace, debug, info, warn, error, off, or filter directives [default: info].
+    /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
-    /// [default: pretty]
+    /// Log format [default: pretty].
     #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     log_format: Option<LogFormat>,
-    /// Sets a limit by its dynamic configuration key, such as limit.blobSize.error=2097152.
+    /// Set a dynamic configuration key, such as limit.blobSize.error=2097152. May be repeated.
     #[arg(long, env = "BRISTLECONE_SET", value_delimiter = ',', value_name = "KEY=VALUE")]
     set: Option<Vec<String>>,
-    /// A file of Temporal's form that sets limits for all, for namespaces and for task queues; it is read again
-    /// when it changes, and goes on top of --set.
+    /// Dynamic configuration file in Temporal's YAML format. It overrides --set and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_DYNAMIC_CONFIG", value_name = "FILE")]
     dynamic_config: Option<PathBuf>,
-    /// Listens beyond this machine without TLS and authorisation: whoever reaches a port may do everything.
-    #[arg(long, env = "BRISTLECONE_INSECURE", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", require_equals = true)]
+    /// Allow listening on non-loopback addresses. There is no TLS or authorization, so anyone who can reach a port has
+    /// full access [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_INSECURE",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
     insecure: Option<bool>,
 }
 
 impl Settings {
-    /// What a file says.
+    /// Reads settings from a TOML file.
     pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-        toml::from_str(&text).with_context(|| format!("{} is not a configuration", path.display()))
+        toml::from_str(&text).with_context(|| format!("invalid configuration file {}", path.display()))
     }
 
-    /// These settings, and where they say nothing, `other`.
+    /// Fills in each unset setting from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         Self {
             data_dir: self.data_dir.or(other.data_dir),
@@ -122,7 +137,7 @@ impl Settings {
         }
     }
 
-    /// Takes out `--set` and `--dynamic-config`.
+    /// Removes and returns the values of `--set` and `--dynamic-config`.
     pub(super) fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
         (self.set.take(), self.dynamic_config.take())
     }
@@ -139,10 +154,12 @@ impl Settings {
         self.log_format.unwrap_or_default()
     }
 
+    /// Validates the settings and applies defaults.
+    ///
     /// # Errors
-    /// What is missing, cannot be read, or contradicts itself.
+    /// A setting is missing or invalid, or conflicts with another one.
     pub(super) fn into_config(self) -> anyhow::Result<NodeConfig> {
-        let data_dir = self.data_dir.clone().context("--data-dir is missing: a node of a cluster keeps its data")?;
+        let data_dir = self.data_dir.clone().context("--data-dir is required")?;
         let listen = address("--listen", self.listen.as_deref().unwrap_or(LISTEN_DEFAULT))?;
         let internal_listen = match &self.internal_listen {
             Some(text) => address("--internal-listen", text)?,
@@ -163,8 +180,8 @@ impl Settings {
         Ok(NodeConfig {
             data_dir: Some(data_dir),
             node_name: self.node_name.unwrap_or_default(),
-            advertise: told("--advertise", self.advertise, listen)?,
-            internal_advertise: told("--internal-advertise", self.internal_advertise, internal_listen)?,
+            advertise: advertised_address("--advertise", self.advertise, listen)?,
+            internal_advertise: advertised_address("--internal-advertise", self.internal_advertise, internal_listen)?,
             listen,
             internal_listen,
             role,
@@ -182,20 +199,20 @@ impl Settings {
         let bootstrap = self.bootstrap.unwrap_or(self.bootstrap_expect.is_some());
         let seeds = self.join.clone().unwrap_or_default();
         if bootstrap && !seeds.is_empty() {
-            bail!("--bootstrap founds a new cluster and --join joins one: say only one of them");
+            bail!("--bootstrap and --join cannot be used together: a node either creates a cluster or joins one");
         }
         if !bootstrap && (self.shards.is_some() || self.replication_factor.is_some() || self.bootstrap_expect.is_some())
         {
-            bail!("--shards, --replication-factor and --bootstrap-expect are for a new cluster: say --bootstrap too");
+            bail!("--shards, --replication-factor and --bootstrap-expect apply only to a new cluster; add --bootstrap");
         }
         if bootstrap {
             let shards = self.shards.or(self.bootstrap_expect).unwrap_or(SHARDS_DEFAULT);
             let flag = if self.shards.is_some() { "--shards" } else { "--bootstrap-expect" };
-            ensure!((1..=1024).contains(&shards), "{flag}: a cluster has 1 to 1024 shards, not {shards}");
+            ensure!((1..=1024).contains(&shards), "{flag}: a cluster must have 1 to 1024 shards, not {shards}");
             let replication_factor = self.replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT);
             ensure!(
                 (1..=7).contains(&replication_factor),
-                "--replication-factor: a shard has 1 to 7 replicas, not {replication_factor}"
+                "--replication-factor: a shard must have 1 to 7 replicas, not {replication_factor}"
             );
             return Ok(Role::Bootstrap { shards, replication_factor });
         }
@@ -209,15 +226,15 @@ pub(super) fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
         std::io::ErrorKind::InvalidInput => anyhow::anyhow!("{flag} {text:?} is not HOST:PORT: {error}"),
         _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),
     })?;
-    resolved.into_iter().next().with_context(|| format!("{flag} {text:?} has no address"))
+    resolved.into_iter().next().with_context(|| format!("{flag} {text:?} does not resolve to any address"))
 }
 
-/// Without TLS and authorisation a port is for this machine only, unless that is said to be wanted.
+/// Rejects a non-loopback address unless `insecure` is set, because there is no TLS or authorization.
 pub(super) fn require_loopback(flag: &str, address: SocketAddr, insecure: bool) -> anyhow::Result<()> {
     ensure!(
         insecure || address.ip().is_loopback(),
-        "{flag} {address} can be reached from other machines, and there is neither TLS nor authorisation yet: whoever \
-         reaches it may do everything. Say --insecure if the network keeps strangers out"
+        "{flag} {address} is reachable from other machines, and TLS and authorization are not supported yet, so anyone \
+         who can connect has full access. Pass --insecure if the network is trusted"
     );
     Ok(())
 }
@@ -232,26 +249,27 @@ fn shutdown_delay(text: &str) -> anyhow::Result<Duration> {
 fn port_above(port: u16) -> anyhow::Result<u16> {
     match port {
         0 => Ok(0),
-        port => port.checked_add(1).context("--listen has the last port: say --internal-listen too"),
+        port => port.checked_add(1).context("--listen uses the highest port; set --internal-listen explicitly"),
     }
 }
 
-/// The address that others are told; empty means the one listened on, which must then be a real one.
-fn told(flag: &str, given: Option<String>, listening: SocketAddr) -> anyhow::Result<String> {
+/// Validates an advertised address. Returns an empty string to advertise the listen address, which must then not be a
+/// wildcard.
+fn advertised_address(flag: &str, given: Option<String>, listening: SocketAddr) -> anyhow::Result<String> {
     match given {
-        Some(told) => {
-            let port = told.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port));
-            ensure!(port.is_some_and(|port| port.parse::<u16>().is_ok()), "{flag} {told:?} is not HOST:PORT");
-            Ok(told)
+        Some(address) => {
+            let port = address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port));
+            ensure!(port.is_some_and(|port| port.parse::<u16>().is_ok()), "{flag} {address:?} is not HOST:PORT");
+            Ok(address)
         }
         None => {
-            ensure!(!listening.ip().is_unspecified(), "others cannot reach {listening}: say {flag} HOST:PORT too");
+            ensure!(!listening.ip().is_unspecified(), "cannot advertise the wildcard {listening}; set {flag} HOST:PORT");
             Ok(String::new())
         }
     }
 }
 
-/// How the node divides its memory, by `--memory-limit` or else by its environment.
+/// Plans the node's memory use from `--memory-limit`, or else from the cgroup limit or the machine's memory.
 fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
     let plan = |bytes: u64| Plan::of(usize::try_from(bytes).unwrap_or(usize::MAX));
     match (limit, crate::process::cgroup_memory_bytes()) {
@@ -266,7 +284,7 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
         (None, Some(cgroup)) => plan(cgroup).context("the control group's memory limit"),
         (None, None) => {
             let plan = match crate::process::machine_memory_bytes() {
-                // The system does not tell.
+                // The machine's memory size is unknown.
                 0 => plan(Plan::development().limit as u64)?,
                 machine => plan(machine / 2).context("half of the machine's memory; set --memory-limit")?,
             };
@@ -276,7 +294,7 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
 }
 
 fn memory_bytes(text: &str) -> anyhow::Result<u64> {
-    let bad = || format!("--memory-limit {text:?} is neither a size such as 8GiB nor a share such as 70%");
+    let bad = || format!("--memory-limit {text:?} is neither a size such as 8GiB nor a percentage such as 70%");
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
     let count: u64 = digits.parse().with_context(bad)?;
     let bytes = match text.get(digits.len()..) {
@@ -301,14 +319,14 @@ mod tests {
         settings: Settings,
     }
 
-    fn config(words: &str) -> Result<NodeConfig, String> {
-        let line = Line::try_parse_from(std::iter::once("start").chain(words.split_whitespace()));
+    fn config(argv: &str) -> Result<NodeConfig, String> {
+        let line = Line::try_parse_from(std::iter::once("start").chain(argv.split_whitespace()));
         line.map_err(|error| error.to_string())?.settings.into_config().map_err(|error| format!("{error:#}"))
     }
 
     #[test]
-    fn a_new_cluster_has_defaults() {
-        let config = config("--data-dir /d --bootstrap").expect("enough");
+    fn applies_defaults_for_a_new_cluster() {
+        let config = config("--data-dir /d --bootstrap").expect("valid flags");
         assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
         assert_eq!(config.internal_listen.to_string(), "127.0.0.1:7234");
         assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });
@@ -317,8 +335,8 @@ mod tests {
     }
 
     #[test]
-    fn roles_follow_from_flags() {
-        let role = |words: &str| config(&format!("--data-dir /d {words}")).expect(words).role;
+    fn flags_determine_the_role() {
+        let role = |argv: &str| config(&format!("--data-dir /d {argv}")).expect(argv).role;
         assert_eq!(role(""), Role::Restart);
         assert_eq!(role("--bootstrap-expect 5"), Role::Bootstrap { shards: 5, replication_factor: 3 });
         assert_eq!(
@@ -332,33 +350,34 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused_with_the_way_out() {
-        for (words, says) in [
-            ("--bootstrap", "--data-dir is missing"),
-            ("--data-dir /d --bootstrap --join a:1", "say only one of them"),
-            ("--data-dir /d --join a:1 --shards 3", "say --bootstrap too"),
+    fn rejects_invalid_settings_with_a_hint() {
+        for (argv, expected) in [
+            ("--bootstrap", "--data-dir is required"),
+            ("--data-dir /d --bootstrap --join a:1", "cannot be used together"),
+            ("--data-dir /d --join a:1 --shards 3", "add --bootstrap"),
             ("--data-dir /d --bootstrap --shards 0", "1 to 1024 shards"),
-            ("--data-dir /d --listen 127.0.0.1:65535", "say --internal-listen too"),
+            ("--data-dir /d --listen 127.0.0.1:65535", "set --internal-listen"),
             ("--data-dir /d --listen 127.0.0.1:1 --internal-listen 127.0.0.1:1", "the same address"),
             ("--data-dir /d --listen nonsense", "is not HOST:PORT"),
-            ("--data-dir /d --listen 0.0.0.0:7233", "Say --insecure"),
-            ("--data-dir /d --internal-listen 0.0.0.0:7234", "Say --insecure"),
-            ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "say --advertise HOST:PORT too"),
+            ("--data-dir /d --listen 0.0.0.0:7233", "Pass --insecure"),
+            ("--data-dir /d --internal-listen 0.0.0.0:7234", "Pass --insecure"),
+            ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "set --advertise HOST:PORT"),
             ("--data-dir /d --advertise here", "is not HOST:PORT"),
             ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
             ("--data-dir /d --memory-limit 1GB", "neither a size"),
             ("--data-dir /d --memory-limit 255MiB", "needs at least 256 MiB"),
             ("--data-dir /d --listn x", "unexpected argument"),
         ] {
-            let refused = config(words).expect_err(words);
-            assert!(refused.contains(says), "{words}: {refused}");
+            let error = config(argv).expect_err(argv);
+            assert!(error.contains(expected), "{argv}: {error}");
         }
     }
 
     #[test]
-    fn an_insecure_node_tells_others_where_it_is() {
-        let words = "--data-dir /d --listen 0.0.0.0:7233 --insecure --advertise n1.example:7233 --internal-advertise n1.example:7234";
-        let config = config(words).expect("enough");
+    fn wildcard_listener_uses_the_advertised_addresses() {
+        let argv = "--data-dir /d --listen 0.0.0.0:7233 --insecure --advertise n1.example:7233 \
+                     --internal-advertise n1.example:7234";
+        let config = config(argv).expect("valid flags");
         assert_eq!(
             (config.advertise.as_str(), config.internal_advertise.as_str()),
             ("n1.example:7233", "n1.example:7234")
@@ -366,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_wins_over_the_file() {
+    fn flags_override_the_file() {
         let file: Settings = toml::from_str(
             "data-dir = '/file'\nnode-name = 'f'\nbootstrap = true\nset = ['limit.maxIDLength=7']\nlog-format = 'json'",
         )
@@ -374,7 +393,7 @@ mod tests {
         let line = Line::parse_from(["start", "--data-dir", "/flag"]);
         let merged = line.settings.or(file);
         assert_eq!(merged.log_format(), LogFormat::Json);
-        let config = merged.into_config().expect("enough");
+        let config = merged.into_config().expect("valid settings");
         assert_eq!(config.data_dir.as_deref(), Some(Path::new("/flag")));
         assert_eq!((config.node_name.as_str(), config.settings.core.id_bytes_max), ("f", 7));
         assert!(toml::from_str::<Settings>("data_dir = '/d'").is_err());

@@ -1,8 +1,8 @@
-//! What signals do to a node. `docs/operations.md` has the table.
+//! Signal handling for a node. `docs/operations.md` lists the effect of each signal.
 //!
 //! # Contract
-//! Every signal that can be caught, and that would end or suspend the process by default, is caught from the first
-//! moment of `start` and `start-dev`. Faults (SIGSEGV, SIGABRT, …) are left alone, and Rust ignores SIGPIPE.
+//! `start` and `start-dev` begin by installing a handler for every catchable signal that would terminate or suspend the
+//! process by default. Faults such as SIGSEGV and SIGABRT keep their default action, and Rust ignores SIGPIPE.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const IGNORED: &[(Signal, &str)] = &[
     (Signal::PROF, "SIGPROF"),
     (Signal::IO, "SIGIO"),
     (Signal::XCPU, "SIGXCPU"),
-    // The write that exceeds the file size limit fails instead, and is reported as any failed write is.
+    // A write that exceeds the file size limit then fails, and is reported like any other failed write.
     (Signal::XFSZ, "SIGXFSZ"),
     (Signal::TTIN, "SIGTTIN"),
     (Signal::TTOU, "SIGTTOU"),
@@ -33,7 +33,7 @@ const IGNORED: &[(Signal, &str)] = &[
     (Signal::STKFLT, "SIGSTKFLT"),
 ];
 
-/// The requests that signals make of a node.
+/// Stop and reload requests received as signals.
 #[derive(Debug)]
 pub(super) struct Signals {
     /// The name of the first signal that asked for a stop.
@@ -55,7 +55,7 @@ impl Signals {
                 if stop.borrow().is_none() {
                     stop.send_replace(Some(name));
                 } else if signal == Signal::INT {
-                    tracing::warn!("SIGINT while stopping: exiting at once");
+                    tracing::warn!("SIGINT while stopping: exiting immediately");
                     crate::stdio::exit(INTERRUPTED);
                 } else {
                     // Supervisors repeat SIGTERM, or send it both to the process and to its group.
@@ -76,7 +76,7 @@ impl Signals {
         Ok(signals)
     }
 
-    /// Also ignores SIGTSTP (Ctrl-Z): a suspended member keeps its connections open and answers on none.
+    /// Also ignores SIGTSTP (Ctrl-Z), because a suspended member keeps its connections open without responding.
     ///
     /// # Errors
     /// The operating system rejects the handler.
@@ -91,7 +91,7 @@ impl Signals {
         self.stop.subscribe().wait_for(Option::is_some).await.ok().and_then(|name| *name).unwrap_or_default()
     }
 
-    /// Completes at the next SIGHUP, or at once if one came since the last call.
+    /// Completes at the next SIGHUP, or immediately if one has arrived since the last call.
     pub(super) async fn reload_requested(&self) {
         self.reload.notified().await;
     }

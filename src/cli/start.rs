@@ -1,4 +1,4 @@
-//! `bristlecone start`: a node of a cluster.
+//! `bristlecone start`: runs a cluster node.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use crate::node::Role;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// A TOML file with settings of the same names as the flags.
+    /// TOML configuration file. Its keys have the same names as the flags.
     #[arg(long, env = "BRISTLECONE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -26,20 +26,20 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     environment::log_service_links::<Args>();
     let mut config = settings.into_config()?;
     if !config.listen.ip().is_loopback() || !config.internal_listen.ip().is_loopback() {
-        tracing::warn!("--insecure: ports are open to other machines without TLS and authorisation");
+        tracing::warn!("--insecure: ports are open to other machines without TLS or authorization");
     }
     serve::finish(runtime, async move {
-        if config.role == Role::Restart && unjoined::is_unused(&config) {
+        if config.role == Role::Restart && unjoined::is_uninitialized(&config) {
             match unjoined::wait(&config, &signals).await? {
                 Some(seed) => config.role = Role::Join { seeds: vec![seed] },
                 None => return Ok(Outcome::Done),
             }
         }
         serve::node(config, &signals, |node| {
-            let who = node.info();
+            let info = node.info();
             tracing::info!(
-                node = who.node_id,
-                name = who.name,
+                node = info.node_id,
+                name = info.name,
                 api = node.api_address(),
                 internal = node.internal_address(),
                 version = crate::node::VERSION,

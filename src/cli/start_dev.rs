@@ -1,5 +1,5 @@
-//! `bristlecone start-dev`, also `server start-dev`: one node for development, with the flags that the
-//! official development server has.
+//! `bristlecone start-dev` and `server start-dev`: a single-node server that accepts the flags of Temporal's
+//! development server.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
@@ -19,31 +19,31 @@ use crate::stdio::{self, Urgency};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Keeps the data in this directory, which can become node 1 of a cluster [default: in memory, lost at the end].
+    /// Persist data in this directory, which can later become node 1 of a cluster [default: in memory, lost on exit].
     #[arg(long, short = 'f', value_name = "DIR")]
     db_filename: Option<PathBuf>,
-    /// Creates this namespace at each start if it is missing, like `default`; may be repeated.
+    /// Create this namespace at startup, in addition to `default`. May be repeated.
     #[arg(long, short, value_name = "NAME")]
     namespace: Vec<String>,
-    /// Port of the gRPC API.
+    /// Port for the gRPC API.
     #[arg(long, short, default_value_t = 7233)]
     port: u16,
-    /// Port of the HTTP API (there is none yet).
+    /// Ignored: the HTTP API is not supported yet.
     #[arg(long, value_name = "PORT")]
     http_port: Option<u16>,
-    /// Serves Prometheus metrics here.
+    /// HTTP port for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz, /readyz).
     #[arg(long, value_name = "PORT")]
     metrics_port: Option<u16>,
-    /// Port of the web UI (there is none yet).
+    /// Ignored: there is no built-in web UI yet.
     #[arg(long, value_name = "PORT")]
     ui_port: Option<u16>,
-    /// No web UI.
+    /// Disable the web UI. Accepted for compatibility.
     #[arg(long)]
     headless: bool,
-    /// Address to listen on.
+    /// IP address to listen on.
     #[arg(long, default_value = "127.0.0.1", value_parser = host)]
     ip: IpAddr,
-    /// Without effect: there is no web UI yet, like the --ui-… flags that follow.
+    /// Ignored, like the other `--ui-*` flags: there is no built-in web UI yet.
     #[arg(long, value_name = "IP", hide = true)]
     ui_ip: Option<String>,
     #[arg(long, value_name = "PATH", hide = true)]
@@ -52,24 +52,26 @@ pub(super) struct Args {
     ui_asset_path: Option<String>,
     #[arg(long, value_name = "URL", hide = true)]
     ui_codec_endpoint: Option<String>,
-    /// Without effect: there is no SQLite here.
+    /// Ignored: Bristlecone does not use SQLite.
     #[arg(long, value_name = "PRAGMA=VALUE", hide = true)]
     sqlite_pragma: Vec<String>,
-    /// Sets a limit by its dynamic configuration key; keys without a meaning here are named and ignored.
+    /// Set a dynamic configuration key. Unsupported keys are logged and ignored. May be repeated.
     #[arg(long, value_name = "KEY=JSON")]
     dynamic_config_value: Vec<Setting>,
-    /// Adds a search attribute to the namespaces: Text, Keyword, Int, Double, Bool, Datetime or KeywordList.
+    /// Register a search attribute. TYPE is Text, Keyword, Int, Double, Bool, Datetime or KeywordList. May be repeated.
     #[arg(long, value_name = "NAME=TYPE", value_parser = search_attribute)]
     search_attribute: Vec<(String, i32)>,
-    /// debug, info, warn, error, never, or filter directives.
+    /// Log level: debug, info, warn, error, never, or a list of filter directives.
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: String,
+    /// Log format.
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     log_format: LogFormat,
-    /// Prints what the server is started with.
+    /// Print the effective configuration at startup.
     #[arg(long)]
     log_config: bool,
-    /// Listens beyond this machine without TLS and authorisation: whoever reaches a port may do everything.
+    /// Allow listening on a non-loopback address. There is no TLS or authorization, so anyone who can reach a port has
+    /// full access.
     #[arg(long)]
     insecure: bool,
 }
@@ -82,18 +84,18 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let (log_config, http_port) = (args.log_config, args.http_port);
     let config = config(args)?;
     if !headless || http_port.is_some() {
-        stdio::report("there is no web UI and no HTTP API yet: --ui-port and --http-port are ignored");
+        stdio::report("ignoring --ui-port and --http-port: the web UI and the HTTP API are not supported yet");
     }
     if log_config {
         print(&format!("{config:#?}\n"));
     }
     let metrics = config.metrics_listen;
-    let kept = config.data_dir.clone();
-    let greet = move |node: &Node| print(&banner(node, metrics, kept.as_deref()));
+    let data_dir = config.data_dir.clone();
+    let greet = move |node: &Node| print(&banner(node, metrics, data_dir.as_deref()));
     serve::finish(runtime, serve::node(config, &signals, greet))
 }
 
-/// Prints on standard output without waiting for a reader.
+/// Prints to standard output without blocking.
 fn print(text: &str) {
     stdio::stdout().push(text.as_bytes(), Urgency::Normal);
 }
@@ -101,9 +103,9 @@ fn print(text: &str) {
 fn config(args: Args) -> anyhow::Result<NodeConfig> {
     let listen = SocketAddr::new(args.ip, args.port);
     require_loopback("--ip", listen, args.insecure)?;
-    ensure!(!(args.headless && args.ui_port.is_some()), "--headless and --ui-port contradict each other");
+    ensure!(!(args.headless && args.ui_port.is_some()), "--headless and --ui-port cannot be used together");
     if let Some(path) = args.db_filename.as_deref().filter(|path| path.is_file()) {
-        bail!("{} is a file: Bristlecone keeps its data in a directory", path.display());
+        bail!("{} is a file, but --db-filename must be a directory", path.display());
     }
     let mut namespaces = vec!["default".to_string()];
     for namespace in args.namespace {
@@ -111,7 +113,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
             namespaces.push(namespace);
         }
     }
-    // What is kept may become a cluster; what is lost at the end does not need more than one shard.
+    // A persistent node may grow into a cluster. An in-memory node needs only one shard.
     let role = match args.db_filename {
         Some(_) => Role::Bootstrap { shards: 3, replication_factor: 3 },
         None => Role::Bootstrap { shards: 1, replication_factor: 1 },
@@ -128,10 +130,10 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     Ok(config)
 }
 
-fn banner(node: &Node, metrics: Option<SocketAddr>, kept: Option<&Path>) -> String {
-    let kept = kept.map_or("in memory; -f DIR keeps it".to_string(), |dir| dir.display().to_string());
+fn banner(node: &Node, metrics: Option<SocketAddr>, data_dir: Option<&Path>) -> String {
+    let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
     let metrics = metrics.map_or(String::new(), |address| format!("Metrics:  http://{address}/metrics\n"));
-    format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {kept}\n", crate::node::VERSION, node.api_address())
+    format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {data}\n", crate::node::VERSION, node.api_address())
 }
 
 fn host(text: &str) -> Result<IpAddr, String> {
@@ -151,24 +153,24 @@ fn search_attribute(text: &str) -> Result<(String, i32), String> {
         "bool" => IndexedValueType::Bool,
         "datetime" => IndexedValueType::Datetime,
         "keywordlist" => IndexedValueType::KeywordList,
-        _ => return Err(format!("{kind:?} is not a type of search attributes")),
+        _ => return Err(format!("{kind:?} is not a search attribute type")),
     };
     Ok((name.to_string(), kind.into()))
 }
 
-/// Drops flags that the development server does not know, each with a warning: test environments of newer
-/// SDKs must be able to start it. A word after an unknown flag counts as its value.
-pub(super) fn drop_unknown(words: Vec<OsString>) -> Vec<OsString> {
-    let begins = |at: usize, word: &str| words.get(at).is_some_and(|given| given == word);
+/// Removes unknown `start-dev` flags with a warning, so that the test environments of newer SDKs can still start the
+/// server. An argument that follows an unknown flag is treated as its value.
+pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
+    let begins = |at: usize, word: &str| argv.get(at).is_some_and(|given| given == word);
     let first = match (begins(1, "start-dev"), begins(1, "server") && begins(2, "start-dev")) {
         (true, _) => 2,
         (_, true) => 3,
-        _ => return words,
+        _ => return argv,
     };
     let command = Cli::command();
-    let known = command.find_subcommand("start-dev").expect("the tree has it");
-    let mut kept = words.get(..first).unwrap_or_default().to_vec();
-    let mut rest = words.into_iter().skip(first).peekable();
+    let known = command.find_subcommand("start-dev").expect("start-dev is a subcommand");
+    let mut kept = argv.get(..first).unwrap_or_default().to_vec();
+    let mut rest = argv.into_iter().skip(first).peekable();
     while let Some(word) = rest.next() {
         let text = word.to_string_lossy().into_owned();
         match find(known, &text) {
@@ -182,7 +184,7 @@ pub(super) fn drop_unknown(words: Vec<OsString>) -> Vec<OsString> {
             }
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {
-                let warning = format!("bristlecone: start-dev does not know {text}: ignored\n");
+                let warning = format!("bristlecone: ignoring unknown start-dev argument {text}\n");
                 stdio::stderr().push(warning.as_bytes(), Urgency::Normal);
                 if text.starts_with('-') && !text.contains('=') {
                     rest.next_if(|next| !next.to_string_lossy().starts_with('-'));
@@ -193,7 +195,7 @@ pub(super) fn drop_unknown(words: Vec<OsString>) -> Vec<OsString> {
     kept
 }
 
-/// The flag that a word such as `--port`, `--port=1`, `-p` or `-p1` names.
+/// Finds the flag for an argument such as `--port`, `--port=1`, `-p` or `-p1`.
 fn find<'a>(command: &'a clap::Command, word: &str) -> Option<&'a clap::Arg> {
     let long = word.strip_prefix("--").map(|name| name.split_once('=').map_or(name, |(name, _)| name));
     let short = word.strip_prefix('-').and_then(|name| name.chars().next());
@@ -208,9 +210,9 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    fn parse(words: &str) -> anyhow::Result<NodeConfig> {
-        let words = std::iter::once("bristlecone").chain(words.split_whitespace()).map(OsString::from).collect();
-        match Cli::try_parse_from(drop_unknown(words))?.command {
+    fn parse(argv: &str) -> anyhow::Result<NodeConfig> {
+        let argv = std::iter::once("bristlecone").chain(argv.split_whitespace()).map(OsString::from).collect();
+        match Cli::try_parse_from(drop_unknown(argv))?.command {
             super::super::Command::StartDev(args)
             | super::super::Command::Server(super::super::Server::StartDev(args)) => config(args),
             other => panic!("{other:?}"),
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn sdk_test_environments_start_it() {
+    fn accepts_the_flags_of_sdk_test_environments() {
         let config = parse(
             "server start-dev --port 4711 --namespace default --ip 127.0.0.1 --log-format json --log-level warn \
              --dynamic-config-value frontend.enableServerVersionCheck=false --dynamic-config-value limit.maxIDLength=5 \
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn other_machines_are_kept_out() {
+    fn rejects_insecure_and_invalid_flags() {
         assert!(parse("start-dev --ip 0.0.0.0").is_err());
         assert!(parse("start-dev --ip 0.0.0.0 --insecure").is_ok());
         assert!(parse("start-dev --headless --ui-port 1").is_err());
@@ -250,8 +252,8 @@ mod tests {
     }
 
     #[test]
-    fn other_commands_are_left_alone() {
-        let words: Vec<OsString> = ["bristlecone", "cluster", "status", "--nonsense"].map(OsString::from).to_vec();
-        assert_eq!(drop_unknown(words.clone()), words);
+    fn keeps_unknown_flags_of_other_commands() {
+        let argv: Vec<OsString> = ["bristlecone", "cluster", "status", "--nonsense"].map(OsString::from).to_vec();
+        assert_eq!(drop_unknown(argv.clone()), argv);
     }
 }

@@ -1,7 +1,4 @@
-//! A node with an empty data directory that was not told what to become: it waits for `cluster join`.
-//!
-//! # Depends on
-//! `crate::frontend::admin_service` (the one RPC that it answers).
+//! Waits for `cluster join` when a node starts with an empty data directory and neither `--bootstrap` nor `--join`.
 
 use anyhow::Context;
 
@@ -9,27 +6,27 @@ use super::signals::Signals;
 use crate::grpc::unjoined;
 use crate::node::NodeConfig;
 
-/// Whether no node has used the data directory yet.
-pub(super) fn is_unused(config: &NodeConfig) -> bool {
-    // If that cannot be told, the start reports why.
+/// Returns whether the data directory has not been initialized yet.
+pub(super) fn is_uninitialized(config: &NodeConfig) -> bool {
+    // If the check fails, normal startup reports the error.
     config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join("identity").try_exists(), Ok(false)))
 }
 
-/// Listens where the API will be until somebody names a seed; `None` when a signal came instead.
+/// Listens on the API address until a join request supplies a seed. Returns `None` if a stop signal arrives first.
 pub(super) async fn wait(config: &NodeConfig, signals: &Signals) -> anyhow::Result<Option<String>> {
     crate::listen::FileBudget::current().check()?;
     let listener = crate::listen::bind(config.listen).await;
     let listener = listener.with_context(|| format!("cannot listen on {}", config.listen))?;
     let address = listener.local_addr()?;
-    tracing::info!(%address, "belongs to no cluster: waits for `bristlecone cluster join --address {address} SEED`");
+    tracing::info!(%address, "not in a cluster; waiting for `bristlecone cluster join --address {address} SEED`");
     tokio::select! {
         seed = unjoined::serve(listener) => {
             let seed = seed?;
-            tracing::info!(seed, "was told to join");
+            tracing::info!(seed, "join requested");
             Ok(Some(seed))
         }
-        name = signals.stop_requested() => {
-            tracing::info!("{name}: stops");
+        signal = signals.stop_requested() => {
+            tracing::info!(signal, "stop requested while waiting to join");
             Ok(None)
         }
     }

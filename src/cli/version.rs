@@ -1,13 +1,16 @@
-//! `bristlecone version`.
+//! `bristlecone version`: prints the version and the commit.
 
 use serde_json::json;
 
 use super::Outcome;
 use super::cluster::Output;
-use super::say::say;
+use super::output::print_line;
 
+/// The commit that this binary was built from, or `unknown`. Set by `src/build.rs`.
+const COMMIT: &str = env!("BRISTLECONE_BUILD_COMMIT");
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
@@ -15,8 +18,8 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let version = crate::node::VERSION;
     match args.output {
-        Output::Table => say(format_args!("bristlecone {version}")),
-        Output::Json => say(format_args!("{:#}", json!({ "name": "bristlecone", "version": version }))),
+        Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
+        Output::Json => print_line(format_args!("{:#}", json!({ "name": "bristlecone", "version": version, "commit": COMMIT }))),
     }
     Ok(Outcome::Done)
 }

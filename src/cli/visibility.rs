@@ -1,4 +1,4 @@
-//! `bristlecone visibility verify` and `rebuild`: whether listings show what there is, and making them so.
+//! `bristlecone visibility verify` and `rebuild`: check the visibility index against the stored runs, and repair it.
 
 use std::time::Duration;
 
@@ -9,24 +9,24 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use super::Outcome;
-use super::cluster::client::{Target, refused};
+use super::cluster::client::{Target, rpc_error};
 use super::cluster::{Output, table};
-use super::say::say;
+use super::output::print_line;
 
-/// How long the slots of one call may take.
-const CALL_TIME: Duration = Duration::from_secs(120);
+/// Timeout for one request, which checks a range of slots.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
-    /// Holds the rows behind listings and counts against the runs; exits with 2 when some are wrong. Changes nothing.
+    /// Compare the visibility index with the stored runs, without changing anything.
     Verify(Args),
-    /// The same, and makes right what is wrong; exits with 2 when something is left.
+    /// Compare the visibility index with the stored runs, and repair any differences.
     Rebuild(Args),
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Only this namespace.
+    /// Check only this namespace [default: all namespaces].
     #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]
@@ -47,12 +47,12 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     let mut slot = 0;
     while slot < u32::from(SLOTS) {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
-        let mut admin = args.target.connect(CALL_TIME).await?;
+        let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
         let mut request = tonic::Request::new(CheckVisibilityRequest { namespace, slot, rebuild });
-        request.set_timeout(CALL_TIME);
-        let checked = admin.check_visibility(request).await.map_err(refused)?.into_inner();
-        anyhow::ensure!(checked.next_slot > slot, "the node got nowhere: ask again");
+        request.set_timeout(CHECK_TIMEOUT);
+        let checked = admin.check_visibility(request).await.map_err(rpc_error)?.into_inner();
+        anyhow::ensure!(checked.next_slot > slot, "the check made no progress at slot {slot}; run the command again");
         slot = checked.next_slot;
         for check in checked.slots {
             add(&mut found, &check.found.unwrap_or_default());
@@ -97,17 +97,17 @@ fn print(output: Output, rebuild: bool, found: &VisibilityFaults, left: &Visibil
                 true => json!({ "checked": found.checked, "found": object(found), "left": object(left) }),
                 false => json!({ "checked": found.checked, "found": object(found) }),
             };
-            say(format_args!("{shown:#}"));
+            print_line(format_args!("{shown:#}"));
         }
         Output::Table => {
-            let mut rows = table(if rebuild { &["LISTINGS", "FOUND", "LEFT"] } else { &["LISTINGS", "FOUND"] });
+            let mut rows = table(if rebuild { &["RECORDS", "FOUND", "REMAINING"] } else { &["RECORDS", "FOUND"] });
             rows.add_row(["checked".to_owned(), found.checked.to_string()]);
             for ((kind, found), (_, left)) in kinds(found).into_iter().zip(kinds(left)) {
                 let mut row = vec![kind.to_owned(), found.to_string()];
                 row.extend(rebuild.then(|| left.to_string()));
                 rows.add_row(row);
             }
-            say(&rows);
+            print_line(&rows);
         }
     }
 }

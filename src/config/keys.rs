@@ -7,23 +7,31 @@ use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use serde_json::Value;
 
 use super::problem::{self, Problem, Severity};
-use super::{Settings, names, value};
+use super::{Settings, display, names, value};
 use crate::query::parse_duration;
 
 /// The narrowest scope that a key's value can be constrained to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd)]
 pub enum Scope {
+    /// One value for the whole cluster.
     Cluster,
+    /// A value per namespace.
     Namespace,
+    /// A value per task queue and task type.
     Queue,
 }
 
 /// A supported key.
 #[derive(Debug)]
 pub struct Key {
+    /// The key's name in Temporal.
     pub name: &'static str,
+    /// The narrowest constraint that the key accepts.
     pub scope: Scope,
+    /// A one-line description for the configuration reference.
+    pub description: &'static str,
     set: fn(&mut Settings, &Value) -> anyhow::Result<()>,
+    display: fn(&Settings) -> String,
 }
 
 impl Key {
@@ -33,6 +41,11 @@ impl Key {
     /// The value has the wrong type or is out of range.
     pub fn set(&self, settings: &mut Settings, value: &Value) -> anyhow::Result<()> {
         (self.set)(settings, value).with_context(|| format!("setting {}", self.name))
+    }
+
+    /// Returns the default value in the syntax of `--set`, or `unlimited` for a limit that is off by default.
+    pub fn default_value(&self) -> String {
+        (self.display)(&Settings::default())
     }
 }
 
@@ -102,136 +115,245 @@ pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
     problems
 }
 
-/// Defines a key from its name, its scope, the function that parses its value, and the field that it sets.
-macro_rules! key {
-    ($name:literal, $scope:ident, $read:ident, $part:ident $(. $field:ident)+) => {
-        Key { name: $name, scope: Scope::$scope, set: |settings, value| $read(&mut settings.$part$(.$field)+, value) }
+/// Defines [`KEYS`]. Each entry has a one-line description, the key's name, its scope, the function that parses its
+/// value, and the field that it sets. The function of the same name in `display` formats the value.
+macro_rules! keys {
+    ($(#[doc = $doc:literal] $name:literal: $scope:ident, $kind:ident, $part:ident $(. $field:ident)+;)+) => {
+        /// All supported keys. `docs/reference/configuration.md` is generated from this table.
+        pub const KEYS: &[Key] = &[$(Key {
+            name: $name,
+            scope: Scope::$scope,
+            description: $doc.trim_ascii(),
+            set: |settings, value| $kind(&mut settings.$part$(.$field)+, value),
+            display: |settings| display::$kind(&settings.$part$(.$field)+),
+        }),+];
     };
 }
 
-const KEYS: &[Key] = &[
-    key!("limit.maxIDLength", Cluster, number, core.id_bytes_max),
-    key!("limit.blobSize.error", Namespace, number, core.blob_bytes_max),
-    key!("limit.memoSize.error", Namespace, number, core.memo_bytes_max),
-    key!("limit.historySize.error", Namespace, number, core.history_bytes_max),
-    key!("limit.historyCount.error", Namespace, number, core.history_events_max),
-    key!("limit.mutableStateSize.error", Cluster, number, core.state_bytes_max),
-    key!("system.transactionSizeLimit", Cluster, number, core.transaction_bytes_max),
-    key!("system.maxCallbacksPerWorkflow", Namespace, number, core.callbacks_max),
-    key!("frontend.callbackURLMaxLength", Namespace, number, core.callback_url_bytes_max),
-    key!("frontend.callbackHeaderMaxLength", Namespace, number, core.callback_header_bytes_max),
-    key!("component.callbacks.allowedAddresses", Namespace, addresses, core.callback_addresses),
-    key!("limit.userMetadataSummarySize", Namespace, number, core.summary_bytes_max),
-    key!("limit.userMetadataDetailsSize", Namespace, number, core.details_bytes_max),
-    key!("limit.blobSize.warn", Namespace, number, warn.blob_bytes),
-    key!("limit.memoSize.warn", Namespace, number, warn.memo_bytes),
-    key!("limit.historySize.warn", Namespace, number, warn.history_bytes),
-    key!("limit.historyCount.warn", Namespace, number, warn.history_events),
-    key!("limit.mutableStateSize.warn", Cluster, number, warn.state_bytes),
-    key!("limit.mutableStateActivityFailureSize.warn", Namespace, number, warn.activity_failure_bytes),
-    key!("limit.historySize.suggestContinueAsNew", Namespace, number, core.history_bytes_suggest),
-    key!("limit.historyCount.suggestContinueAsNew", Namespace, number, core.history_events_suggest),
-    key!("matching.priorityLevels", Queue, number, core.priority_levels),
-    key!("limit.numPendingActivities.error", Namespace, number, core.pending_activities_max),
-    key!("limit.numPendingChildExecutions.error", Namespace, number, core.pending_children_max),
-    key!("limit.numPendingSignals.error", Namespace, number, core.pending_signals_max),
-    key!("limit.numPendingCancelRequests.error", Namespace, number, core.pending_cancels_max),
-    key!("limit.mutableStateActivityFailureSize.error", Namespace, number, core.activity_failure_bytes_max),
-    key!("history.maximumSignalsPerExecution", Namespace, number, core.signals_max),
-    key!("history.maximumBufferedEventsBatch", Cluster, number, core.buffered_events_max),
-    key!("history.maximumBufferedEventsSizeInBytes", Cluster, number, core.buffered_bytes_max),
-    key!("history.MaxBufferedQueryCount", Cluster, number, core.buffered_queries_max),
-    key!("history.maxInFlightUpdates", Namespace, number, core.updates_in_flight_max),
-    key!("history.maxInFlightUpdatePayloads", Namespace, number, core.updates_in_flight_bytes_max),
-    key!("history.maxTotalUpdates", Namespace, number, core.updates_max),
-    key!("history.maxTotalUpdates.suggestContinueAsNewThreshold", Namespace, fraction, core.updates_suggest),
-    key!("history.discardSpeculativeWorkflowTaskMaximumEventsCount", Cluster, number, core.speculative_events_max),
-    key!("history.historyMaxAutoResetPoints", Namespace, number, core.reset_points_max),
-    key!("history.defaultWorkflowTaskTimeout", Namespace, milliseconds, core.workflow_task_timeout_ms_default),
-    key!("history.defaultActivityRetryPolicy", Namespace, retry_defaults, core.activity_retries),
-    key!("history.defaultWorkflowRetryPolicy", Namespace, retry_defaults, core.workflow_retries),
-    key!("history.workflowTaskRetryMaxInterval", Cluster, milliseconds, core.workflow_task_retry_ms_max),
-    key!("history.workflowTaskHeartbeatTimeout", Namespace, milliseconds, core.workflow_task_heartbeat_ms_max),
-    key!(
-        "system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute",
-        Namespace,
-        number,
-        core.problems_reported_from
-    ),
-    key!("history.workflowIdReuseMinimalInterval", Namespace, milliseconds, core.successor_spacing_ms_min),
-    key!("history.enableWorkflowIdReuseStartTimeValidation", Namespace, flag, core.starts_are_spaced),
-    key!("frontend.searchAttributesNumberOfKeysLimit", Namespace, number, core.search_attributes_max),
-    key!("frontend.searchAttributesSizeOfValueLimit", Namespace, number, core.search_attribute_bytes_max),
-    key!("frontend.searchAttributesTotalSizeLimit", Namespace, number, core.search_attributes_bytes_max),
-    key!("frontend.maxlinksPerRequest", Namespace, number, core.links_max),
-    key!("frontend.linkMaxSize", Namespace, number, core.link_bytes_max),
-    key!("frontend.enableBatcher", Namespace, flag, core.batch_enabled),
-    key!("frontend.MaxConcurrentBatchOperationPerNamespace", Namespace, number, core.batch_jobs_max),
-    key!("frontend.MaxExecutionCountBatchOperationPerNamespace", Namespace, number, frontend.batch_executions_max),
-    key!("worker.batcherRPS", Namespace, number, core.batch_rps),
-    key!("worker.batcherConcurrency", Namespace, number, core.batch_concurrency),
-    key!("frontend.WorkflowPauseEnabled", Namespace, flag, core.pause_enabled),
-    key!("system.enableActivityEagerExecution", Namespace, flag, core.eager_activities),
-    key!("matching.longPollExpirationInterval", Queue, milliseconds, frontend.poll_ms),
-    key!("matching.maxFairnessKeyWeightOverrides", Queue, number, frontend.weight_overrides_max),
-    key!("history.longPollExpirationInterval", Namespace, milliseconds, frontend.history_wait_ms),
-    key!("activity.longPollTimeout", Namespace, milliseconds, frontend.activity_wait_ms),
-    key!("activity.longPollBuffer", Namespace, milliseconds, frontend.activity_wait_buffer_ms),
-    key!("frontend.shutdownFailHealthCheckDuration", Cluster, milliseconds, frontend.shutdown_delay_ms),
-    key!("frontend.historyMaxPageSize", Namespace, number, frontend.history_page_default),
-    key!("limit.historyMaxPageSize", Namespace, number, frontend.workflow_task_page_max),
-    key!("matching.historyMaxPageSize", Namespace, number, frontend.query_task_page_max),
-    key!("frontend.sendRawWorkflowHistory", Namespace, flag, frontend.raw_history),
-    key!("system.enableCrossNamespaceCommands", Cluster, flag, core.cross_namespace_commands),
-    key!("frontend.visibilityMaxPageSize", Namespace, number, frontend.visibility_page_max),
-    key!("system.namespaceMinRetentionLocal", Cluster, milliseconds, frontend.retention_ms_min),
-    key!("frontend.maxBadBinaries", Namespace, number, frontend.bad_binaries_max),
-    key!("limit.workerBuildIdSize", Cluster, number, frontend.build_id_bytes_max),
-    key!("frontend.keepAliveMaxConnectionAge", Cluster, milliseconds, frontend.connections.age_ms),
-    key!("frontend.keepAliveMaxConnectionAgeGrace", Cluster, milliseconds, frontend.connections.grace_ms),
-    key!("frontend.keepAliveMaxConnectionIdle", Cluster, milliseconds, frontend.connections.idle_ms),
-    key!("frontend.keepAliveTime", Cluster, milliseconds, frontend.connections.ping_after_ms),
-    key!("frontend.keepAliveTimeout", Cluster, milliseconds, frontend.connections.ping_timeout_ms),
-    key!("frontend.shutdownDrainDuration", Cluster, milliseconds, frontend.connections.drain_ms),
-    key!("frontend.rps", Cluster, rate, frontend.rps.node),
-    key!("frontend.globalRPS", Cluster, rate, frontend.rps.cluster),
-    key!("frontend.namespaceRPS", Namespace, rate, frontend.namespace_rps.node),
-    key!("frontend.globalNamespaceRPS", Namespace, rate, frontend.namespace_rps.cluster),
-    key!("frontend.namespaceBurstRatio", Namespace, rate, frontend.namespace_burst),
-    key!("frontend.namespaceRPS.visibility", Namespace, rate, frontend.visibility_rps.node),
-    key!("frontend.globalNamespaceRPS.visibility", Namespace, rate, frontend.visibility_rps.cluster),
-    key!("frontend.namespaceBurstRatio.visibility", Namespace, rate, frontend.visibility_burst),
-    key!("frontend.namespaceRPS.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_rps.node),
-    key!(
-        "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs",
-        Namespace,
-        rate,
-        frontend.metadata_rps.cluster
-    ),
-    key!("frontend.namespaceBurstRatio.namespaceReplicationInducingAPIs", Namespace, rate, frontend.metadata_burst),
-    key!("frontend.namespaceCount", Namespace, rate, frontend.waits.node),
-    key!("frontend.globalNamespaceCount", Namespace, rate, frontend.waits.cluster),
-    key!("system.disallowQuery", Namespace, inverted_flag, frontend.queries),
-    key!("frontend.enableUpdateWorkflowExecution", Namespace, flag, frontend.updates),
-    key!("frontend.enableUpdateWorkflowExecutionAsyncAccepted", Namespace, flag, frontend.async_updates),
-    key!("frontend.disableListVisibilityByFilter", Namespace, inverted_flag, frontend.filtered_lists),
-    key!("frontend.WorkerHeartbeatsEnabled", Namespace, flag, frontend.worker_heartbeats),
-    key!("worker.protectedNamespaces", Cluster, names, frontend.protected_namespaces),
-    key!("frontend.deleteNamespaceNamespaceDeleteDelay", Cluster, milliseconds, frontend.delete_delay_ms),
-    key!("frontend.enableSchedules", Namespace, flag, frontend.schedules),
-    key!("worker.schedulerNamespaceStartWorkflowRPS", Namespace, rate, core.schedule_starts_per_second),
-    key!("activity.enableStandalone", Namespace, flag, frontend.standalone_activities),
-    key!("system.enableEagerWorkflowStart", Namespace, flag, frontend.eager_start),
-    key!("frontend.enableCancelWorkerPollsOnShutdown", Namespace, flag, frontend.polls_end_at_shutdown),
-    key!("frontend.workflowRulesAPIsEnabled", Namespace, flag, frontend.workflow_rules),
-    key!("frontend.maxWorkflowRulesPerNamespace", Namespace, number, frontend.workflow_rules_max),
-    key!("limit.endpointNameMaxLength", Cluster, number, frontend.endpoint_name_bytes_max),
-    key!("limit.endpointExternalURLMaxLength", Cluster, number, frontend.endpoint_url_bytes_max),
-    key!("limit.endpointDescriptionMaxSize", Namespace, number, frontend.endpoint_description_bytes_max),
-    key!("limit.endpointListDefaultPageSize", Cluster, number, frontend.endpoint_page_default),
-    key!("limit.endpointListMaxPageSize", Cluster, number, frontend.endpoint_page_max),
-    key!("frontend.allowDeleteNamespaceIfNexusEndpointTarget", Cluster, flag, frontend.delete_endpoint_targets),
-];
+keys! {
+    /// Maximum length of an id, name or type, in bytes.
+    "limit.maxIDLength": Cluster, number, core.id_bytes_max;
+    /// Maximum size of a payload, in bytes.
+    "limit.blobSize.error": Namespace, number, core.blob_bytes_max;
+    /// Maximum size of a memo, in bytes.
+    "limit.memoSize.error": Namespace, number, core.memo_bytes_max;
+    /// Maximum size of a run's history, in bytes.
+    "limit.historySize.error": Namespace, number, core.history_bytes_max;
+    /// Maximum number of events in a run's history.
+    "limit.historyCount.error": Namespace, number, core.history_events_max;
+    /// Maximum size of a run's mutable state, including memo and search attributes, in bytes.
+    "limit.mutableStateSize.error": Cluster, number, core.state_bytes_max;
+    /// Maximum size of one event batch, in bytes.
+    "system.transactionSizeLimit": Cluster, number, core.transaction_bytes_max;
+    /// Maximum number of completion callbacks per run.
+    "system.maxCallbacksPerWorkflow": Namespace, number, core.callbacks_max;
+    /// Maximum length of a callback URL, in bytes.
+    "frontend.callbackURLMaxLength": Namespace, number, core.callback_url_bytes_max;
+    /// Maximum total size of a callback's headers, in bytes.
+    "frontend.callbackHeaderMaxLength": Namespace, number, core.callback_header_bytes_max;
+    /// Allow-list of callback hosts. The first match applies.
+    "component.callbacks.allowedAddresses": Namespace, addresses, core.callback_addresses;
+    /// Maximum size of the user metadata summary, in bytes.
+    "limit.userMetadataSummarySize": Namespace, number, core.summary_bytes_max;
+    /// Maximum size of the user metadata details, in bytes.
+    "limit.userMetadataDetailsSize": Namespace, number, core.details_bytes_max;
+    /// Payload size above which a warning is logged, in bytes.
+    "limit.blobSize.warn": Namespace, number, warn.blob_bytes;
+    /// Memo size above which a warning is logged, in bytes.
+    "limit.memoSize.warn": Namespace, number, warn.memo_bytes;
+    /// History size above which a warning is logged, in bytes.
+    "limit.historySize.warn": Namespace, number, warn.history_bytes;
+    /// Number of history events above which a warning is logged.
+    "limit.historyCount.warn": Namespace, number, warn.history_events;
+    /// Mutable state size above which a warning is logged, in bytes.
+    "limit.mutableStateSize.warn": Cluster, number, warn.state_bytes;
+    /// Size of an activity's last failure above which a warning is logged, in bytes.
+    "limit.mutableStateActivityFailureSize.warn": Namespace, number, warn.activity_failure_bytes;
+    /// History size in bytes at which continue-as-new is suggested.
+    "limit.historySize.suggestContinueAsNew": Namespace, number, core.history_bytes_suggest;
+    /// Event count at which continue-as-new is suggested.
+    "limit.historyCount.suggestContinueAsNew": Namespace, number, core.history_events_suggest;
+    /// Number of task priority levels for newly started runs. 0 selects the default of 5.
+    "matching.priorityLevels": Queue, number, core.priority_levels;
+    /// Maximum number of pending activities per run.
+    "limit.numPendingActivities.error": Namespace, number, core.pending_activities_max;
+    /// Maximum number of pending child workflows per run.
+    "limit.numPendingChildExecutions.error": Namespace, number, core.pending_children_max;
+    /// Maximum number of pending external signals per run.
+    "limit.numPendingSignals.error": Namespace, number, core.pending_signals_max;
+    /// Maximum number of pending external cancellations per run.
+    "limit.numPendingCancelRequests.error": Namespace, number, core.pending_cancels_max;
+    /// Maximum size of the failure stored with a pending activity, in bytes.
+    "limit.mutableStateActivityFailureSize.error": Namespace, number, core.activity_failure_bytes_max;
+    /// Maximum number of signals over a run's lifetime.
+    "history.maximumSignalsPerExecution": Namespace, number, core.signals_max;
+    /// Maximum number of buffered events.
+    "history.maximumBufferedEventsBatch": Cluster, number, core.buffered_events_max;
+    /// Maximum total size of buffered events, in bytes.
+    "history.maximumBufferedEventsSizeInBytes": Cluster, number, core.buffered_bytes_max;
+    /// Maximum number of buffered queries per run.
+    "history.MaxBufferedQueryCount": Cluster, number, core.buffered_queries_max;
+    /// Maximum number of in-flight updates per run, or 0 for no limit.
+    "history.maxInFlightUpdates": Namespace, number, core.updates_in_flight_max;
+    /// Maximum total size of a run's in-flight update requests in bytes, or 0 for no limit.
+    "history.maxInFlightUpdatePayloads": Namespace, number, core.updates_in_flight_bytes_max;
+    /// Maximum number of updates over a run's lifetime, or 0 for no limit.
+    "history.maxTotalUpdates": Namespace, number, core.updates_max;
+    /// Fraction of `history.maxTotalUpdates` at which continue-as-new is suggested.
+    "history.maxTotalUpdates.suggestContinueAsNewThreshold": Namespace, fraction, core.updates_suggest;
+    /// Maximum number of new events with which a speculative workflow task can still be discarded.
+    "history.discardSpeculativeWorkflowTaskMaximumEventsCount": Cluster, number, core.speculative_events_max;
+    /// Maximum number of auto-reset points kept.
+    "history.historyMaxAutoResetPoints": Namespace, number, core.reset_points_max;
+    /// Default start-to-close timeout of a workflow task.
+    "history.defaultWorkflowTaskTimeout": Namespace, milliseconds, core.workflow_task_timeout_ms_default;
+    /// Defaults for the unset fields of an activity retry policy.
+    "history.defaultActivityRetryPolicy": Namespace, retry_defaults, core.activity_retries;
+    /// Defaults for the unset fields of a workflow retry policy.
+    "history.defaultWorkflowRetryPolicy": Namespace, retry_defaults, core.workflow_retries;
+    /// Maximum backoff added to the timeout of a retried workflow task.
+    "history.workflowTaskRetryMaxInterval": Cluster, milliseconds, core.workflow_task_retry_ms_max;
+    /// How long a worker may extend a workflow task by heartbeating.
+    "history.workflowTaskHeartbeatTimeout": Namespace, milliseconds, core.workflow_task_heartbeat_ms_max;
+    /// Consecutive workflow task failures or timeouts after which a search attribute reports them, or 0 for never.
+    "system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute": Namespace, number, core.problems_reported_from;
+    /// Minimum interval between the starts of consecutive runs of a workflow id.
+    "history.workflowIdReuseMinimalInterval": Namespace, milliseconds, core.successor_spacing_ms_min;
+    /// Whether `history.workflowIdReuseMinimalInterval` also applies to start requests that reuse a workflow id.
+    "history.enableWorkflowIdReuseStartTimeValidation": Namespace, flag, core.starts_are_spaced;
+    /// Maximum number of search attributes.
+    "frontend.searchAttributesNumberOfKeysLimit": Namespace, number, core.search_attributes_max;
+    /// Maximum size of one search attribute value, in bytes.
+    "frontend.searchAttributesSizeOfValueLimit": Namespace, number, core.search_attribute_bytes_max;
+    /// Maximum total size of the search attributes, in bytes.
+    "frontend.searchAttributesTotalSizeLimit": Namespace, number, core.search_attributes_bytes_max;
+    /// Maximum number of links per request.
+    "frontend.maxlinksPerRequest": Namespace, number, core.links_max;
+    /// Maximum size of one link, in bytes.
+    "frontend.linkMaxSize": Namespace, number, core.link_bytes_max;
+    /// Whether batch operations are enabled.
+    "frontend.enableBatcher": Namespace, flag, core.batch_enabled;
+    /// Maximum number of concurrent batch jobs per namespace.
+    "frontend.MaxConcurrentBatchOperationPerNamespace": Namespace, number, core.batch_jobs_max;
+    /// Maximum executions that a batch job may list explicitly.
+    "frontend.MaxExecutionCountBatchOperationPerNamespace": Namespace, number, frontend.batch_executions_max;
+    /// Maximum operations per second of one batch job.
+    "worker.batcherRPS": Namespace, number, core.batch_rps;
+    /// Maximum number of concurrent operations of one batch job.
+    "worker.batcherConcurrency": Namespace, number, core.batch_concurrency;
+    /// Whether workflows may be paused.
+    "frontend.WorkflowPauseEnabled": Namespace, flag, core.pause_enabled;
+    /// Whether activities may be dispatched eagerly.
+    "system.enableActivityEagerExecution": Namespace, flag, core.eager_activities;
+    /// Long-poll timeout for tasks.
+    "matching.longPollExpirationInterval": Queue, milliseconds, frontend.poll_ms;
+    /// Maximum fairness weight overrides per task queue.
+    "matching.maxFairnessKeyWeightOverrides": Queue, number, frontend.weight_overrides_max;
+    /// Long-poll timeout for history events.
+    "history.longPollExpirationInterval": Namespace, milliseconds, frontend.history_wait_ms;
+    /// Long-poll timeout for standalone activities.
+    "activity.longPollTimeout": Namespace, milliseconds, frontend.activity_wait_ms;
+    /// How long before the caller's deadline a long poll for a standalone activity returns.
+    "activity.longPollBuffer": Namespace, milliseconds, frontend.activity_wait_buffer_ms;
+    /// How long a stopping node keeps serving while it fails readiness checks. `--shutdown-delay` overrides it.
+    "frontend.shutdownFailHealthCheckDuration": Cluster, milliseconds, frontend.shutdown_delay_ms;
+    /// Events per history page if the request sets no page size.
+    "frontend.historyMaxPageSize": Namespace, number, frontend.history_page_default;
+    /// Maximum events sent with a workflow task; the worker fetches the rest. Capped at 256.
+    "limit.historyMaxPageSize": Namespace, number, frontend.workflow_task_page_max;
+    /// Maximum events sent with a query task. Capped at 256.
+    "matching.historyMaxPageSize": Namespace, number, frontend.query_task_page_max;
+    /// Whether histories are returned as encoded batches in `raw_history`.
+    "frontend.sendRawWorkflowHistory": Namespace, flag, frontend.raw_history;
+    /// Whether commands may signal, cancel and start workflows in other namespaces.
+    "system.enableCrossNamespaceCommands": Cluster, flag, core.cross_namespace_commands;
+    /// Maximum rows per page of a visibility query.
+    "frontend.visibilityMaxPageSize": Namespace, number, frontend.visibility_page_max;
+    /// Minimum retention period of a namespace.
+    "system.namespaceMinRetentionLocal": Cluster, milliseconds, frontend.retention_ms_min;
+    /// Maximum bad binaries per namespace.
+    "frontend.maxBadBinaries": Namespace, number, frontend.bad_binaries_max;
+    /// Maximum length of a worker's build id.
+    "limit.workerBuildIdSize": Cluster, number, frontend.build_id_bytes_max;
+    /// Age at which a client connection is sent GOAWAY, with 10% jitter, or 0 for no limit.
+    "frontend.keepAliveMaxConnectionAge": Cluster, milliseconds, frontend.connections.age_ms;
+    /// Time that in-flight calls have to finish after a connection reaches its maximum age, or 0 for no limit.
+    "frontend.keepAliveMaxConnectionAgeGrace": Cluster, milliseconds, frontend.connections.grace_ms;
+    /// Time without calls after which a client connection is sent GOAWAY, or 0 for no limit.
+    "frontend.keepAliveMaxConnectionIdle": Cluster, milliseconds, frontend.connections.idle_ms;
+    /// Inactivity after which a connection is pinged; at least one second.
+    "frontend.keepAliveTime": Cluster, milliseconds, frontend.connections.ping_after_ms;
+    /// Time that the client has to respond to a ping.
+    "frontend.keepAliveTimeout": Cluster, milliseconds, frontend.connections.ping_timeout_ms;
+    /// Time that in-flight calls have to finish when the node shuts down. 0 selects 10 seconds.
+    "frontend.shutdownDrainDuration": Cluster, milliseconds, frontend.connections.drain_ms;
+    /// Maximum requests per second on each node, or 0 for no limit.
+    "frontend.rps": Cluster, rate, frontend.rps.node;
+    /// Cluster-wide limit on requests per second. Overrides the per-node limit unless 0.
+    "frontend.globalRPS": Cluster, rate, frontend.rps.cluster;
+    /// Maximum requests per second per namespace on each node, or 0 for no limit.
+    "frontend.namespaceRPS": Namespace, rate, frontend.namespace_rps.node;
+    /// Cluster-wide limit on requests per second per namespace. Overrides the per-node limit unless 0.
+    "frontend.globalNamespaceRPS": Namespace, rate, frontend.namespace_rps.cluster;
+    /// Burst size for a namespace's requests, as a multiple of the rate limit.
+    "frontend.namespaceBurstRatio": Namespace, rate, frontend.namespace_burst;
+    /// Maximum list and count requests per second per namespace on each node, or 0 for no limit.
+    "frontend.namespaceRPS.visibility": Namespace, rate, frontend.visibility_rps.node;
+    /// Cluster-wide limit on list and count requests per second per namespace. Overrides the per-node limit unless 0.
+    "frontend.globalNamespaceRPS.visibility": Namespace, rate, frontend.visibility_rps.cluster;
+    /// Burst size for a namespace's list and count requests, as a multiple of the rate limit.
+    "frontend.namespaceBurstRatio.visibility": Namespace, rate, frontend.visibility_burst;
+    /// Maximum configuration changes per second per namespace on each node, or 0 for no limit.
+    "frontend.namespaceRPS.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_rps.node;
+    /// Cluster-wide limit on configuration changes per second per namespace. Overrides the per-node limit unless 0.
+    "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_rps.cluster;
+    /// Burst size for a namespace's configuration changes, as a multiple of the rate limit.
+    "frontend.namespaceBurstRatio.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_burst;
+    /// Maximum concurrent long-running calls per namespace and RPC on each node, or 0 for no limit.
+    "frontend.namespaceCount": Namespace, rate, frontend.waits.node;
+    /// Cluster-wide limit on concurrent long-running calls per namespace and RPC. Overrides the per-node limit unless 0.
+    "frontend.globalNamespaceCount": Namespace, rate, frontend.waits.cluster;
+    /// Whether workflow queries are rejected.
+    "system.disallowQuery": Namespace, inverted_flag, frontend.queries;
+    /// Whether workflow updates are enabled.
+    "frontend.enableUpdateWorkflowExecution": Namespace, flag, frontend.updates;
+    /// Whether callers may wait only until an update is accepted.
+    "frontend.enableUpdateWorkflowExecutionAsyncAccepted": Namespace, flag, frontend.async_updates;
+    /// Whether to reject listing executions by workflow id, type or status, and listing schedules.
+    "frontend.disableListVisibilityByFilter": Namespace, inverted_flag, frontend.filtered_lists;
+    /// Whether workers are asked to send heartbeats.
+    "frontend.WorkerHeartbeatsEnabled": Namespace, flag, frontend.worker_heartbeats;
+    /// Namespaces that cannot be deleted.
+    "worker.protectedNamespaces": Cluster, names, frontend.protected_namespaces;
+    /// How long a deleted namespace can be restored, unless the delete request sets a delay.
+    "frontend.deleteNamespaceNamespaceDeleteDelay": Cluster, milliseconds, frontend.delete_delay_ms;
+    /// Whether schedules are enabled.
+    "frontend.enableSchedules": Namespace, flag, frontend.schedules;
+    /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit.
+    "worker.schedulerNamespaceStartWorkflowRPS": Namespace, rate, core.schedule_starts_per_second;
+    /// Whether standalone activities are enabled.
+    "activity.enableStandalone": Namespace, flag, frontend.standalone_activities;
+    /// Whether the response to a start may include the first workflow task.
+    "system.enableEagerWorkflowStart": Namespace, flag, frontend.eager_start;
+    /// Whether `ShutdownWorker` ends the worker's outstanding polls.
+    "frontend.enableCancelWorkerPollsOnShutdown": Namespace, flag, frontend.polls_end_at_shutdown;
+    /// Whether the workflow rule APIs are enabled. Existing rules apply either way.
+    "frontend.workflowRulesAPIsEnabled": Namespace, flag, frontend.workflow_rules;
+    /// Maximum workflow rules per namespace.
+    "frontend.maxWorkflowRulesPerNamespace": Namespace, number, frontend.workflow_rules_max;
+    /// Maximum length of a Nexus endpoint's name.
+    "limit.endpointNameMaxLength": Cluster, number, frontend.endpoint_name_bytes_max;
+    /// Maximum length of a Nexus endpoint's URL.
+    "limit.endpointExternalURLMaxLength": Cluster, number, frontend.endpoint_url_bytes_max;
+    /// Maximum size of a Nexus endpoint's description.
+    "limit.endpointDescriptionMaxSize": Namespace, number, frontend.endpoint_description_bytes_max;
+    /// Nexus endpoints per page if the request sets no page size.
+    "limit.endpointListDefaultPageSize": Cluster, number, frontend.endpoint_page_default;
+    /// Maximum Nexus endpoints per page.
+    "limit.endpointListMaxPageSize": Cluster, number, frontend.endpoint_page_max;
+    /// Whether a namespace may be deleted while it is the target of a Nexus endpoint.
+    "frontend.allowDeleteNamespaceIfNexusEndpointTarget": Cluster, flag, frontend.delete_endpoint_targets;
+}
 
 fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     let given = value.as_u64().ok_or_else(|| anyhow!("{value} is not a whole number"))?;
@@ -394,6 +516,14 @@ mod tests {
             assert_eq!(format!("{error:#}"), reason);
         }
         assert!("no value".parse::<Setting>().is_err());
+    }
+
+    #[test]
+    fn documented_defaults_parse_to_the_defaults() {
+        for key in KEYS.iter().filter(|key| key.default_value() != "unlimited") {
+            let setting = format!("{}={}", key.name, key.default_value());
+            assert_eq!(settings(&[&setting]).expect(&setting), Settings::default(), "{setting}");
+        }
     }
 
     #[test]

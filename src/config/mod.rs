@@ -7,6 +7,7 @@
 //! Temporal rejects makes startup fail. On a reload it is logged, and the previous settings stay in effect.
 
 mod connections;
+mod display;
 mod file;
 mod keys;
 mod names;
@@ -29,7 +30,7 @@ use tokio::sync::Notify;
 pub use self::connections::ConnectionSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
-pub use self::keys::{Setting, apply, set_all};
+pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
 pub use self::read::read_file;

@@ -1,17 +1,17 @@
-//! `bristlecone cluster drain` and `undrain`.
+//! `bristlecone cluster drain` and `undrain`: move leadership off a node, and allow it back.
 
 use std::time::Duration;
 
 use bristlecone_proto::admin::{DrainNodeRequest, UndrainNodeRequest};
 
 use super::super::Outcome;
-use super::client::{ASK_TIME, Target, find, print_change, refused, status};
+use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// Id or name of the node.
+    /// Node id or name.
     node: String,
-    /// How long the leaderships may take to move, in seconds.
+    /// How long to wait for leadership to move.
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     timeout: u64,
     #[command(flatten)]
@@ -20,7 +20,7 @@ pub(in crate::cli) struct Args {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct UndrainArgs {
-    /// Id or name of the node.
+    /// Node id or name.
     node: String,
     #[command(flatten)]
     target: Target,
@@ -29,13 +29,13 @@ pub(in crate::cli) struct UndrainArgs {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(Duration::from_secs(args.timeout)).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let left = admin.drain_node(DrainNodeRequest { node_id }).await.map_err(refused)?.into_inner().leaderships_left;
-    Ok(print_change(args.target.output, node_id, "is drained: it leads nothing", left, "leaderships"))
+    let left = admin.drain_node(DrainNodeRequest { node_id }).await.map_err(rpc_error)?.into_inner().leaderships_left;
+    Ok(print_change(args.target.output, node_id, "is drained and leads no groups", left, "leaderships"))
 }
 
 pub(super) async fn undrain(args: UndrainArgs) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(ASK_TIME).await?;
+    let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    admin.undrain_node(UndrainNodeRequest { node_id }).await.map_err(refused)?;
+    admin.undrain_node(UndrainNodeRequest { node_id }).await.map_err(rpc_error)?;
     Ok(print_change(args.target.output, node_id, "is back in service", 0, ""))
 }

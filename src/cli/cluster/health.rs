@@ -1,4 +1,4 @@
-//! `bristlecone cluster health`: what is wrong, if anything.
+//! `bristlecone cluster health`: derives a list of problems from the cluster status.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{self, ASK_TIME, Target};
+use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::view::{ClusterView, GroupView, list};
-use crate::cli::say::say;
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -17,23 +17,23 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let view = ClusterView::new(client::status(&mut args.target.connect(ASK_TIME).await?).await?);
+    let view = ClusterView::new(client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?);
     match args.target.output {
         Output::Json => {
             let ClusterView { healthy, problems, quarantined_workflows, .. } = &view;
             let health =
                 json!({ "healthy": healthy, "problems": problems, "quarantined_workflows": quarantined_workflows });
-            say(format_args!("{health:#}"));
+            print_line(format_args!("{health:#}"));
         }
         Output::Table => {
             let verdict = if view.healthy { vec!["healthy".to_string()] } else { view.problems.clone() };
-            verdict.into_iter().chain(warning(&view)).for_each(say);
+            verdict.into_iter().chain(warning(&view)).for_each(print_line);
         }
     }
     Ok(outcome(&view))
 }
 
-/// What needs an operator's attention although the cluster may be healthy.
+/// Returns a warning about conditions that need attention but do not make the cluster unhealthy.
 pub(super) fn warning(view: &ClusterView) -> Option<String> {
     let count = view.quarantined_workflows;
     (count > 0).then(|| format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"))
@@ -43,13 +43,16 @@ pub(super) fn outcome(view: &ClusterView) -> Outcome {
     if view.healthy { Outcome::Done } else { Outcome::Unhealthy }
 }
 
-/// Everything that an operator should know of, in words.
+/// Describes each condition that makes the cluster unhealthy.
 pub(super) fn problems(view: &ClusterView) -> Vec<String> {
-    let nodes = view.present().filter_map(|node| match node.health.as_str() {
-        "ready" => None,
-        "shedding" => Some(format!("node {} sheds load: {}", node.id, node.shedding)),
-        "starting" => Some(format!("node {} is not ready: {}", node.id, node.unready_reason)),
-        other => Some(format!("node {} is {other}", node.id)),
+    let nodes = view.current_members().filter_map(|node| {
+        let label = view.node_label(node.id);
+        match node.health.as_str() {
+            "ready" => None,
+            "shedding" => Some(format!("{label} is shedding load: {}", node.shedding)),
+            "starting" => Some(format!("{label} is not ready: {}", node.unready_reason)),
+            other => Some(format!("{label} is {other}")),
+        }
     });
     let groups = view.groups.iter().flat_map(|group| group_problems(view, group));
     nodes.chain(groups).collect()
@@ -64,22 +67,24 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     if !group.problem.is_empty() {
         problems.push(format!("{name} cannot commit: {}", group.problem));
     }
-    if !group.quarantined.is_empty() {
-        let nodes = list(&group.quarantined);
-        problems.push(format!("{name}: node {nodes} lost entries that it had acknowledged; replace it under a new id"));
+    for node in &group.quarantined {
+        let node = view.node_label(*node);
+        problems.push(format!("{name}: {node} lost entries that it had acknowledged; replace it with a new node"));
     }
     for (node, entries) in &group.far_behind {
-        problems.push(format!("{name}: the replica on node {node} is {entries} entries behind"));
+        problems.push(format!("{name}: the replica on {} is {entries} entries behind", view.node_label(*node)));
     }
-    let answering = group.voters.iter().filter(|voter| group.replicas.contains_key(voter)).count();
-    if group.kind == "shard" {
-        let homes = view.present().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
-        let wanted = homes.min(usize::try_from(view.replication_factor).unwrap_or(usize::MAX));
-        if answering < wanted {
-            problems.push(format!("{name} has {answering} of {wanted} replicas"));
+    // If no replica responds, only the shard map knows the voters.
+    let voters = if group.voters.is_empty() { &group.wanted } else { &group.voters };
+    let responding = voters.iter().filter(|voter| group.replicas.contains_key(voter)).count();
+    if responding * 2 <= voters.len() {
+        problems.push(format!("{name} has no quorum: {responding} of {} voters responded", voters.len()));
+    } else if group.kind == "shard" {
+        let eligible = view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
+        let wanted = eligible.min(usize::try_from(view.replication_factor).unwrap_or(usize::MAX));
+        if responding < wanted {
+            problems.push(format!("{name} has {responding} of {wanted} replicas"));
         }
-    } else if answering * 2 <= group.voters.len() {
-        problems.push(format!("{name} has no quorum: {answering} of {} voters answer", group.voters.len()));
     }
     // Replicas that have applied the same entries must have the same state.
     let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
@@ -101,12 +106,14 @@ pub(super) mod tests {
 
     use crate::metadata::META_GROUP;
 
-    /// Three nodes; node 1 leads the one shard, node 2 the meta group.
+    /// Returns the status of a healthy cluster in which node 1 leads the only shard and node 2 leads the meta group.
     pub(in super::super) fn three_nodes() -> ClusterStatusResponse {
         let member = |node_id: u64| Member {
             node_id,
             name: format!("n{node_id}"),
             api_address: format!("127.0.0.1:{}", 7133 + node_id * 100),
+            internal_address: format!("127.0.0.1:{}", 7134 + node_id * 100),
+            version: "0.1.0".into(),
             state: State::Active.into(),
             ..Member::default()
         };
@@ -137,6 +144,7 @@ pub(super) mod tests {
             }],
             nodes: (1..=3).map(|node| (node, reply(node))).collect(),
             answered_by: 1,
+            last_seen_ms: [(1, 0), (2, 300), (3, 45_000)].into_iter().collect(),
         }
     }
 
@@ -145,12 +153,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_dead_leader_is_named() {
+    fn reports_a_dead_leader() {
         let mut status = three_nodes();
         status.nodes.remove(&1);
         assert_eq!(
             problems_of(status),
-            ["node 1 is unreachable", "shard 2 has no leader", "shard 2 has 2 of 3 replicas"]
+            ["node 1 (n1) is unreachable", "shard 2 has no leader", "shard 2 has 2 of 3 replicas"]
         );
     }
 
@@ -173,11 +181,13 @@ pub(super) mod tests {
         let mut status = three_nodes();
         status.nodes.retain(|node, _| *node == 2);
         let problems = problems_of(status);
-        assert!(problems.contains(&"meta 1 has no quorum: 1 of 3 voters answer".to_string()), "{problems:?}");
+        for group in ["meta 1", "shard 2"] {
+            assert!(problems.contains(&format!("{group} has no quorum: 1 of 3 voters responded")), "{problems:?}");
+        }
     }
 
     #[test]
-    fn replicas_that_differ_are_found() {
+    fn reports_diverged_replicas() {
         let mut status = three_nodes();
         for (node, hash) in [(1, 7), (2, 8)] {
             let group = status.nodes.get_mut(&node).and_then(|node| node.groups.get_mut(1)).expect("the shard");
@@ -187,25 +197,29 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_nodes_say_of_themselves_is_passed_on() {
+    fn reports_shedding_unready_and_stopping_nodes() {
         let mut status = three_nodes();
         let node = |status: &mut ClusterStatusResponse, id| {
-            status.nodes.get(&id).and_then(|reply| reply.node.clone()).expect("there")
+            status.nodes.get(&id).and_then(|reply| reply.node.clone()).expect("the node responded")
         };
         let shedding = NodeStatus { shedding: "the disk is nearly full".into(), ..node(&mut status, 1) };
         let starting = NodeStatus { ready: false, unready_reason: "it is behind".into(), ..node(&mut status, 2) };
         let stopping = NodeStatus { ready: false, stopping: true, ..node(&mut status, 3) };
         for (id, changed) in [(1, shedding), (2, starting), (3, stopping)] {
-            status.nodes.get_mut(&id).expect("there").node = Some(changed);
+            status.nodes.get_mut(&id).expect("the node responded").node = Some(changed);
         }
         assert_eq!(
             problems_of(status),
-            ["node 1 sheds load: the disk is nearly full", "node 2 is not ready: it is behind", "node 3 is stopping"]
+            [
+                "node 1 (n1) is shedding load: the disk is nearly full",
+                "node 2 (n2) is not ready: it is behind",
+                "node 3 (n3) is stopping"
+            ]
         );
     }
 
     #[test]
-    fn a_replica_that_lacks_many_entries_or_needs_a_snapshot_is_named() {
+    fn reports_replicas_that_lag_or_need_a_snapshot() {
         let problems = |last_index, purged_index, matched: [u64; 2]| {
             let mut status = three_nodes();
             let leader = status.nodes.get_mut(&1).and_then(|node| node.groups.get_mut(1)).expect("the shard");
@@ -214,14 +228,14 @@ pub(super) mod tests {
             problems_of(status)
         };
         assert_eq!(problems(5_000, 0, [5_000, 4_900]), Vec::<String>::new());
-        assert_eq!(problems(5_000, 0, [5_000, 100]), ["shard 2: the replica on node 3 is 4900 entries behind"]);
-        assert_eq!(problems(50, 30, [20, 50]), ["shard 2: the replica on node 2 is 30 entries behind"]);
+        assert_eq!(problems(5_000, 0, [5_000, 100]), ["shard 2: the replica on node 3 (n3) is 4900 entries behind"]);
+        assert_eq!(problems(50, 30, [20, 50]), ["shard 2: the replica on node 2 (n2) is 30 entries behind"]);
         // Just after an election.
         assert_eq!(problems(10, 5, [0, 0]), Vec::<String>::new());
     }
 
     #[test]
-    fn a_removed_member_and_a_small_cluster_are_no_problem() {
+    fn two_node_cluster_with_a_removed_member_is_healthy() {
         let mut status = three_nodes();
         status.members.retain(|member| member.node_id != 3);
         status.nodes.remove(&3);

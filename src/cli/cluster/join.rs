@@ -1,4 +1,4 @@
-//! `bristlecone cluster join`: tells a node that waits with an empty data directory whose cluster to join.
+//! `bristlecone cluster join`: makes a waiting node with an empty data directory join a cluster.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use tokio::time::Instant;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{self, ASK_TIME, Target, refused};
-use crate::cli::say::say;
+use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::output::print_line;
 
-const POLL_PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// Internal address of a member of the cluster.
+    /// Internal address of any member of the cluster.
     #[arg(value_name = "SEED")]
     seed: String,
-    /// How long the node may take to become a member, in seconds.
+    /// How long to wait for the node to become a member.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     timeout: u64,
     #[command(flatten)]
@@ -28,26 +28,26 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let until = Instant::now() + Duration::from_secs(args.timeout);
-    let mut admin = args.target.connect(ASK_TIME).await?;
-    admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(refused)?;
-    // The node closes this port, joins, and opens it again as a member.
+    let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
+    admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(rpc_error)?;
+    // The node closes its API port while it joins, and reopens it as a member.
     let node_id = loop {
         let failure = match answered_by(&args.target).await {
             Ok(node_id) => break node_id,
             Err(error) => error,
         };
         if Instant::now() >= until {
-            bail!("the node did not become a member in time, see its log: {failure:#}");
+            bail!("timed out waiting for the node to join; check its log: {failure:#}");
         }
-        tokio::time::sleep(POLL_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     match args.target.output {
-        Output::Json => say(format_args!("{:#}", json!({ "node_id": node_id }))),
-        Output::Table => say(format_args!("joined as node {node_id}")),
+        Output::Json => print_line(format_args!("{:#}", json!({ "node_id": node_id }))),
+        Output::Table => print_line(format_args!("joined as node {node_id}")),
     }
     Ok(Outcome::Done)
 }
 
 async fn answered_by(target: &Target) -> anyhow::Result<u64> {
-    Ok(client::status(&mut target.connect(ASK_TIME).await?).await?.answered_by)
+    Ok(client::status(&mut target.connect(REQUEST_TIMEOUT).await?).await?.answered_by)
 }

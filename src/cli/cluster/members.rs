@@ -1,12 +1,12 @@
-//! `bristlecone cluster members`: who belongs to the cluster, and who did.
+//! `bristlecone cluster members`: lists current and removed members.
 
 use serde_json::json;
 
 use super::super::Outcome;
-use super::client::{self, ASK_TIME, Target};
+use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::view::{ClusterView, list};
 use super::{Output, table};
-use crate::cli::say::say;
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -15,7 +15,7 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let status = client::status(&mut args.target.connect(ASK_TIME).await?).await?;
+    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
     let localities: Vec<Vec<String>> = status
         .members
         .iter()
@@ -23,7 +23,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .collect();
     let view = ClusterView::new(status);
     if args.target.output == Output::Json {
-        say(format_args!("{:#}", json!(view.nodes)));
+        print_line(format_args!("{:#}", json!(view.nodes)));
         return Ok(Outcome::Done);
     }
     let mut rows = table(&["NODE", "NAME", "STATE", "HEALTH", "API", "INTERNAL", "VERSION", "LOCALITY"]);
@@ -39,6 +39,6 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             list(locality),
         ]);
     }
-    say(&rows);
+    print_line(&rows);
     Ok(Outcome::Done)
 }

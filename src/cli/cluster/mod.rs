@@ -1,10 +1,4 @@
-//! `bristlecone cluster …`: shows and changes a cluster through the admin service of any of its nodes.
-//!
-//! ```text
-//! client.rs   whom to ask, and how      view.rs   the answer, as people and programs read it
-//! health.rs (what is wrong), status.rs, members.rs, join.rs, drain.rs (and undrain), leave.rs, remove.rs,
-//! transfer_leader.rs, quarantined.rs, release.rs, undelete.rs
-//! ```
+//! `bristlecone cluster`: inspects and changes a cluster through the admin service of any of its nodes.
 
 pub(super) mod client;
 mod drain;
@@ -23,8 +17,9 @@ mod view;
 use clap::{Subcommand, ValueEnum};
 use comfy_table::Table;
 
-use super::Outcome;
+use super::{Outcome, help};
 
+/// The value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(super) enum Output {
     #[default]
@@ -34,29 +29,41 @@ pub(super) enum Output {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Shows nodes, shards and leaders; exits with 2 when something is wrong.
+    /// Show nodes, Raft groups, leaders and problems.
+    #[command(after_help = help::CLUSTER_STATUS)]
     Status(status::Args),
-    /// Lists the members, the removed ones too.
+    /// List all members, including removed ones.
     Members(members::Args),
-    /// Says what is wrong; exits with 2 when something is.
+    /// Check the cluster's health and list any problems.
+    #[command(after_help = help::CLUSTER_HEALTH)]
     Health(health::Args),
-    /// Has a node that waits with an empty data directory join the cluster of a seed.
+    /// Add a waiting node to a cluster.
+    ///
+    /// The node at --address must have been started with an empty data directory, and without --bootstrap or --join.
+    #[command(after_help = help::CLUSTER_JOIN)]
     Join(join::Args),
-    /// Hands a node's leaderships over and keeps new ones away, before work on it.
+    /// Move leadership off a node, for example before maintenance.
+    ///
+    /// The node keeps its replicas and keeps serving requests, but leads no groups until it is undrained.
+    #[command(after_help = help::CLUSTER_DRAIN)]
     Drain(drain::Args),
-    /// Takes a drained node back into service.
+    /// Allow a drained node to lead groups again.
     Undrain(drain::UndrainArgs),
-    /// Moves a live node's replicas elsewhere, then removes it for ever.
+    /// Move a running node's replicas to other nodes, then remove it permanently.
+    #[command(after_help = help::CLUSTER_LEAVE)]
     Leave(leave::Args),
-    /// Removes a dead node for ever; its replicas are replaced.
+    /// Remove a dead node permanently.
+    ///
+    /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
+    #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
-    /// Hands the leadership of a group to one of its replicas.
+    /// Transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
     Quarantined(quarantined::Args),
-    /// Release a quarantined workflow.
+    /// Release a workflow from quarantine.
     Release(release::Args),
-    /// Brings a deleted namespace back, with all that it had, before the delay of its deletion is over.
+    /// Restore a deleted namespace and its data before the deletion delay expires.
     Undelete(undelete::Args),
 }
 
@@ -79,7 +86,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     })
 }
 
-/// A table without lines, as it can be read, cut and grepped.
+/// Creates a table without borders, so that the output works with `grep` and `awk`.
 pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_header(header);

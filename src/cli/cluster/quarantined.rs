@@ -3,10 +3,10 @@
 use serde_json::json;
 
 use super::super::Outcome;
-use super::client::{self, ASK_TIME, Target};
+use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::view::{ClusterView, shard_status};
 use super::{Output, table};
-use crate::cli::say::say;
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -15,7 +15,7 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let status = client::status(&mut args.target.connect(ASK_TIME).await?).await?;
+    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
     let view = ClusterView::new(status.clone());
     let mut workflows = Vec::new();
     for group in view.groups.iter().filter(|group| group.kind == "shard") {
@@ -29,16 +29,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             let listed = workflows.iter().map(|workflow| {
                 json!({ "namespace": workflow.namespace, "workflow_id": workflow.workflow_id, "reason": workflow.reason })
             });
-            say(format_args!("{:#}", json!({ "count": count, "workflows": listed.collect::<Vec<_>>() })));
+            print_line(format_args!("{:#}", json!({ "count": count, "workflows": listed.collect::<Vec<_>>() })));
         }
         Output::Table => {
             let mut rows = table(&["NAMESPACE", "WORKFLOW", "REASON"]);
             for workflow in &workflows {
                 rows.add_row([&workflow.namespace, &workflow.workflow_id, &workflow.reason]);
             }
-            say(&rows);
+            print_line(&rows);
             if count > workflows.len() as u64 {
-                say(format_args!("showing {} of {count}", workflows.len()));
+                print_line(format_args!("showing {} of {count}", workflows.len()));
             }
         }
     }

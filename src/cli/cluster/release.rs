@@ -1,18 +1,18 @@
-//! `bristlecone cluster release`: a workflow that was put out of service goes on.
+//! `bristlecone cluster release`: releases a workflow from quarantine.
 
 use bristlecone_proto::admin::ReleaseWorkflowRequest;
 use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{ASK_TIME, Target, refused};
-use crate::cli::say::say;
+use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// Id of the workflow.
+    /// Id of the quarantined workflow.
     workflow_id: String,
-    /// Name of its namespace.
+    /// Namespace of the workflow.
     #[arg(long, short, env = "TEMPORAL_NAMESPACE", default_value = "default", value_name = "NAME")]
     namespace: String,
     #[command(flatten)]
@@ -21,12 +21,12 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { workflow_id, namespace, target } = args;
-    let mut admin = target.connect(ASK_TIME).await?;
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     let request = ReleaseWorkflowRequest { namespace, workflow_id: workflow_id.clone() };
-    admin.release_workflow(request).await.map_err(refused)?;
+    admin.release_workflow(request).await.map_err(rpc_error)?;
     match target.output {
-        Output::Json => say(format_args!("{:#}", json!({ "workflow_id": workflow_id, "released": true }))),
-        Output::Table => say(format_args!("workflow {workflow_id} is in service")),
+        Output::Json => print_line(format_args!("{:#}", json!({ "workflow_id": workflow_id, "released": true }))),
+        Output::Table => print_line(format_args!("workflow {workflow_id} was released")),
     }
     Ok(Outcome::Done)
 }

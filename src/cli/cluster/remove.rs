@@ -1,23 +1,23 @@
-//! `bristlecone cluster remove`: a dead node goes for ever.
+//! `bristlecone cluster remove`: permanently removes a dead node.
 
 use std::time::Duration;
 
 use bristlecone_proto::admin::RemoveNodeRequest;
 
 use super::super::Outcome;
-use super::client::{ASK_TIME, Target, find, print_change, refused, status};
+use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status};
 
-/// Covers the orderly stop of a node that still runs.
-const FORCE_TIME: Duration = Duration::from_secs(60);
+/// Request timeout with `--force`, long enough for a running node to shut down gracefully.
+const FORCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// Id or name of the node. Its id never comes back: its successor joins under a new one.
+    /// Node id or name.
     node: String,
-    /// Removes it although it still answers; it is stopped in order first.
+    /// Remove the node even if it is still running. It is shut down gracefully first.
     #[arg(long)]
     force: bool,
-    /// Removes it although shards have no quorum without it. Their workflows may be lost for good.
+    /// Remove the node even if that leaves shards without a quorum. Their workflows may be lost permanently.
     #[arg(long)]
     accept_data_loss: bool,
     #[command(flatten)]
@@ -25,9 +25,9 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(if args.force { FORCE_TIME } else { ASK_TIME }).await?;
+    let mut admin = args.target.connect(if args.force { FORCE_TIMEOUT } else { REQUEST_TIMEOUT }).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let request = RemoveNodeRequest { node_id, force: args.force, accept_data_loss: args.accept_data_loss };
-    admin.remove_node(request).await.map_err(refused)?;
-    Ok(print_change(args.target.output, node_id, "is removed", 0, ""))
+    admin.remove_node(request).await.map_err(rpc_error)?;
+    Ok(print_change(args.target.output, node_id, "was removed", 0, ""))
 }

@@ -1,21 +1,21 @@
-//! `bristlecone cluster status`: nodes, shards and leaders.
+//! `bristlecone cluster status`: shows nodes, Raft groups, leaders and problems.
 
 use std::time::Duration;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{self, ASK_TIME, Target};
+use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::health;
 use super::view::ClusterView;
-use crate::cli::say::{say, show};
+use crate::cli::output::{print_line, print_text};
 
-const WATCH_PAUSE: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     target: Target,
-    /// Shows it again and again, until Ctrl-C.
+    /// Refresh the status every second until interrupted.
     #[arg(long)]
     watch: bool,
 }
@@ -24,29 +24,29 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.watch {
         watch(&args.target).await;
     }
-    let view = ask(&args.target).await?;
+    let view = fetch_view(&args.target).await?;
     match args.target.output {
-        Output::Json => say(serde_json::to_string_pretty(&view)?),
-        Output::Table => show(render(&view)),
+        Output::Json => print_line(serde_json::to_string_pretty(&view)?),
+        Output::Table => print_text(render(&view)),
     }
     Ok(health::outcome(&view))
 }
 
-/// Shows the status until somebody ends the program.
+/// Redraws the status until the process is interrupted.
 async fn watch(target: &Target) -> ! {
     loop {
-        let text = match ask(target).await {
+        let text = match fetch_view(target).await {
             Ok(view) => render(&view),
             Err(error) => format!("{error:#}\n"),
         };
-        // Clears the screen and begins at its top.
-        show(format_args!("\x1b[2J\x1b[H{text}"));
-        tokio::time::sleep(WATCH_PAUSE).await;
+        // Clear the screen and move the cursor to the top.
+        print_text(format_args!("\x1b[2J\x1b[H{text}"));
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
-async fn ask(target: &Target) -> anyhow::Result<ClusterView> {
-    Ok(ClusterView::new(client::status(&mut target.connect(ASK_TIME).await?).await?))
+async fn fetch_view(target: &Target) -> anyhow::Result<ClusterView> {
+    Ok(ClusterView::new(client::status(&mut target.connect(REQUEST_TIMEOUT).await?).await?))
 }
 
 fn render(view: &ClusterView) -> String {

@@ -1,19 +1,19 @@
-//! `bristlecone cluster transfer-leader`.
+//! `bristlecone cluster transfer-leader`: transfers the leadership of one Raft group.
 
 use bristlecone_proto::admin::TransferLeaderRequest;
 use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{ASK_TIME, Target, find, refused, status};
-use crate::cli::say::say;
+use super::client::{REQUEST_TIMEOUT, Target, find, rpc_error, status};
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// The group, as `cluster status` numbers it.
+    /// Raft group id, as shown by `cluster status`.
     #[arg(long, value_name = "GROUP")]
     group: u64,
-    /// Id or name of the node that is to lead it.
+    /// Id or name of the new leader.
     #[arg(long, value_name = "NODE")]
     to: String,
     #[command(flatten)]
@@ -21,12 +21,12 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(ASK_TIME).await?;
+    let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.to)?;
-    admin.transfer_leader(TransferLeaderRequest { group_id: args.group, node_id }).await.map_err(refused)?;
+    admin.transfer_leader(TransferLeaderRequest { group_id: args.group, node_id }).await.map_err(rpc_error)?;
     match args.target.output {
-        Output::Json => say(format_args!("{:#}", json!({ "group_id": args.group, "leader": node_id }))),
-        Output::Table => say(format_args!("node {node_id} leads group {}", args.group)),
+        Output::Json => print_line(format_args!("{:#}", json!({ "group_id": args.group, "leader": node_id }))),
+        Output::Table => print_line(format_args!("node {node_id} leads group {}", args.group)),
     }
     Ok(Outcome::Done)
 }

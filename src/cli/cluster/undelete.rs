@@ -1,16 +1,16 @@
-//! `bristlecone cluster undelete`: a namespace whose deletion is still delayed comes back.
+//! `bristlecone cluster undelete`: restores a deleted namespace during its deletion delay.
 
 use bristlecone_proto::admin::UndeleteNamespaceRequest;
 use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{ASK_TIME, Target, refused};
-use crate::cli::say::say;
+use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// The name that the namespace had, or the one that its deletion gave it.
+    /// Original name of the namespace, or the name that it was given when it was deleted.
     namespace: String,
     #[command(flatten)]
     target: Target,
@@ -18,12 +18,12 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { namespace, target } = args;
-    let mut admin = target.connect(ASK_TIME).await?;
-    let answer = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(refused)?;
-    let namespace = answer.into_inner().namespace;
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+    let response = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(rpc_error)?;
+    let namespace = response.into_inner().namespace;
     match target.output {
-        Output::Json => say(format_args!("{:#}", json!({ "namespace": namespace, "undeleted": true }))),
-        Output::Table => say(format_args!("namespace {namespace} is back")),
+        Output::Json => print_line(format_args!("{:#}", json!({ "namespace": namespace, "undeleted": true }))),
+        Output::Table => print_line(format_args!("namespace {namespace} was restored")),
     }
     Ok(Outcome::Done)
 }

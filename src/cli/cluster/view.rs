@@ -1,7 +1,7 @@
-//! A cluster's status as programs read it (JSON) and people do (tables).
+//! Combines the nodes' status reports into one view of the cluster, for output as tables or JSON.
 //!
 //! # Contract
-//! The names of the JSON fields stay; new ones may come.
+//! JSON fields may be added, but are never renamed or removed.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,9 +17,10 @@ use serde::Serialize;
 use super::{health, table};
 use crate::metadata::META_GROUP;
 
-/// A replica that lacks more entries is far behind: a busy shard commits about this many in a second.
+/// A replica that lags by more entries is reported as a problem. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
+/// The cluster status. This is the JSON output of `cluster status`.
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterView {
     pub(super) cluster_id: String,
@@ -34,22 +35,28 @@ pub(super) struct ClusterView {
     pub(super) groups: Vec<GroupView>,
 }
 
+/// One member. The fields that the node reports itself are zero or empty if it is unreachable.
 #[derive(Debug, Serialize)]
 pub(super) struct NodeView {
     pub(super) id: u64,
     pub(super) name: String,
-    /// joining, active, draining, leaving, removed
+    /// One of `joining`, `active`, `draining`, `leaving` and `removed`.
     pub(super) state: String,
-    /// ready, starting, stopping, shedding, unreachable; `-` for a removed member
+    /// One of `ready`, `starting`, `stopping`, `shedding` and `unreachable`, or `-` for a removed member.
     pub(super) health: String,
-    /// Why the node is not ready; empty when it is, or is unreachable.
+    /// Why the node is not ready. Empty if it is ready or unreachable.
     pub(super) unready_reason: String,
+    /// Why the node is shedding load. Empty if it is not.
     pub(super) shedding: String,
     pub(super) api_address: String,
     pub(super) internal_address: String,
     pub(super) version: String,
+    /// When the node joined, in Unix seconds.
     pub(super) joined: Option<i64>,
     pub(super) uptime_seconds: Option<i64>,
+    /// Time since the queried node last received data from this one. `None` if it has received none since it started.
+    pub(super) last_seen_seconds: Option<i64>,
+    /// Number of groups that the node leads.
     pub(super) leads: usize,
     pub(super) replicas: usize,
     pub(super) polls: u64,
@@ -58,10 +65,11 @@ pub(super) struct NodeView {
     pub(super) memory_bytes: u64,
 }
 
+/// One Raft group, as its leader reports it. Without a leader, the most up-to-date replica's report is used.
 #[derive(Debug, Serialize)]
 pub(super) struct GroupView {
     pub(super) id: u64,
-    /// meta or shard
+    /// `meta` or `shard`.
     pub(super) kind: &'static str,
     pub(super) first_slot: u32,
     pub(super) end_slot: u32,
@@ -71,18 +79,18 @@ pub(super) struct GroupView {
     pub(super) term: u64,
     pub(super) voters: Vec<u64>,
     pub(super) learners: Vec<u64>,
-    /// Where the map wants replicas.
+    /// The nodes that the shard map assigns replicas to.
     pub(super) wanted: Vec<u64>,
     /// Replicas that lost entries which they had acknowledged.
     pub(super) quarantined: Vec<u64>,
-    /// Why the leader cannot commit; empty when it can.
+    /// Why the leader cannot commit. Empty if it can.
     pub(super) problem: String,
     pub(super) quarantined_workflows: u64,
     /// Last index of the leader's log.
     pub(super) last_index: u64,
-    /// By node: the entries that a responding voter lacks, if it is too far behind to take part in commits soon.
+    /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
     pub(super) far_behind: BTreeMap<u64, u64>,
-    /// By node that answers: applied index and the hash of what is applied.
+    /// The applied index and state hash of each responding replica, by node id.
     pub(super) replicas: BTreeMap<u64, ReplicaView>,
 }
 
@@ -95,8 +103,7 @@ pub(super) struct ReplicaView {
 impl ClusterView {
     pub(super) fn new(status: ClusterStatusResponse) -> Self {
         let groups = groups(&status);
-        let nodes =
-            status.members.iter().map(|member| NodeView::new(member, status.nodes.get(&member.node_id), &groups));
+        let nodes = status.members.iter().map(|member| NodeView::new(member, &status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
         let mut view = Self {
             cluster_id: cluster.cluster_id,
@@ -106,7 +113,7 @@ impl ClusterView {
             healthy: true,
             problems: Vec::new(),
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
-            nodes: nodes.collect(),
+            nodes,
             groups,
         };
         view.problems = health::problems(&view);
@@ -114,25 +121,47 @@ impl ClusterView {
         view
     }
 
-    /// Members that were not removed.
-    pub(super) fn present(&self) -> impl Iterator<Item = &NodeView> {
+    /// Returns the members that have not been removed.
+    pub(super) fn current_members(&self) -> impl Iterator<Item = &NodeView> {
         self.nodes.iter().filter(|node| node.state != state_name(State::Removed))
     }
 
+    /// Returns how messages refer to a node, such as `node 3 (n3)`.
+    pub(super) fn node_label(&self, id: u64) -> String {
+        match self.nodes.iter().find(|node| node.id == id && !node.name.is_empty()) {
+            Some(node) => format!("node {id} ({})", node.name),
+            None => format!("node {id}"),
+        }
+    }
+
     pub(super) fn node_table(&self) -> Table {
-        let mut rows = table(&["NODE", "NAME", "STATE", "HEALTH", "LEADS", "REPLICAS", "API", "DATA", "MEMORY", "UP"]);
-        for node in self.present() {
+        let mut rows = table(&[
+            "NODE", "NAME", "STATE", "HEALTH", "VERSION", "LEADS", "REPLICAS", "API", "INTERNAL", "DATA", "FREE",
+            "MEMORY", "UP", "SEEN",
+        ]);
+        for node in self.current_members() {
+            let responded = node.health != "unreachable";
+            let reported_size = |bytes| if responded { size(bytes) } else { "-".to_string() };
+            let seen = match node.last_seen_seconds {
+                _ if responded => "now".to_string(),
+                Some(seconds) => format!("{} ago", period(seconds)),
+                None => "-".to_string(),
+            };
             rows.add_row([
                 node.id.to_string(),
                 node.name.clone(),
                 node.state.clone(),
                 node.health.clone(),
+                if node.version.is_empty() { "-".to_string() } else { node.version.clone() },
                 node.leads.to_string(),
                 node.replicas.to_string(),
                 node.api_address.clone(),
-                size(node.data_bytes),
-                size(node.memory_bytes),
+                node.internal_address.clone(),
+                reported_size(node.data_bytes),
+                reported_size(node.free_bytes),
+                reported_size(node.memory_bytes),
                 node.uptime_seconds.map_or_else(|| "-".to_string(), period),
+                seen,
             ]);
         }
         rows
@@ -161,9 +190,9 @@ impl ClusterView {
 }
 
 impl NodeView {
-    fn new(member: &Member, status: Option<&StatusReply>, groups: &[GroupView]) -> Self {
-        let node = status.and_then(|status| status.node.clone());
+    fn new(member: &Member, status: &ClusterStatusResponse, groups: &[GroupView]) -> Self {
         let id = member.node_id;
+        let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
         let health = match &node {
             _ if member.state() == State::Removed => "-",
             None => "unreachable",
@@ -188,6 +217,7 @@ impl NodeView {
             version: if node.version.is_empty() { member.version.clone() } else { node.version },
             joined: member.joined.map(|joined| joined.seconds),
             uptime_seconds,
+            last_seen_seconds: status.last_seen_ms.get(&id).map(|ms| (ms / 1_000).cast_signed()),
             leads: groups.iter().filter(|group| group.leader == Some(id)).count(),
             replicas,
             polls: node.polls,
@@ -199,9 +229,12 @@ impl NodeView {
 }
 
 impl GroupView {
-    /// Entries by which the slowest replica that answers is behind the leader; unknown without one.
+    /// Returns how many entries the slowest replica is behind the leader. That is unknown if there is no leader or a
+    /// voter did not respond.
     fn behind(&self) -> Option<u64> {
-        self.leader?;
+        if self.leader.is_none() || !self.voters.iter().all(|voter| self.replicas.contains_key(voter)) {
+            return None;
+        }
         let slowest = self.replicas.values().map(|replica| replica.applied_index).min()?;
         Some(self.last_index.saturating_sub(slowest))
     }
@@ -213,7 +246,7 @@ impl GroupView {
             .flat_map(|(node, reply)| reply.groups.iter().map(|group| (*node, group)))
             .filter(|(_, group)| group.group_id == id)
             .collect();
-        // A leader that was cut off may still think that it leads: the highest term is right.
+        // A partitioned leader may not know that it was deposed, so the highest term wins.
         let leads = |(node, group): &&(u64, &GroupStatus)| group.leader == *node;
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
         let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
@@ -246,16 +279,16 @@ impl GroupView {
     }
 }
 
-/// The entries that a voter lacks, if they are many or it needs a snapshot.
+/// Returns a voter's lag in entries, if it exceeds `LAG_ENTRIES_MAX` or the voter needs a snapshot.
 fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> {
-    // A new leader has not learned yet how much the others hold.
+    // A new leader does not know its followers' match indexes yet.
     let held = leader.matched.get(&node).copied().unwrap_or(0).max(own.applied_index);
     let lag = leader.last_index.saturating_sub(held);
     let is_follower = node != leader.leader && leader.voters.contains(&node) && !leader.quarantined.contains(&node);
     (is_follower && (lag > LAG_ENTRIES_MAX || held < leader.purged_index)).then_some(lag)
 }
 
-/// What a node reports of a shard that it leads.
+/// Returns a node's report on a shard that it leads.
 pub(super) fn shard_status(status: &ClusterStatusResponse, node: u64, group_id: u64) -> Option<&ShardStatus> {
     status.nodes.get(&node)?.shards.iter().find(|shard| shard.group_id == group_id)
 }
@@ -276,6 +309,7 @@ pub(super) fn state_name(state: State) -> &'static str {
     }
 }
 
+/// Joins items with commas, or returns `-` if there are none.
 pub(super) fn list<T: Display>(items: &[T]) -> String {
     match items {
         [] => "-".to_string(),
@@ -310,21 +344,33 @@ mod tests {
     use crate::cli::cluster::health::tests::three_nodes;
 
     #[test]
-    fn a_healthy_cluster_reads_well() {
+    fn renders_a_healthy_cluster() {
         let view = ClusterView::new(three_nodes());
         assert_eq!(view.problems, Vec::<String>::new());
-        let nodes = view.node_table().to_string();
-        let header: Vec<&str> = nodes.lines().next().expect("header").split_whitespace().collect();
-        assert_eq!(header, ["NODE", "NAME", "STATE", "HEALTH", "LEADS", "REPLICAS", "API", "DATA", "MEMORY", "UP"]);
-        let first: Vec<&str> = nodes.lines().nth(1).expect("a node").split_whitespace().collect();
-        assert_eq!(first, ["1", "n1", "active", "ready", "1", "2", "127.0.0.1:7233", "0B", "0B", "61s"]);
-        let groups = view.group_table().to_string();
-        let shard: Vec<&str> = groups.lines().nth(2).expect("a shard").split_whitespace().collect();
-        assert_eq!(shard, ["2", "shard", "0-1023", "1", "4", "1,2,3", "-", "3"]);
+        let nodes = view.node_table();
+        assert_eq!(row(&nodes, 0), "NODE NAME STATE HEALTH VERSION LEADS REPLICAS API INTERNAL DATA FREE MEMORY UP SEEN");
+        assert_eq!(row(&nodes, 1), "1 n1 active ready 0.1.0 1 2 127.0.0.1:7233 127.0.0.1:7234 0B 0B 0B 61s now");
+        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 - 3");
     }
 
     #[test]
-    fn the_highest_term_says_who_leads() {
+    fn renders_unknown_values_of_a_dead_node_as_dashes() {
+        let mut status = three_nodes();
+        status.nodes.remove(&3);
+        let view = ClusterView::new(status);
+        let node = row(&view.node_table(), 3);
+        assert_eq!(node, "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago");
+        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 - -");
+    }
+
+    /// Returns one line of a table with single spaces between its cells.
+    fn row(table: &Table, index: usize) -> String {
+        let text = table.to_string();
+        text.lines().nth(index).expect("the row exists").split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn leader_with_the_highest_term_wins() {
         let mut status = three_nodes();
         let group =
             status.nodes.get_mut(&2).and_then(|node| node.groups.get_mut(1)).expect("the shard's replica on node 2");
@@ -334,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_periods_are_short() {
+    fn formats_sizes_and_periods() {
         assert_eq!([0, 9_999, 20_480, 5 << 30].map(size), ["0B", "9999B", "20KiB", "5120MiB"]);
         assert_eq!([5, 600, 10_000, 400_000].map(period), ["5s", "10m", "2h", "4d"]);
     }

@@ -13,7 +13,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use super::LogFormat;
 use crate::stdio::{self, Urgency};
 
-/// Longer lines are cut. Bytes; enough for a backtrace.
+/// Longer lines are truncated. The limit leaves enough space for a backtrace.
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// Lines that one log statement may write per [`WINDOW`]. Clients can trigger some statements at will, including
 /// warnings of the HTTP/2 library.
@@ -24,15 +24,15 @@ const WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Lines {
     format: LogFormat,
-    /// When each statement's window began, and its lines since then. Bounded by the statements in the program.
+    /// The start of each log statement's window and its line count. Bounded by the number of statements in the program.
     windows: Mutex<HashMap<Identifier, (Instant, u32)>>,
 }
 
-/// Takes one formatted line in one `write`.
+/// Writes one log line, which must be passed in a single `write` call.
 #[derive(Debug)]
 pub(super) struct Line {
     format: LogFormat,
-    /// `None`: over the rate limit.
+    /// `None` if the line exceeds the rate limit and is dropped.
     urgency: Option<Urgency>,
 }
 
@@ -42,7 +42,7 @@ impl Lines {
     }
 
     fn admit(&self, statement: &Metadata<'_>) -> bool {
-        // Only the operator causes these, and wants all of them.
+        // Debug and configuration lines are triggered only by the operator, who needs all of them.
         if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::config") {
             return true;
         }
@@ -73,7 +73,7 @@ impl MakeWriter<'_> for Lines {
 impl io::Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match self.urgency {
-            Some(urgency) => stdio::stderr().push(&shortened(line, self.format), urgency),
+            Some(urgency) => stdio::stderr().push(&truncate(line, self.format), urgency),
             None => stdio::stderr().count_rate_limited(),
         }
         Ok(line.len())
@@ -84,8 +84,8 @@ impl io::Write for Line {
     }
 }
 
-/// Cuts a line that is too long. A JSON line stays valid JSON.
-fn shortened(line: &[u8], format: LogFormat) -> Cow<'_, [u8]> {
+/// Truncates a line that is too long. A JSON line stays valid JSON.
+fn truncate(line: &[u8], format: LogFormat) -> Cow<'_, [u8]> {
     let Some((head, cut)) = line.split_at_checked(LINE_BYTES_MAX).filter(|(_, cut)| !cut.is_empty()) else {
         return line.into();
     };
@@ -102,14 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_line_is_cut_and_stays_valid() {
+    fn truncated_line_stays_valid() {
         let huge = format!("{{\"message\":\"{}\"}}\n", "é".repeat(1 << 20));
-        let pretty = shortened(huge.as_bytes(), LogFormat::Pretty);
+        let pretty = truncate(huge.as_bytes(), LogFormat::Pretty);
         assert!(pretty.len() < LINE_BYTES_MAX + 100 && pretty.ends_with(b"\n"));
         let json: serde_json::Value =
-            serde_json::from_slice(&shortened(huge.as_bytes(), LogFormat::Json)).expect("JSON");
+            serde_json::from_slice(&truncate(huge.as_bytes(), LogFormat::Json)).expect("JSON");
         assert_eq!(json["truncated_bytes"], huge.len() - LINE_BYTES_MAX);
-        assert_eq!(&*shortened(b"short\n", LogFormat::Json), b"short\n");
+        assert_eq!(&*truncate(b"short\n", LogFormat::Json), b"short\n");
     }
 
     #[test]

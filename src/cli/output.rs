@@ -1,16 +1,16 @@
-//! What commands print on standard output.
+//! Writes command output to standard output without panicking on errors.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 
-/// Prints a line. When nobody reads any more (`bristlecone … | head`) the process ends with code 0, and with 1 when
-/// the line cannot be written for another reason.
-pub(super) fn say(line: impl Display) {
+/// Prints a line. Exits the process with code 0 if the reader has closed the pipe (as `head` does), and with code 1 on
+/// any other write error.
+pub(super) fn print_line(line: impl Display) {
     write(format_args!("{line}\n"));
 }
 
-/// As [`say`], without the end of the line.
-pub(super) fn show(text: impl Display) {
+/// Like [`print_line`], but without a trailing newline.
+pub(super) fn print_text(text: impl Display) {
     write(format_args!("{text}"));
 }
 

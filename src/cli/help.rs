@@ -1,0 +1,148 @@
+//! The examples and exit codes that follow the options in `--help`.
+
+pub(super) const MAIN: &str = "\
+Examples:
+  # Run a development server on 127.0.0.1:7233
+  bristlecone start-dev
+
+  # Create a cluster and show its status
+  bristlecone start --data-dir n1 --bootstrap
+  bristlecone cluster status
+
+Exit codes:
+  0  Success
+  1  The command failed, or its arguments are invalid
+  2  The command found problems, or completed only in part
+  3  A running node stopped because of a fatal error";
+
+pub(super) const START: &str = "\
+Examples:
+  # Create a cluster
+  bristlecone start --data-dir n1 --bootstrap
+
+  # Add a second node on the same machine
+  bristlecone start --data-dir n2 --listen 127.0.0.1:7333 --join 127.0.0.1:7234
+
+  # Read the settings from a file
+  bristlecone start --config node.toml
+
+Exit codes:
+  0    The node shut down gracefully
+  1    The node failed to start
+  3    The node stopped because of a fatal error
+  130  Ctrl-C interrupted the shutdown";
+
+pub(super) const START_DEV: &str = "\
+Examples:
+  # Run in memory on 127.0.0.1:7233
+  bristlecone start-dev
+
+  # Persist data, and create a namespace and a search attribute
+  bristlecone start-dev -f dev-data -n orders --search-attribute CustomerId=Keyword";
+
+pub(super) const CLUSTER: &str = "\
+Examples:
+  # Show the status of a remote cluster
+  bristlecone cluster status --address 10.0.0.1:7233
+
+  # Move leadership off a node for maintenance, then allow it back
+  bristlecone cluster drain n2
+  bristlecone cluster undrain n2
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave)";
+
+pub(super) const CLUSTER_STATUS: &str = "\
+Columns:
+  LEADS   Number of Raft groups that the node leads
+  FREE    Free space on the node's data disk
+  SEEN    When the node at --address last received data from the node
+  BEHIND  Number of log entries by which the group's slowest replica lags its leader
+  A dash means that there is no value, or that it is unknown.
+
+Examples:
+  bristlecone cluster status --watch
+  bristlecone cluster status --address 10.0.0.1:7233,10.0.0.2:7233 -o json
+
+Exit codes:
+  0  The cluster is healthy
+  1  The status could not be fetched
+  2  The cluster is unhealthy";
+
+pub(super) const CLUSTER_HEALTH: &str = "\
+Examples:
+  # Wait until the cluster is healthy
+  until bristlecone cluster health; do sleep 1; done
+
+Exit codes:
+  0  The cluster is healthy
+  1  The status could not be fetched
+  2  The cluster is unhealthy";
+
+pub(super) const CLUSTER_JOIN: &str = "\
+Examples:
+  # Add the node at 10.0.0.4 to the cluster that 10.0.0.1 belongs to
+  bristlecone cluster join --address 10.0.0.4:7233 10.0.0.1:7234";
+
+pub(super) const CLUSTER_DRAIN: &str = "\
+Examples:
+  bristlecone cluster drain n2
+
+Exit codes:
+  0  The node leads no groups
+  1  The command failed
+  2  The node still led some groups at the timeout";
+
+pub(super) const CLUSTER_LEAVE: &str = "\
+Examples:
+  bristlecone cluster leave n3 --timeout 1800
+
+Exit codes:
+  0  The node has left the cluster
+  1  The command failed
+  2  The node still had replicas at the timeout";
+
+pub(super) const CLUSTER_REMOVE: &str = "\
+Examples:
+  # Replace a node that has lost its disk
+  bristlecone cluster remove n3
+  bristlecone start --data-dir n3-new --listen 127.0.0.1:7433 --join 127.0.0.1:7234";
+
+pub(super) const VISIBILITY: &str = "\
+Examples:
+  bristlecone visibility verify
+  bristlecone visibility rebuild --namespace orders
+
+Exit codes:
+  0  The index is consistent
+  1  The command failed
+  2  The index has inconsistencies (verify), or some could not be repaired (rebuild)";
+
+pub(super) const CONFIG_VALIDATE: &str = "\
+Examples:
+  bristlecone config validate node.toml dynamic.yaml
+  bristlecone config validate --set limit.blobSize.error=1048576
+
+Exit codes:
+  0  No errors or warnings
+  1  Errors: a node would not start
+  2  Warnings: a node would start, but probably not as intended";
+
+pub(super) const BENCH: &str = "\
+Examples:
+  # Measure the throughput of workflows with one activity
+  bristlecone bench activity --count 10000
+
+  # Measure latency at a fixed rate
+  bristlecone bench noop --rate 200 --target 10.0.0.1:7233,10.0.0.2:7233
+
+Exit codes:
+  0  All results were correct
+  1  The benchmark could not run
+  2  Some results were incorrect";
+
+pub(super) const COMPLETION: &str = "\
+Examples:
+  source <(bristlecone completion bash)";
