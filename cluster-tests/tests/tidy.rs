@@ -418,7 +418,7 @@ fn server_modules_use_only_lower_layers() {
         let Some(path) = name.strip_prefix("src/") else { continue };
         let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
         let module = path.split('/').next().unwrap_or_default();
-        if ["lib", "main", "machine"].contains(&module) {
+        if ["build", "lib", "main", "machine"].contains(&module) {
             continue;
         }
         let Some(own) = layer(module) else {

@@ -68,12 +68,12 @@ pub(super) struct Settings {
     /// Join a cluster through any of these internal addresses. Ignored if the data directory is already initialized.
     #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
     join: Option<Vec<String>>,
-    /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz,
-    /// /readyz) [default: disabled].
+    /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
+    /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     metrics_port: Option<u16>,
-    /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least 256MiB
-    /// [default: the cgroup limit, or half of the machine's memory].
+    /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
+    /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
     memory_limit: Option<String>,
     /// How long a stopping node keeps serving while it fails readiness checks, such as 5s [default:

@@ -289,29 +289,29 @@ keys! {
     "frontend.shutdownDrainDuration": Cluster, milliseconds, frontend.connections.drain_ms;
     /// Maximum requests per second on each node, or 0 for no limit.
     "frontend.rps": Cluster, rate, frontend.rps.node;
-    /// Cluster-wide limit on requests per second. Overrides the per-node limit unless 0.
+    /// Cluster-wide limit on requests per second. If set, overrides the node limit.
     "frontend.globalRPS": Cluster, rate, frontend.rps.cluster;
     /// Maximum requests per second per namespace on each node, or 0 for no limit.
     "frontend.namespaceRPS": Namespace, rate, frontend.namespace_rps.node;
-    /// Cluster-wide limit on requests per second per namespace. Overrides the per-node limit unless 0.
+    /// Cluster-wide limit on requests per second per namespace. If set, overrides the node limit.
     "frontend.globalNamespaceRPS": Namespace, rate, frontend.namespace_rps.cluster;
     /// Burst size for a namespace's requests, as a multiple of the rate limit.
     "frontend.namespaceBurstRatio": Namespace, rate, frontend.namespace_burst;
     /// Maximum list and count requests per second per namespace on each node, or 0 for no limit.
     "frontend.namespaceRPS.visibility": Namespace, rate, frontend.visibility_rps.node;
-    /// Cluster-wide limit on list and count requests per second per namespace. Overrides the per-node limit unless 0.
+    /// Cluster-wide limit on list and count requests per second per namespace. If set, overrides the node limit.
     "frontend.globalNamespaceRPS.visibility": Namespace, rate, frontend.visibility_rps.cluster;
     /// Burst size for a namespace's list and count requests, as a multiple of the rate limit.
     "frontend.namespaceBurstRatio.visibility": Namespace, rate, frontend.visibility_burst;
     /// Maximum configuration changes per second per namespace on each node, or 0 for no limit.
     "frontend.namespaceRPS.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_rps.node;
-    /// Cluster-wide limit on configuration changes per second per namespace. Overrides the per-node limit unless 0.
+    /// Cluster-wide limit on configuration changes per second per namespace. If set, overrides the node limit.
     "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_rps.cluster;
     /// Burst size for a namespace's configuration changes, as a multiple of the rate limit.
     "frontend.namespaceBurstRatio.namespaceReplicationInducingAPIs": Namespace, rate, frontend.metadata_burst;
     /// Maximum concurrent long-running calls per namespace and RPC on each node, or 0 for no limit.
     "frontend.namespaceCount": Namespace, rate, frontend.waits.node;
-    /// Cluster-wide limit on concurrent long-running calls per namespace and RPC. Overrides the per-node limit unless 0.
+    /// Cluster-wide limit on concurrent long-running calls per namespace and RPC. If set, overrides the node limit.
     "frontend.globalNamespaceCount": Namespace, rate, frontend.waits.cluster;
     /// Whether workflow queries are rejected.
     "system.disallowQuery": Namespace, inverted_flag, frontend.queries;

@@ -75,9 +75,8 @@ pub struct Limits {
     /// Maximum length of an id, name or type, in bytes (`limit.maxIDLength`).
     pub id_bytes_max: usize,
     /// Maximum size of a payload, in bytes (`limit.blobSize.error`).
-    /// Maximum size of a memo, in bytes (`limit.memoSize.error`).
     pub blob_bytes_max: usize,
-    /// Bytes of a memo (`limit.memoSize.error`).
+    /// Maximum size of a memo, in bytes (`limit.memoSize.error`).
     pub memo_bytes_max: usize,
     /// Maximum size of a run's history, in bytes (`limit.historySize.error`).
     pub history_bytes_max: i64,

@@ -79,6 +79,14 @@ impl ClusterControl {
         }
     }
 
+    /// Returns the time since data last arrived from a member, or `None` if none has. It is zero for this node.
+    pub fn last_seen(&self, node_id: u64) -> Option<Duration> {
+        if node_id == self.info.node_id {
+            return Some(Duration::ZERO);
+        }
+        self.router.peers().last_heard(node_id).map(|at| at.elapsed())
+    }
+
     /// Returns the status of this node and its replicas.
     pub fn local_status(&self) -> StatusReply {
         let info = &self.info;

@@ -209,7 +209,7 @@ async fn counting_rows_changes_no_file() {
     let node = cluster.node(1);
     let other = node.dir.join("other");
     plant(&other, &["state/notes.txt"]);
-    assert_error(&rows(&other), "no data directory");
+    assert_error(&rows(&other), "is not a Bristlecone data directory");
     assert_eq!(files(&other).len(), 1);
 
     start_dev(node).await;

@@ -1,11 +1,12 @@
 //! Cluster operations through `bristlecone cluster …`: status, join, leave, drain, remove and leadership transfer.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, payloads};
 use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
-use bristlecone_cluster_tests::node::{Location, StartMode};
+use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
@@ -22,6 +23,11 @@ async fn cli_prints_tables_json_and_exit_codes() {
     }
     let status = json(&wait_cli_success(&cluster, 2, &["status", "-o", "json"]).await, 0);
     assert_eq!(status["healthy"], true);
+    let version = Command::new(server_binary()).args(["version", "-o", "json"]).output().expect("run the binary");
+    let version = json(&version, 0);
+    assert_eq!(version["version"], status["nodes"][0]["version"]);
+    assert!(version["commit"].as_str().is_some_and(|commit| !commit.is_empty()), "{version}");
+    assert!(status["nodes"].as_array().expect("a list").iter().all(|node| node["last_seen_seconds"].is_u64()));
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
     // The meta group, and one shard per node.
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
@@ -38,12 +44,12 @@ async fn cli_prints_tables_json_and_exit_codes() {
     until("an unhealthy status", TIMEOUT, || async {
         let health = cluster.cli(1, &["health", "-o", "json"]);
         ensure!(health.status.code() == Some(2), "still healthy");
-        ensure!(super::stdout(&health).contains(&format!("node {lost} is unreachable")), "{health:?}");
+        ensure!(super::stdout(&health).contains(&format!("node {lost} (n3) is unreachable")), "{health:?}");
         Ok(())
     })
     .await;
     assert_eq!(json(&cluster.cli(1, &["status", "-o", "json"]), 2)["healthy"], false);
-    assert_error(&cluster.cli(3, &["status"]), "no node answers");
+    assert_error(&cluster.cli(3, &["status"]), "cannot connect to any node");
 
     // A removed node cannot come back, but a new node can reuse its address.
     status_with_leaders(&cluster).await;

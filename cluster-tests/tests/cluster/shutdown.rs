@@ -418,7 +418,7 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     wait_for_log(cluster.node(1), "delay=3600s").await;
     until("a stopping node", TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
-        if health.contains("node 1 is stopping") { Ok(()) } else { Err(health) }
+        if health.contains("node 1 (n1) is stopping") { Ok(()) } else { Err(health) }
     })
     .await;
     cluster.node(1).signal(Signal::INT);

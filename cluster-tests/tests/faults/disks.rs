@@ -33,7 +33,7 @@ async fn f9_disks_fill_up() {
         until("shedding", SETTLE_TIMEOUT, || async {
             let health = harness.cluster.cli(victim, &["health"]);
             ensure!(health.status.code() == Some(2), "still healthy");
-            let shedding = String::from_utf8_lossy(&health.stdout).matches("sheds load: the disk").count();
+            let shedding = String::from_utf8_lossy(&health.stdout).matches("is shedding load: the disk").count();
             ensure!(shedding == full.len(), "{health:?}");
             Ok(())
         })

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::view::{ClusterView, GroupView, list};
+use super::view::{ClusterView, GroupView};
 use crate::cli::output::print_line;
 
 #[derive(Debug, clap::Args)]

@@ -27,7 +27,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     match args.target.output {
         Output::Json => {
             let listed = workflows.iter().map(|workflow| {
-                json!({ "namespace": workflow.namespace, "workflow_id": workflow.workflow_id, "reason": workflow.reason })
+                json!({
+                    "namespace": workflow.namespace,
+                    "workflow_id": workflow.workflow_id,
+                    "reason": workflow.reason,
+                })
             });
             print_line(format_args!("{:#}", json!({ "count": count, "workflows": listed.collect::<Vec<_>>() })));
         }

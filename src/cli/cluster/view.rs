@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bristlecone_proto::admin::ClusterStatusResponse;
-use bristlecone_proto::node::{ShardStatus, StatusReply};
+use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};

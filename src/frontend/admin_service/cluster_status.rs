@@ -1,7 +1,5 @@
 //! `ClusterStatus` returns this node's view of the cluster and the status of each member that responds.
 
-use std::time::Duration;
-
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
@@ -17,11 +15,9 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         async move { admin.control.status_of(node, STATUS_TIMEOUT).await.map(|status| (node, status)) }
     });
     let nodes = join_all(asked).await.into_iter().flatten().collect();
-    let answered_by = admin.control.node().node_id;
     let last_seen = view.members().filter_map(|member| {
-        let node = member.node_id;
-        let elapsed = if node == answered_by { Duration::ZERO } else { admin.router.peers().last_heard(node)?.elapsed() };
-        Some((node, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
+        let elapsed = admin.control.last_seen(member.node_id)?;
+        Some((member.node_id, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
     });
     let last_seen_ms = last_seen.collect();
     // The token signing key is secret.
@@ -31,7 +27,7 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         members: view.members().map(|member| (**member).clone()).collect(),
         shards: view.shards().map(|shard| (**shard).clone()).collect(),
         nodes,
-        answered_by,
+        answered_by: admin.control.node().node_id,
         last_seen_ms,
     }
 }
