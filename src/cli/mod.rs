@@ -18,10 +18,10 @@ mod debug;
 mod environment;
 mod help;
 mod logging;
+mod output;
 #[cfg(test)]
 mod reference;
 mod rows;
-mod output;
 mod serve;
 mod settings;
 mod signals;

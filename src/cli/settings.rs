@@ -263,7 +263,10 @@ fn advertised_address(flag: &str, given: Option<String>, listening: SocketAddr) 
             Ok(address)
         }
         None => {
-            ensure!(!listening.ip().is_unspecified(), "cannot advertise the wildcard {listening}; set {flag} HOST:PORT");
+            ensure!(
+                !listening.ip().is_unspecified(),
+                "cannot advertise the wildcard {listening}; set {flag} HOST:PORT"
+            );
             Ok(String::new())
         }
     }

@@ -149,7 +149,10 @@ pub(in crate::cli) fn rpc_error(status: Status) -> anyhow::Error {
 pub(super) fn print_change(output: Output, node_id: u64, done: &str, left: u32, items: &str) -> Outcome {
     match output {
         Output::Json => {
-            print_line(format_args!("{:#}", serde_json::json!({ "node_id": node_id, "done": left == 0, "left": left })));
+            print_line(format_args!(
+                "{:#}",
+                serde_json::json!({ "node_id": node_id, "done": left == 0, "left": left })
+            ));
         }
         Output::Table if left == 0 => print_line(format_args!("node {node_id} {done}")),
         Output::Table => {

@@ -80,7 +80,8 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     if responding * 2 <= voters.len() {
         problems.push(format!("{name} has no quorum: {responding} of {} voters responded", voters.len()));
     } else if group.kind == "shard" {
-        let eligible = view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
+        let eligible =
+            view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
         let wanted = eligible.min(usize::try_from(view.replication_factor).unwrap_or(usize::MAX));
         if responding < wanted {
             problems.push(format!("{name} has {responding} of {wanted} replicas"));

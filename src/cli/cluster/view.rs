@@ -348,7 +348,10 @@ mod tests {
         let view = ClusterView::new(three_nodes());
         assert_eq!(view.problems, Vec::<String>::new());
         let nodes = view.node_table();
-        assert_eq!(row(&nodes, 0), "NODE NAME STATE HEALTH VERSION LEADS REPLICAS API INTERNAL DATA FREE MEMORY UP SEEN");
+        assert_eq!(
+            row(&nodes, 0),
+            "NODE NAME STATE HEALTH VERSION LEADS REPLICAS API INTERNAL DATA FREE MEMORY UP SEEN"
+        );
         assert_eq!(row(&nodes, 1), "1 n1 active ready 0.1.0 1 2 127.0.0.1:7233 127.0.0.1:7234 0B 0B 0B 61s now");
         assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 - 3");
     }
