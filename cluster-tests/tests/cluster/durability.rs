@@ -243,7 +243,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
         // The metadata group may be electing a leader.
         let output = cluster.cli(up, &["remove", &names[1], "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
-        if said.contains("is removed") || said.contains("was removed") { Ok(()) } else { Err(said) }
+        if said.contains("was removed") { Ok(()) } else { Err(said) }
     })
     .await;
 }

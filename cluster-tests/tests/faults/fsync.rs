@@ -31,7 +31,10 @@ async fn f10_a_sync_fails_once() {
         );
         harness.times.add("time to exit", failed.elapsed());
         let log = node.log();
-        let why = log.lines().rfind(|line| line.contains("it stops")).expect("the node logs that it is stopping");
+        let why = log
+            .lines()
+            .rfind(|line| line.contains("stopped because of a fatal error"))
+            .expect("the node logs why it stopped");
         assert!(why.contains(file) && why.contains("Input/output error"), "the log line lacks the cause: {why}");
         assert!(!log.contains(SyncFault::RETRIED), "a failed sync was retried");
         harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
