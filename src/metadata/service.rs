@@ -216,7 +216,7 @@ impl Meta {
                     return Err(unavailable("the outcome of the cluster metadata change is unknown"));
                 }
                 Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
             }

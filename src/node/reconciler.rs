@@ -288,7 +288,7 @@ async fn reconcile_groups(ctx: Arc<ReconcilerContext>) {
             match timeout(STEP_TIMEOUT, step).await {
                 Ok(Ok(())) => {}
                 Ok(Err(reason)) => {
-                    tracing::info!(group = group.id(), reason, "group reconciliation failed; will retry")
+                    tracing::info!(group = group.id(), reason, "group reconciliation failed; will retry");
                 }
                 Err(_) => tracing::info!(group = group.id(), "group reconciliation timed out; will retry"),
             }

@@ -247,7 +247,7 @@ impl Level {
         match &mut self.changed_while_reading {
             // Admit it when the read ends. Otherwise a flow with a steady stream of new tasks would never catch up.
             Some(changed_while_reading) if flow.reading.is_some() => {
-                drop(changed_while_reading.insert(position, Some(task)))
+                drop(changed_while_reading.insert(position, Some(task)));
             }
             _ => flow.leave_unread(position),
         }

@@ -131,7 +131,7 @@ pub async fn worker_heartbeats(hostile: &Hostile) {
 pub async fn abandoned_updates(hostile: &Hostile) {
     let ids = &hostile.ids("updated", size(30, 80));
     for_each_concurrent(ids.len(), 16, |n| async move {
-        hostile.call_until_ok(n, &start_request(&ids[n], "updated")).await
+        hostile.call_until_ok(n, &start_request(&ids[n], "updated")).await;
     })
     .await;
     let send = |n: usize| async move {
