@@ -9,8 +9,8 @@ pub fn is_full() -> bool {
 
 /// Ends a test that this machine or user cannot run.
 ///
-/// The test harness reports it as failed, so that it is never counted as passed. `scripts/test` recognizes the line
-/// that this prints, and reports the test as skipped.
+/// Rust's test runner reports the test as failed, so that it is never counted as passed. `scripts/test` recognizes the
+/// line that this function prints, and reports the test as skipped.
 pub fn skip(reason: impl Display) -> ! {
     println!("SKIPPED: {reason:#}");
     std::panic::resume_unwind(Box::new("skipped"))

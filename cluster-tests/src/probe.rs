@@ -21,9 +21,10 @@ use crate::api::Api;
 use crate::cluster::shard_of;
 use crate::load::load_divisor;
 
-/// Signals per workflow, after which a writer starts a new one.
+/// Number of signals after which a writer switches to a new workflow.
 const SIGNALS_MAX: u32 = 1_000;
-/// The cluster has recovered once no shard has been silent for longer than this throughout `STEADY_TIME`.
+/// The longest acceptable gap between two responses from a shard. The cluster counts as recovered once every shard has
+/// stayed within it for `STEADY_TIME`.
 const STEADY_GAP: Duration = Duration::from_millis(500);
 const STEADY_TIME: Duration = Duration::from_millis(600);
 const PAUSE: Duration = Duration::from_millis(10);
@@ -91,7 +92,7 @@ struct ShardMonitor(Mutex<ResponseStats>);
 #[derive(Debug)]
 struct ResponseStats {
     last: Instant,
-    /// The state that the latest response acknowledged.
+    /// The workflow and its signal count, as of the latest response.
     target: Option<SignalTarget>,
     /// The longest interval between two responses.
     longest: Duration,

@@ -11,7 +11,8 @@ use crate::cluster::RECOVERY_TIMEOUT;
 use crate::wait::until;
 use crate::{Cluster, Node};
 
-/// A timer that fires during shutdown may reach only some replicas. A real divergence persists across attempts.
+/// How often to try the comparison. A timer that fires during shutdown may reach only some replicas, but a real
+/// divergence persists across attempts.
 const ATTEMPTS: usize = 4;
 
 impl Cluster {

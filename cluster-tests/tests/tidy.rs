@@ -36,7 +36,7 @@ const CRATES: [(&str, &str, &[&str]); 9] = [
     ("raft", "bristlecone-raft", &["bristlecone-raft-proto", "bristlecone-storage"]),
     ("src/machine", "bristlecone-machine", &["bristlecone-proto"]),
     ("", "bristlecone", &["bristlecone-machine", "bristlecone-proto", "bristlecone-raft", "bristlecone-storage"]),
-    // Not the server: the harness runs its binary, so an edit there does not recompile the harness.
+    // The harness runs the server's binary instead of depending on its crate, so server edits do not recompile it.
     ("cluster-tests", "bristlecone-cluster-tests", &["bristlecone-proto", "bristlecone-storage"]),
     (
         "cluster-tests/sim",

@@ -29,7 +29,7 @@ pub struct RaftConfig {
     pub append_bytes_max: usize,
     /// Timeout of an append request. It is extended by one second for each 8 MiB in flight.
     pub append_timeout: Duration,
-    /// How long a commit notification waits for new entries to carry it before it is sent alone.
+    /// How long a commit notification waits to piggyback on new entries before it is sent alone.
     pub commit_delay: Duration,
     /// Capacity of each group's openraft channels. Senders wait when a channel is full.
     pub channel_size: u64,

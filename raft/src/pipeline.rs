@@ -34,7 +34,8 @@ pub(crate) struct Pipeline<S> {
     heartbeat: bool,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: usize,
-    /// A delayed request without entries. It is dropped if a request with entries follows, which carries the commit.
+    /// A delayed request without entries. It is dropped if a request with entries follows, because that request also
+    /// carries the commit index.
     held: Option<AppendEntriesRequest<TypeConfig>>,
     hold: Duration,
     hold_timer: Option<Pin<Box<Sleep>>>,
@@ -47,7 +48,7 @@ struct InFlight {
     response: BoxFuture<'static, Result<Bytes, TransportError>>,
     previous: Option<LogId>,
     last: Option<LogId>,
-    /// The replica had acknowledged `previous` when the request was sent.
+    /// Whether the replica had already acknowledged `previous` when the request was sent.
     previous_acknowledged: bool,
     bytes: usize,
     timeout: Duration,

@@ -23,9 +23,9 @@ use crate::config::RaftConfig;
 use crate::error::Error;
 use crate::group::Group;
 
-/// Maximum number of marks per group. The oldest is dropped first.
+/// Maximum number of marks (recorded flushes) per group. The oldest is dropped first.
 const MARKS_MAX: usize = 256;
-/// After this many flush intervals, the log may be purged up to a mark however little it has grown since.
+/// After this many flush intervals, the log may be purged up to a mark even if the log has barely grown since.
 const MARK_AGE_MAX: u32 = 5;
 /// The log is not retained for a replica that has not responded for this long.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -99,7 +99,7 @@ impl AsyncRuntime for NodeRuntime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         let seed = match NodeContext::current() {
-            // Half of the bits are enough for a seed.
+            // 64 of the 128 random bits are enough for a seed.
             Some(node) => node.entropy.next() as u64,
             None => rand::random(),
         };

@@ -160,7 +160,8 @@ impl Snapshots {
         self.tasks.blocking(export).await
     }
 
-    /// Fails if an export would fill the disk. That would stop this node, and then each following leader in turn.
+    /// Fails if an export would fill the disk. A full disk would stop this node, and each later leader would then
+    /// attempt the same export and stop too.
     fn require_disk_space(&self, shared: &Shared) -> Result<(), Error> {
         let slots = |extent: &record::Extent| u64::from(extent.end_slot.saturating_sub(extent.first_slot));
         let own = shared.with_applied(|applied| applied.extent.as_ref().map_or(0, slots));
@@ -299,7 +300,7 @@ impl Snapshots {
 
     /// Returns a random transfer id.
     pub fn new_transfer_id(&self) -> u64 {
-        // Half of the bits are enough.
+        // 64 of the 128 random bits are enough.
         self.entropy.next() as u64
     }
 

@@ -31,7 +31,7 @@ use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
 
-/// Maximum rows in a write on the runtime's thread, which takes a few milliseconds. More would delay heartbeats.
+/// Maximum number of rows to write on a runtime thread. This many take a few milliseconds; more would delay heartbeats.
 const INLINE_ROWS_MAX: usize = 4_096;
 
 /// One group's state machine.

@@ -1,4 +1,5 @@
-//! Tombstones: the last log id that a replica acknowledged but no longer holds. It restricts the replica's votes.
+//! Tombstones, which restrict a replica's votes. A tombstone is the last log id that the replica acknowledged but no
+//! longer holds.
 //!
 //! # Contract
 //! An entry is committed because a quorum holds it, and each member of that quorum must reject candidates that lack
@@ -7,8 +8,8 @@
 //! An empty replica without a tombstone votes normally. Once the replica has caught up, its own log is at least as
 //! recent and the tombstone has no effect.
 //!
-//! The tombstone is stored in the node's log as the vote of a pseudo-group, which earlier versions carry along and
-//! ignore. There is at most one for each group.
+//! The tombstone is stored in the node's log as the vote of a pseudo-group. Earlier server versions preserve that vote
+//! but ignore it. Each group has at most one tombstone.
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Done, Log};
@@ -18,7 +19,7 @@ use prost::Message;
 use crate::GroupId;
 use crate::types::{self, LogId};
 
-/// Set in the id of a pseudo-group. Real ids are counted up from 1.
+/// The bit that marks the id of a pseudo-group. Real group ids count up from 1.
 const PSEUDO_GROUP: GroupId = 1 << 63;
 
 /// Returns the group's tombstone, if it has one.

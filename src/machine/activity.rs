@@ -16,7 +16,6 @@
 //! Individual attempts are not recorded in history. The started event is written just before the closing event, and
 //! carries the start time of the last attempt. Accepting a worker's response ends the attempt, so at most one response
 //! is accepted per attempt.
-//! `command/request_cancel_activity.rs`, `workflow_task/complete.rs` ([`start_eagerly`]).
 
 mod heartbeat;
 mod operator;

@@ -147,9 +147,8 @@ pub struct Limits {
     pub updates_suggest: u32,
     /// Schedule-to-start timeout of a speculative workflow task on a normal queue, in milliseconds.
     pub speculative_wait_ms_max: i64,
-    /// Maximum number of events since the last workflow task for which a speculative task that only rejected updates
-    /// can still be discarded
-    /// (`history.discardSpeculativeWorkflowTaskMaximumEventsCount`).
+    /// A speculative task that only rejected updates can be discarded if at most this many events were added since the
+    /// last workflow task (`history.discardSpeculativeWorkflowTaskMaximumEventsCount`).
     pub speculative_events_max: i64,
     /// Maximum number of auto-reset points kept (`history.historyMaxAutoResetPoints`).
     pub reset_points_max: usize,

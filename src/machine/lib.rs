@@ -111,8 +111,8 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     }
 }
 
-/// Rejects an input without deciding it. A message from another entity gets a receipt, so that a redelivery is
-/// rejected too.
+/// Rejects an input without passing it to its handler. A message from another entity gets a receipt, so that a
+/// redelivery is rejected too.
 pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
     let step = Step::unchanged(reply::rejected(rejection));
     match &input.origin {

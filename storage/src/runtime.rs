@@ -192,7 +192,7 @@ impl Tasks {
         failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
-    /// Callers box their task, because tokio generates about 200 functions for each future type that it spawns.
+    /// Spawns `task`. Callers box it first, because tokio generates about 200 functions for each future type it spawns.
     fn start<F>(&self, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,

@@ -28,7 +28,7 @@ PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecon
 TEST_TIMEOUT = 120
 # Seconds that the cluster may take to settle after a restart.
 SETTLE_TIMEOUT = 90
-# Seconds without a change after which it counts as settled. Nodes choose task queue brokers twice a second.
+# Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
 
 # The `scripts/cluster` commands that the current test has run.

@@ -85,7 +85,8 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
         call.set_timeout(CALL_TIMEOUT);
         let handle = world.calls.call(&plan.workflow_id, Call::Start);
         if world.options.duplicated > 0 {
-            // It may come twice, the second time when the run has ended that was in the way of the first.
+            // Record a second call with an unknown outcome, because the network may duplicate the request. Even if an
+            // open run blocks the first copy, the second may arrive after that run has closed, and succeed.
             drop(world.calls.call(&plan.workflow_id, Call::Start));
         }
         let response = world.service(&mut rng).start_workflow_execution(call).await;

@@ -12,7 +12,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
     match bug {
         // Acknowledged data is lost from histories, the log or one replica. Opening the log detects corruption.
         Bug::AckBeforeSync | Bug::SyncErrorIgnored => &["B-1", "B-2", "B-4", "B-5", "replay", "node: the log"],
-        // Two leaders in one term. An assertion in openraft may catch this first.
+        // These allow two leaders in one term. An assertion in openraft may catch that first.
         Bug::VoteNotKept | Bug::TermResumed => &["B-1", "B-2", "B-4", "B-5", "replay", "panic"],
         Bug::ReadWithoutBarrier => &["B-5"],
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["B-4"],
@@ -29,10 +29,10 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::CopyAdmitted => &["B-11"],
         Bug::WallClock => &["B-6"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
-        // Rows are lost that the log can no longer restore.
+        // The state store loses rows that the log can no longer restore.
         Bug::PurgeAboveFlushed => &["B-1", "B-2", "node: the log"],
         Bug::StartedRewritten => &["B-2", "replay"],
-        // A leader is elected that lacks committed entries.
+        // A node that lacks committed entries is elected leader.
         Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
         Bug::PollsNotWithdrawn => &["B-12"],
         Bug::ShortPages => &["B-2", "B-5"],

@@ -37,7 +37,7 @@ pub enum Call {
     },
 }
 
-/// The response to an [`Call`].
+/// The response to a [`Call`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResult {
     /// The call succeeded.

@@ -1,6 +1,6 @@
 //! The `sim` binary, which runs the cluster simulation. See `scripts/sim`.
 
-// Has no unit tests.
+// This binary has no unit tests.
 #![cfg(not(test))]
 
 use std::os::unix::process::CommandExt;

@@ -25,13 +25,13 @@ use super::world::World;
 
 /// Maximum number of machines in a run, including those that were removed.
 pub const MACHINES_MAX: u64 = 8;
-/// Targets for rare power cuts, as a path fragment and the number of disk changes within which the cut happens. They
-/// cover process startup, changes to log files, snapshot creation and snapshot receipt.
+/// Points that random power cuts rarely hit: process startup, changes to log files, snapshot creation and snapshot
+/// receipt. Each is a path fragment that triggers the cut, and the maximum number of disk changes until it happens.
 const POWER_CUT_TARGETS: [(&str, u64); 4] = [("", 40), ("/log/", 8), ("/snapshots/cut", 8), ("/snapshots/in", 12)];
 
 /// How long a fault waits for a workflow to signal another workflow.
 const SIGNAL_WAIT: Duration = Duration::from_millis(1_500);
-/// Approximate time to deliver that workflow's eight signals in sequence, in milliseconds.
+/// Approximate time to deliver the signaling workflow's eight signals in sequence, in milliseconds.
 const SIGNAL_BURST_MS: u64 = 50;
 
 /// Injects faults until cancelled.

@@ -49,9 +49,9 @@ pub struct SimNode {
     pub host: String,
     pub disk: ModelVfs,
     pub clock: Arc<SimClock>,
-    /// The disk was deliberately corrupted, so the node is allowed to exit and may be replaced.
+    /// Whether the disk was deliberately corrupted. If so, the node is allowed to exit and may be replaced.
     pub corrupted: AtomicBool,
-    /// Present on a machine whose disk is a copy.
+    /// Inspects the machine's network traffic. Set only if its disk is a copy of another machine's.
     wiretap: Option<Wiretap>,
     store: Mutex<Arc<ModelStore>>,
     state: Mutex<State>,
@@ -67,7 +67,7 @@ struct State {
     /// A node that is shutting down gracefully, and whether it has closed its API.
     draining: Option<(Running, watch::Receiver<bool>)>,
     stopping: Option<tokio::sync::oneshot::Sender<()>>,
-    /// The process has completed a graceful shutdown.
+    /// Whether the process has completed a graceful shutdown.
     ended: bool,
 }
 

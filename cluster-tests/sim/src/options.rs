@@ -61,7 +61,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Selected with a separate random stream, so that they do not shift the other draws.
+    /// Faults that are selected with a separate random stream, so that they do not shift the other draws.
     const MORE: [Self; 2] = [Self::Pause, Self::BitFlip];
 
     const MOST: [Self; 22] = [
@@ -184,8 +184,8 @@ impl Options {
             reset: 400,
             schedules: if scheduled.per_mille(350) { scheduled.between(1..=2) } else { 0 },
             tenants: if Rng::of(seed, "tenants").per_mille(400) { 6 } else { 0 },
-            // This stream name was chosen so that the option stays off for the seeds known to detect planted bugs
-            // without it.
+            // Some seeds are known to detect planted bugs with this option off. The stream name was chosen so that the
+            // option stays off for those seeds.
             external_signals: Rng::of(seed, "a ringer sounds").per_mille(400),
             targeted_power_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
             copies_after: (seed % 8 == 3).then(|| Rng::of(seed, "copies").millis(0..=8_000)),

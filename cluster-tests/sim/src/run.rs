@@ -235,8 +235,8 @@ fn report_timeout(world: &World, what: &str) {
     }
 }
 
-/// Reads the final history of every observed or listed run. Listing is needed because a run that a reset ended before
-/// its first workflow task was never observed, but may have accepted signals.
+/// Reads the final history of every observed or listed run. Listing is needed because a reset can end a run before its
+/// first workflow task. Such a run is never observed, but may have accepted signals.
 async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
     let rng = &mut Rng::of(world.options.seed, "final reads");
     let mut runs: BTreeMap<String, String> = {

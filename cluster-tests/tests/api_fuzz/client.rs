@@ -11,12 +11,12 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-/// Deadline of generated requests. Many wait for a worker that does not exist, so this is the minimum for a poll.
+/// Deadline of generated requests. Many wait for a worker that does not exist, so it is the shortest that polls allow.
 const FUZZED_DEADLINE: Duration = Duration::from_millis(2_050);
-/// For generated queries and updates, which always wait until their deadline.
+/// Deadline of generated queries and updates. No worker answers them, so they always wait until it expires.
 const UNANSWERED_DEADLINE: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Retries ride out leader changes and a full memory budget. A real defect fails every attempt.
+/// Attempts per call. Retries outlast leader changes and a full memory budget, but a real defect fails every attempt.
 const ATTEMPTS: u32 = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 

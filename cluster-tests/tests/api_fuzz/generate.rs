@@ -148,7 +148,7 @@ impl<'a> Generator<'a> {
             }
         }
         for oneof in message.oneofs().filter(|oneof| !oneof.is_synthetic()) {
-            // The first variant is the usual one.
+            // Favor the first variant, which is the one that requests usually set.
             let variants = if self.rng.random_bool(0.4) { 1 } else { usize::MAX };
             let field = oneof.fields().take(variants).choose(self.rng).expect("a oneof has fields");
             let value = self.plausible(&field, depth + 1);

@@ -149,7 +149,7 @@ struct Report {
     is_served: bool,
     sent: usize,
     accepted: usize,
-    /// Codes and messages, without the parts that vary.
+    /// The distinct status codes and messages received, without the parts of each message that vary.
     kinds: BTreeSet<String>,
     last_rejection: String,
     findings: Vec<String>,
@@ -220,7 +220,8 @@ async fn send_requests(
     tenant.verify_and_delete(client).await
 }
 
-/// Used to skip verification, to save time. If such a call does change state, the final read-back still covers it.
+/// Returns whether the RPC's name suggests that it only reads. To save time, such calls are not followed by
+/// verification. If one does change state, the final read-back still covers it.
 fn is_read_only(method: &MethodDescriptor) -> bool {
     ["Get", "List", "Describe", "Count", "Scan"].iter().any(|verb| method.name().starts_with(verb))
 }

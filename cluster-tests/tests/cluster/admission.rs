@@ -18,7 +18,7 @@ use super::isolation::{
     accepted, call, operator, poll_workflow, queue, register, start, start_activity, update_request,
 };
 
-/// Well below the 55 s after which a long poll would expire anyway.
+/// How long to wait for a condition. It is well below the 55 s after which a long poll would expire anyway.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The node's burst of 80 covers every call that should be admitted, so the test does not depend on machine speed.
@@ -111,7 +111,7 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     cluster.wait_healthy().await;
     let any = &Api::new(&cluster.addresses());
     register(any, NAME).await;
-    // One for each node, because a workflow buffers only one query.
+    // Use one workflow per node, because a workflow buffers only one query.
     let ids = ["w", "x", "y"];
     for id in ids {
         start(any, NAME, id, "unpolled").await.expect("started");

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_processes_each_workflow_once() {
-    // Enough for several pages.
+    // Start enough workflows that a job needs several pages to list them.
     let workflows = if is_full() { 2_500 } else { 130 };
     let mut cluster = Cluster::unstarted("batch", 1);
     cluster.node(1).flags = vec!["--set".into(), "worker.batcherRPS=1000".into()];
@@ -50,7 +50,8 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
     let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
     start_job(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0))
         .await;
-    // Crash with the job ahead of its recorded progress. It then retries workflows that are two runs further on.
+    // Crash when the job has done more than it has recorded. After the restart it retries workflows that have since
+    // been reset and have continued as new.
     until("some resets", TIMEOUT, || async {
         let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
         if closed >= 10 { Ok(()) } else { Err(closed) }

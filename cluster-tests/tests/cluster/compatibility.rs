@@ -277,12 +277,12 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
 
 async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents: &Client, children: &Client) {
     parents.start("parent", None).await;
-    // Only the child's namespace has this attribute.
+    // The search attribute is registered only in the child's namespace.
     parents.work("parent", vec![start_child(children.namespace, "foreign", note("foreign", None))]).await;
     parents.work("parent", vec![complete(0)]).await;
     children.work("foreign", vec![complete(42)]).await;
     assert_eq!(type_in(&children.describe("foreign").await.search_attributes), Some("Text"));
-    // Reusing the id makes the outcome harder to find.
+    // Reuse the child's workflow id, so that its outcome is no longer in the current run.
     children.start("foreign", None).await;
 
     call!(
@@ -307,7 +307,8 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
     assert_eq!((completed.namespace.as_str(), completed.result), (children.namespace, Some(payloads(&42))));
 }
 
-/// Sends cause chains near the decoder's limit of 100 levels through each node, to cover leader and followers.
+/// Sends failures whose causes are nested close to the decoder's limit of 100 levels. Each is sent through every node,
+/// to cover both the leader and the followers.
 async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
     for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
     {

@@ -121,7 +121,8 @@ async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let ids = ["before".to_string()];
     Api::new(&cluster.addresses()).start(&ids[0], "Kept", "unpolled", &(), &ids[0]).await.expect("started");
 
-    // This copy is fully up to date. Only the listener at the old address shows that the node has not moved.
+    // This copy is fully up to date, so it looks like a node that has moved. The only difference is that the original
+    // still listens at the old address.
     let mut copies = Cluster::empty("exact");
     copies.create(Location::local(), StartMode::Unjoined);
     pause_and_copy(cluster.node(3), copies.node(1)).await;

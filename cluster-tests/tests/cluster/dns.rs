@@ -11,7 +11,7 @@ use bristlecone_cluster_tests::{Cluster, until};
 
 use super::{assert_error, assert_success};
 
-/// Longer than every connect timeout.
+/// The latency of a slow lookup. It is longer than every connect timeout.
 const SLOW: Duration = Duration::from_millis(2_200);
 const NEVER: Duration = Duration::from_secs(3_600);
 const LOCALHOST: Option<&str> = Some("127.0.0.1");

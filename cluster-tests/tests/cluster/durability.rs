@@ -23,7 +23,8 @@ const INTACT: usize = 1;
 const CORRUPTED: usize = 2;
 const LAGGING: usize = 3;
 
-/// Start orders. The first two are the dangerous ones: the other nodes hold an election before the intact node starts.
+/// Orders in which to start the nodes. The first two are dangerous, because the corrupted and the lagging node hold an
+/// election before the intact node starts.
 const ORDERS: [[usize; 3]; 3] =
     [[CORRUPTED, LAGGING, INTACT], [LAGGING, CORRUPTED, INTACT], [INTACT, CORRUPTED, LAGGING]];
 
@@ -32,7 +33,7 @@ struct Scenario {
     cluster: Cluster,
     /// Ids of the workflows whose starts were acknowledged.
     started: Vec<String>,
-    /// The data directories, by node number minus one.
+    /// A copy of each node's data directory, indexed by node number minus one.
     images: Vec<Image>,
     /// The corrupted node's data directory, captured after an earlier run.
     earlier_run: Image,
@@ -57,7 +58,7 @@ impl Scenario {
         if two_segments {
             started.extend(start_workflows(&cluster.addresses(), "large", 70, 1_000_000).await);
         }
-        // The spare segment is created in the background, under another name.
+        // Retry the copy, because the node may rename a new spare segment in the background.
         let earlier_log =
             until("a copy of the log", RECOVERY_TIMEOUT, || async { Image::capture(&RealVfs, &data.join("log")) });
         let earlier_log = earlier_log.await;
@@ -116,7 +117,8 @@ impl Scenario {
         refuses
     }
 
-    /// Waits until the corrupted node has served every workflow (true), or has exited and named the file (false).
+    /// Waits until the corrupted node either serves every workflow, or exits with an error that names the file. Returns
+    /// `true` in the first case.
     async fn wait_serves_or_exits(&mut self, path: &Path, case: &str) -> bool {
         let api = Api::once(&self.cluster.address(CORRUPTED));
         let node = self.cluster.node(CORRUPTED);
@@ -240,7 +242,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
     }
     cluster.node(down[0]).kill();
     until("the removal", RECOVERY_TIMEOUT, || async {
-        // The metadata group may be electing a leader.
+        // The meta group may be electing a leader.
         let output = cluster.cli(up, &["remove", &names[1], "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
         if said.contains("was removed") { Ok(()) } else { Err(said) }

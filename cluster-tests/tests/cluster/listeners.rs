@@ -25,9 +25,9 @@ use crate::assert_success;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
-/// The lowest limit that a node accepts. It leaves 62 connections for the API, 32 for peers and 16 for metrics.
+/// The lowest open-file limit that a node accepts. It leaves 62 connections for the API, 32 for peers, 16 for metrics.
 const OPEN_FILES: usize = 256;
-/// Openings that leave the handshake incomplete on every port.
+/// Initial bytes for a connection, each of which leaves the handshake incomplete on every port.
 const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,7 +132,8 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     for address in [&api, &unjoined, &internal, &metrics] {
         cases.extend(UNFINISHED.map(|opening| hold(address, opening, false)));
     }
-    // An endless 6,000-byte SETTINGS frame and an endless header, both sent byte by byte; then an idle keep-alive.
+    // Send a 6,000-byte SETTINGS frame and an HTTP header byte by byte, so that neither completes in time. Also leave a
+    // keep-alive connection idle.
     cases.push(hold(&api, &settings, true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nX: ", true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n", false));
@@ -232,7 +233,7 @@ async fn idle_and_dead_connections_are_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
-        // Longer than the test's timeout: connections without calls must not delay the stop.
+        // The drain duration exceeds the test's timeout, so the test fails if connections without calls delay the stop.
         let mut server = DevServer::start(&["frontend.shutdownDrainDuration=600"]).await;
         let _silent = TcpStream::connect(&server.address).await.expect("connect to the port");
         let _deaf = Http2::connect(&server.address).await;

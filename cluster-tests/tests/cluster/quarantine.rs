@@ -40,9 +40,9 @@ use super::isolation::{
 use super::{assert_error, assert_success, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than the store's limit on keys.
+/// A length that exceeds the store's limit on keys.
 const TOO_LONG: usize = 17_000;
-/// Not a valid protobuf message.
+/// Bytes that are not a valid protobuf message.
 const GARBAGE: [u8; 3] = [0xFF; 3];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -244,7 +244,7 @@ async fn node_exits_when_history_read_finds_corrupt_file() {
     let api = patient(&Api::new(&cluster.addresses()));
     start(&api, NAMESPACE, "large", "queue").await.expect("started");
     for number in 0..3_u64 {
-        // Incompressible, so that the signals go to a blob file, which only a history read needs.
+        // Use incompressible input, so that the signals go to a blob file. Only a history read needs that file.
         let input: Vec<u64> = (0..20_000_u64).map(|at| xxh3_64_with_seed(&at.to_le_bytes(), number)).collect();
         api.signal("large", "s", &input, &number.to_string()).await.expect("signaled");
     }

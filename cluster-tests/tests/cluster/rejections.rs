@@ -40,7 +40,7 @@ async fn rejects_another_cluster_at_a_members_address() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
     ours.node(3).kill();
-    // A node with an empty directory must not bootstrap at this address: it could be ours with its disk unmounted.
+    // A node with an empty directory must not bootstrap at this address: it could be our node with its disk unmounted.
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
     assert_eq!(other.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
@@ -71,7 +71,7 @@ async fn rejects_another_cluster_at_a_members_address() {
 async fn rejects_foreign_data_directories() {
     let mut cluster = Cluster::start("dirs", 3).await;
 
-    // A directory that is in use.
+    // Start a node on a directory that is in use.
     let twin = cluster.create(Location::local(), StartMode::Unjoined);
     let taken = cluster.node(2).data_dir();
     cluster.node(twin).set_data_dir(taken.clone());
@@ -79,7 +79,7 @@ async fn rejects_foreign_data_directories() {
     assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(cluster.node(twin).log().contains("another process uses"), "{}", cluster.node(twin).log());
 
-    // A copy that runs alongside the original. The cluster talks to only one of them.
+    // Run a copy alongside the original. The cluster talks to only one of them.
     cluster.node(2).stop().await;
     let copied = cluster.node(twin).dir.join("copy");
     copy_dir(&taken, &copied);
@@ -98,7 +98,7 @@ async fn rejects_foreign_data_directories() {
     .await;
     cluster.node(twin).kill();
 
-    // A directory that has files but no identity.
+    // Start a node on a directory that has files but no identity.
     let stranger = cluster.node(twin).dir.join("stranger");
     fs::create_dir_all(stranger.join("log")).expect("created");
     fs::write(stranger.join("log").join("notes.txt"), "mine").expect("written");
@@ -125,7 +125,7 @@ async fn survives_garbage_on_every_port() {
                 let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(&bytes));
                 drop(sent);
             }
-            // A frame or header whose declared length exceeds every limit.
+            // Send a frame or header whose declared length exceeds every limit.
             let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(&[0xff; 64]));
             drop(sent);
             let sent = TcpStream::connect(&port).and_then(|mut stream| stream.write_all(b"GET / HTTP/1.1\r\n\r\n"));

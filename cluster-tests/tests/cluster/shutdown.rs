@@ -251,7 +251,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let mut watch = watch.expect("a stream").into_inner();
     assert_eq!(watch.message().await.expect("a status").as_deref(), Some(SERVING));
 
-    // A call whose message arrives only after the port has closed.
+    // Begin a call whose message arrives only after the port has closed.
     let (send_message, message) = oneshot::channel::<Bytes>();
     let mut grpc = raw(&channel).await;
     let slow = tokio::spawn(async move {

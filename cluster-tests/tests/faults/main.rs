@@ -137,7 +137,7 @@ impl Harness {
     }
 
     /// Records whether a latency or throughput target was met. The short form only prints it, because it has too few
-    /// samples, an unoptimized server and a shared machine. In the long form a missed target fails the test.
+    /// samples, an unoptimized server and a shared machine. In the full form a missed target fails the test.
     fn target(&mut self, target: &str, is_met: bool) {
         self.targets.push((target.to_owned(), is_met));
     }

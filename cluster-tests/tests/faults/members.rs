@@ -80,7 +80,7 @@ impl Clients {
             let api = Api::once(&cluster.address(*node));
             tokio::spawn(call(api, Arc::clone(&stop), Arc::clone(&answered)))
         };
-        // Two for each node.
+        // Run two clients per node.
         let tasks = nodes.iter().chain(nodes).map(client).collect();
         Self { stop, answered, tasks }
     }

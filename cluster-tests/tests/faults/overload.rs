@@ -36,7 +36,7 @@ struct Outcomes {
     number: AtomicU64,
     done: AtomicU64,
     shed: AtomicU64,
-    /// The messages of UNAVAILABLE.
+    /// The messages of the UNAVAILABLE responses.
     unavailable: Mutex<Vec<String>>,
     unanswered: AtomicU64,
     /// Errors that overload does not explain.

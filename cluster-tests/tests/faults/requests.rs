@@ -11,7 +11,7 @@ use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds, three_nodes};
 
 /// Signals per round. Each is delivered two or three times.
 const FLOOD: usize = 20_000;
-/// Longer than the load's workflow task and activity timeouts.
+/// How long a worker's requests are held back. It is longer than the load's workflow task and activity timeouts.
 const PAUSE: Duration = Duration::from_secs(14);
 
 /// Starts one relay per node. Each forwards to all nodes and prefers a different one.

@@ -11,15 +11,15 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Harness, rounds};
 
-/// Open workflows in the long and in the short form.
+/// The number of open workflows in the full and in the short form of the test.
 const OPEN_FULL: usize = 100_000;
 const OPEN_SHORT: usize = 10_000;
 const MEMORY_MIB_MAX: u64 = 2 << 10;
-/// The number of extra workflows that time out while all nodes are down, and the time from the first start until then.
+/// `DUE` extra workflows time out while all nodes are down, `LEAD` after the first of them is started.
 const DUE: usize = 10_000;
 const LEAD: Duration = Duration::from_secs(6);
 const STARTERS: usize = 256;
-/// Generous, because the machine may be busy.
+/// How long the restarted cluster may take to serve calls. The limit is generous, because the machine may be busy.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const FIRED_WITHIN: Duration = Duration::from_secs(120);
 const FIRED: &str = "ExecutionStatus = 'TimedOut'";

@@ -58,8 +58,8 @@ async fn slowed(mut harness: Harness, title: &str, limit: impl Fn(&Node) -> anyh
         harness.wait_leads_nothing(victim).await;
         harness.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
         drop(limit);
-        // A stalled node declines leadership for a minute, doubled after each further stall. Wait for that only
-        // in the second round; a restart clears it.
+        // A stalled node declines leadership for a minute, and each further stall doubles that cooldown. Only the
+        // second round waits for the cooldown to end. The other rounds clear it by restarting the node.
         if round != 1 {
             harness.cluster.node(victim).kill();
             harness.cluster.node(victim).start().expect("spawn the server");

@@ -19,7 +19,7 @@ const BYTES: usize = 192 << 10;
 const RATE: &str = "24mbit";
 /// The chunk size of a snapshot transfer, in bytes.
 const CHUNK: u64 = 1 << 20;
-/// Longer than the timeout for a chunk.
+/// The duration of the partition. It is longer than the timeout for a chunk.
 const CUT: Duration = Duration::from_secs(12);
 const WINDOW: Duration = Duration::from_secs(4);
 

@@ -94,7 +94,7 @@ async fn f25_random_fault_sequence() {
                     .apply_to(harness.cluster.node(victim).pid().expect("the process is running"))
                     .expect("the process is running");
                 sleep_for(length).await;
-                // Restart the node, or it may decline leadership for a minute or more. F-24 covers that cooldown.
+                // Restart the node, or it may decline leadership for a minute or more. `slow.rs` tests that cooldown.
                 harness.cluster.node(victim).kill();
                 harness.cluster.node(victim).start().expect("spawn the server");
             }

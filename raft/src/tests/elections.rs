@@ -134,7 +134,7 @@ async fn election_timers_stop_while_heartbeats_arrive() {
         sleep(Duration::from_millis(100)).await;
         assert!(timers_stopped(&cluster));
     }
-    // Five per second to each of two followers, for 30 seconds.
+    // Expect five heartbeats per second to each of two followers, for 30 seconds.
     let heartbeats = cluster.network.calls(crate::Lane::Control) - heartbeats;
     assert!((296..=304).contains(&heartbeats), "{heartbeats}");
     let leader = shard.group.status().leader;

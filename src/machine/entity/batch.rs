@@ -16,20 +16,20 @@ const JOBS_MAX: usize = 16;
 
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
 pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
-    // A job deletes run by run, and deleting is idempotent.
+    // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent.
     if matches!(kind, Kind::Delete(_)) || draft.record().is_none() {
         return decide(draft, kind);
     }
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {
         return draft.reject(reply::plain(reply::code::ALREADY_EXISTS, "the batch job already changed this workflow"));
     }
-    // Clients are told that cancelling a closed run succeeded. The job needs to know, to look for the next run.
+    // Cancelling a closed run succeeds for a client. A job gets an error instead, so that it looks for the next run.
     if let Kind::RequestCancel(request) = kind
         && draft.find(request.workflow_execution.as_ref()).is_ok_and(|run_id| !draft.run(&run_id).is_running())
     {
         return draft.reject(reply::workflow_completed());
     }
-    // A step that is rejected or changes nothing discards this with the rest of its draft.
+    // If the step is rejected or changes nothing else, this entry is discarded with the rest of the draft.
     let jobs = &mut draft.record_mut().batch_jobs;
     if jobs.len() >= JOBS_MAX {
         jobs.remove(0);

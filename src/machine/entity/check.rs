@@ -128,7 +128,8 @@ fn check_speculative(run: &Run) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that nothing is stuck: each timer has a due time, and each activity is started, offered, paused or has one.
+/// Checks that nothing is stuck. Every timer must have a due time, and so must every activity that is not started,
+/// offered or paused.
 fn check_due_times(run: &Run) -> Result<(), String> {
     for (id, pending) in run.activities.iter() {
         let wakes = activity::is_started(pending) || pending.offered || pending.paused;

@@ -65,7 +65,7 @@ pub(crate) struct Draft<'a> {
     ids_made: u64,
     /// Set when a wake found nothing due, which allows the deadline row to move to a later time.
     rewrite_deadline: bool,
-    /// A wake left work for a later step: the deadline row is written even if its time is unchanged.
+    /// Set when a wake left work for a later step. The deadline row is then written even if its time is unchanged.
     continues: bool,
     /// Work units spent so far.
     work: Cell<usize>,
@@ -560,7 +560,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// An open run that this step adds events to although its history is over a limit, and the termination reason.
+    /// Finds an open run that gets new events in this step although its history is over a limit. Returns the run's id
+    /// and the reason for terminating it.
     ///
     /// A buffered event triggers the check but is not counted until it is flushed, as in Temporal 1.31. Persisting a
     /// workflow task start does not trigger it, because a read can cause that.
@@ -583,7 +584,8 @@ impl<'a> Draft<'a> {
         None
     }
 
-    /// An open run whose mutable state or largest new event batch is over its limit, and the termination reason.
+    /// Finds an open run whose mutable state or largest new event batch is over its limit. Returns the run's id and the
+    /// reason for terminating it.
     fn state_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
         let known = self.writing.keys().filter(|run_id| self.before.runs.contains_key(*run_id));

@@ -1,7 +1,7 @@
 //! The row changes that a step produces and the shard writes.
 //!
 //! Rows share their contents with the entity, so producing them copies no payloads. This module defines which rows
-//! exist. The shard defines their keys and encodings (`src/shard/keys.rs`).
+//! exist. The shard defines their keys and encodings (`src/shard/rows.rs`).
 
 use alloc::string::String;
 use alloc::sync::Arc;

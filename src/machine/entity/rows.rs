@@ -71,8 +71,8 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
             None => self.settled.get(key).cloned(),
         }?;
         self.len -= 1;
-        // Iteration walks over tombstones, so only a stored row leaves one. Events pass through the buffer one at a
-        // time, and a tombstone for each would make a step quadratic.
+        // Leave a tombstone only for a settled row, because iteration has to skip every tombstone. Each event is added
+        // to the buffer and removed again, so a tombstone per event would make a step take quadratic time.
         if self.settled.contains_key(key) {
             self.changed.insert(key.clone(), None);
         } else {

@@ -65,8 +65,8 @@ pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
     if next.is_some() {
         draft.continue_later();
     }
-    // The step that fires the next timer schedules the task. A task scheduled now could be started at once, and the
-    // remaining timers would overflow its buffer and fail it.
+    // If another timer is due, leave the workflow task to the step that fires it. A task scheduled now could start
+    // immediately, and the remaining timers would then overflow the event buffer and fail the task.
     if wants_task && !matches!(next, Some((_, DueItem::Timer(_)))) {
         draft.schedule_workflow_task(&run_id);
     }

@@ -227,7 +227,8 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     draft.finish(reply::of(ReplyKind::Start(response.into())))
 }
 
-/// Notifies the schedule that started a run that the run has closed, unless it has a successor or was reset.
+/// If a schedule started the run, notifies it that the run has closed. Does nothing if the run has a successor or was
+/// reset.
 pub(crate) fn notify_closed(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let run = draft.run(run_id);
     let Some(by) = run.head.scheduled_by.clone() else { return };

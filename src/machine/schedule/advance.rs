@@ -194,8 +194,8 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
     }
 }
 
-/// Starts the buffered actions that the overlap policies allow. Returns `true` if low memory held actions back and no
-/// start is in flight whose reply would trigger another try.
+/// Starts the buffered actions that the overlap policies allow. Returns `true` if the caller must arrange a retry: low
+/// memory held actions back, and no reply to an earlier start is pending that would trigger one.
 fn drain_buffer(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {

@@ -32,7 +32,7 @@ const TASK_QUEUE: &str = "temporal-sys-per-ns-tq";
 const FUTURE_TIMES: usize = 10;
 const LISTED_TIMES: usize = 5;
 const LISTED_ACTIONS: usize = 5;
-/// Maximum number each of calendars, intervals and exclusions in a visibility record.
+/// A visibility record lists at most this many calendars, this many intervals and this many exclusions.
 const LISTED_SPECS: usize = 10;
 /// Search budget for the future times in a visibility record. Every step that changes a schedule runs two searches.
 const LISTED_PROBES: usize = 10_000;

@@ -48,7 +48,7 @@ pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Pol
             Policy::BufferAll => plan.kept.push(*start),
             Policy::BufferOne if plan.kept.is_empty() => plan.kept.push(*start),
             Policy::CancelOther | Policy::TerminateOther if !is_running => {
-                // The action that it would cancel or terminate has not started yet, so replace that action.
+                // This action would cancel or terminate an earlier one that has not started yet, so it replaces it.
                 plan.exclusive = Some(*start);
             }
             Policy::CancelOther => {
@@ -63,7 +63,7 @@ pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Pol
         }
     }
     if plan.cancel || plan.terminate {
-        // These would be canceled or terminated along with the running workflows.
+        // Drop the overlapping actions, which would be canceled or terminated along with the running workflows.
         plan.overlapping.clear();
     }
     plan

@@ -388,7 +388,7 @@ fn a_large_request_is_not_copied_into_every_activity() {
 fn backfills_in_excluded_time_share_one_budget_and_stop_at_their_end() {
     let year_ago = START - 365 * 24 * HOUR;
     let mut backfills = vec![backfill(year_ago, year_ago + 200 * SECOND); 999];
-    // A day of excluded seconds, then two that match.
+    // This range covers a day of excluded seconds, followed by two seconds that match.
     backfills.push(backfill(year_ago + 30 * 24 * HOUR, year_ago + 31 * 24 * HOUR + SECOND));
     let (mut fixture, created) = Fixture::schedule(expensive_spec(31), backfills);
     assert_eq!(rejection(&created), None);

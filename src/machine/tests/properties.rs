@@ -62,7 +62,7 @@ fn the_operations_reach_every_kind_of_event() {
     let unseen = |first: i32, last: i32| {
         (first..=last).filter_map(|number| E::try_from(number).ok()).filter(|kind| !seen.contains(kind))
     };
-    // All types up to `ExternalWorkflowExecutionSignaled` are expected, and these later ones.
+    // Expect every type up to `ExternalWorkflowExecutionSignaled`, plus the later types listed here.
     let expected = [
         E::WorkflowPropertiesModified,
         E::WorkflowExecutionOptionsUpdated,

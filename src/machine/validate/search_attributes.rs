@@ -46,7 +46,7 @@ const INTERNAL: [&str; 6] = [
     "TemporalExternalPayloadSizeBytes",
 ];
 
-/// Removes attributes inherited from `inherited` that have since been unregistered or re-registered with another type.
+/// Removes the attributes that came from `inherited` and have since been unregistered or changed type.
 ///
 /// SDKs pass all of a run's attributes on to the next run, and a worker cannot remove one from the history. Rejecting
 /// them would leave the workflow stuck.

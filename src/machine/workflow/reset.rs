@@ -99,7 +99,7 @@ fn execute(
     fail_started_activities(draft, &new_run_id, &request.reason);
     reapply::reapply(draft, &new_run_id, after, request)?;
     resend::resend(draft, &new_run_id);
-    // In both cases the new run may have missed a child's close.
+    // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
     }
@@ -205,7 +205,8 @@ fn terminate_current(
     draft.run_mut(base_id).head.reset_run_id = new_run_id.to_string();
     let Some(current) = current else { return };
     draft.begin_transition(&current);
-    // A current run from another chain of runs is not continued by the new run, so its parent must see it close.
+    // The new run continues the current run only if both belong to the same chain of runs. Otherwise the current run's
+    // parent must be notified that it closed.
     let first_run_id = &draft.run(&current).started.first_execution_run_id;
     if draft.belongs_to_chain(base_id, first_run_id) {
         draft.run_mut(&current).head.reset_run_id = new_run_id.to_string();

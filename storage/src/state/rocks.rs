@@ -487,7 +487,8 @@ const ACCESS_ERRORS: [&str; 4] =
 /// Target size of each part of a verification, unless that would need more than `PARTS_MAX` parts.
 const VERIFY_PART_BYTES: u64 = 4 << 30;
 const PARTS_MAX: u16 = 255;
-/// Additional open files during a verification. This is RocksDB's minimum, which suffices as each is read only once.
+/// Maximum number of additional open files during a verification. This is RocksDB's minimum, which is enough because
+/// each file is read only once.
 const VERIFY_OPEN_FILES: i32 = 20;
 
 /// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.

@@ -29,7 +29,8 @@ pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option
         0 => start.workflow_type = Some(WorkflowType { name: text(client.rng.between(key_max - 120..=key_max + 20)) }),
         1 => start.input = Some(script::payload(&text(client.rng.between(entry_max / 2..=entry_max * 5 / 4)))),
         _ => {
-            // The start fits, but the task row written by its timer does not, and there is no caller to reject.
+            // The start fits, but the task row that its timer writes does not. A timer has no caller to receive a
+            // rejection, so the workflow is quarantined.
             start.task_queue = Some(TaskQueue { name: text(key_max), ..TaskQueue::default() });
             start.workflow_start_delay = script::millis(500);
             return quarantined_by_its_timer(client, start).await;

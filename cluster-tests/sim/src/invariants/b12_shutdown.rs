@@ -28,12 +28,12 @@ use crate::world::{CRASH_COUNTER_PREFIX, World};
 
 /// Share of seeds that run this check.
 const SEEDS_PER_MILLE: u64 = 400;
-/// Several queues, so that the stopping node is the broker for only some of them.
+/// Number of task queues. There are several, so that the stopping node is the broker for only some of them.
 const QUEUES: u64 = 3;
 const POLLERS: u64 = 18;
 /// Maximum number of activities per queue and round.
 const ACTIVITIES_MAX: u64 = 40;
-/// The bound that the operations guide states.
+/// Maximum duration of a graceful shutdown, as stated in the operations guide.
 const STOP_TIME_MAX: Duration = Duration::from_secs(24);
 
 #[derive(Debug, Default)]

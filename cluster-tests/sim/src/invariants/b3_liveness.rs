@@ -10,7 +10,7 @@ use crate::clients;
 use crate::rng::Rng;
 use crate::world::{World, name};
 
-/// Much longer than the longest script takes, even if its workers stall at every step.
+/// How long a workflow may take to close. No script needs nearly this long, even if its workers stall at every step.
 pub const COMPLETION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Waits until every known workflow has closed, and reports a violation on timeout.

@@ -38,7 +38,7 @@ pub fn check(world: &World) {
 /// Compares the stored deadline and task rows with the expected ones, and returns their number.
 fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
     let range = keys::slot_range(Slot::try_from(slots.start)?, Slot::try_from(slots.end)?);
-    // The disk has failed, and the node is about to end.
+    // A read error means that the disk has failed and the node is about to exit.
     let Ok(page) = store.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX }) else {
         return Ok(0);
     };

@@ -1,7 +1,7 @@
 //! The invariants that every run must satisfy, one per module.
 //!
-//! A violation message starts with the label of its invariant, such as `B-1`. The `detection` module matches on these
-//! labels.
+//! A violation message starts with the label of its invariant, such as `B-1`. `docs/testing.md` lists the labels, and
+//! the `detection` module matches on them.
 
 pub(crate) mod b10_limits;
 pub(crate) mod b11_copies;

@@ -72,7 +72,7 @@ pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()>
     cluster.api(&current).terminate_workflow_execution(terminate).await?;
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     set_retention(&current, DAY_MS).await?;
-    // Longer than the former retention and the interval between sweeps.
+    // Wait longer than both the old retention period and the interval between sweeps.
     sleep(Duration::from_secs(90)).await;
     ensure!(leads(&stale, shard), "the leader is not stale");
     ensure!(exists(cluster, &current, "w").await?, "violated: the run was purged by its former retention");

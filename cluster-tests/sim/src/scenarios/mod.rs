@@ -164,7 +164,7 @@ async fn task_dies(mut cluster: TestCluster) -> anyhow::Result<()> {
         while cluster.node_events.try_recv().is_ok() {}
         let tasks = leader.up().context("the node is down")?.tasks;
         if expected.starts_with("panicked") {
-            // Shard actors are spawned like this.
+            // Spawn the task the same way as a shard actor.
             tasks.spawn(async { std::panic::resume_unwind(Box::new("injected")) });
         } else {
             tasks.spawn_service("injected", async {});

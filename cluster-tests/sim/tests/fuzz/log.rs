@@ -88,7 +88,7 @@ impl Sample {
             log.close().await;
             written
         });
-        // The mark would reject every changed batch before its records are decoded.
+        // Remove the high-water mark, which would reject every changed batch before its records are decoded.
         disk.remove(&mark_path(Path::new("/log"))).expect("the log has a mark");
         let content = |path: &PathBuf| {
             let mut bytes = vec![0; 64 << 10];

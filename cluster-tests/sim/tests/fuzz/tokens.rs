@@ -1,4 +1,4 @@
-//! Fuzzes task and page tokens. A token must open only if it is unmodified, and only as the type it was sealed as.
+//! Fuzzes task and page tokens. A token must be accepted only if it is unmodified and is decoded as its original type.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 pub const HOSTILE: &str = "hostile";
-/// Far longer than anything should take.
+/// A timeout that is far longer than any call should take.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Connections to each node.

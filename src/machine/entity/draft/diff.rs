@@ -143,7 +143,8 @@ impl Draft<'_> {
     }
 
     fn visibility_row(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-        // An open workflow's record depends only on these. A standalone activity's delay and task queue can change too.
+        // An open workflow's record changes only with its status, memo or search attributes. For a standalone activity,
+        // the start delay and task queue can change too.
         let same = |before: &Run| {
             before.head.status == now.head.status && Arc::ptr_eq(&before.fields, &now.fields) && now.is_running()
         };

@@ -64,7 +64,7 @@ fn completions_with_the_most_commands() {
     ];
     for (what, commands) in cases {
         let mut fixture = Fixture::workflow();
-        // Several cases exceed these, which would discard their events and hide the cost of their rows.
+        // Lift two limits that several cases exceed. Otherwise their events would be discarded, hiding the rows' cost.
         (fixture.limits.transaction_bytes_max, fixture.limits.history_events_max) = (i64::MAX, i64::MAX);
         assert_eq!(rejection(&fixture.commands(commands())), None, "{what}");
         fixture.report(what);
@@ -302,7 +302,7 @@ fn pinned(build_id: String) -> Option<VersioningOverride> {
     Some(VersioningOverride { r#override: Some(versioning_override::Override::Pinned(pinned)), ..Default::default() })
 }
 
-/// An activity, a child, a signal and a cancellation.
+/// Returns commands that leave an activity, a child, a signal and a cancellation pending.
 fn pending(number: usize) -> [Command; 4] {
     let child = StartChildWorkflowExecutionCommandAttributes {
         workflow_id: format!("child-{number}"),

@@ -136,7 +136,8 @@ fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request
     command::check_sequence(&request.commands).map_err(reply::invalid_argument)
 }
 
-/// Limits the length of these names. They are stored in the run's head and search attributes, which later steps copy.
+/// Checks the length of the deployment name, build id and binary checksum. They are stored in the run's head and search
+/// attributes, which later steps copy.
 fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
     let deployment = request.deployment.iter().map(|deployment| (&deployment.series_name, &deployment.build_id));
     let options = request.deployment_options.iter().map(|options| (&options.deployment_name, &options.build_id));

@@ -68,7 +68,7 @@ impl LoadMonitor {
         if self.files() != before
             && let Err(error) = db.set_options(&[("level0_file_num_compaction_trigger", &self.files().to_string())])
         {
-            // The option takes effect anyway, and the file is never read.
+            // RocksDB applies the option even if it cannot write its options file, and that file is never read.
             tracing::warn!(%error, "failed to write the RocksDB options file");
         }
     }

@@ -107,7 +107,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
     tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
-    // Leave headroom for as many new files again while the largest level-0 compaction runs.
+    // Slow down writes only at twice the highest trigger, so that files can accumulate while a large compaction runs.
     tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::L0_TRIGGER_BUSY);
     tuned.set_level_zero_stop_writes_trigger(3 * throttle::L0_TRIGGER_BUSY);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
@@ -118,7 +118,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
 
     tuned.set_compression_type(DBCompressionType::Lz4);
     tuned.set_bottommost_compression_type(DBCompressionType::Zstd);
-    // Level 1 uses half the CPU time of the default level and only a few percent more space.
+    // Zstd level 1 uses half the CPU time of the default level and only a few percent more space.
     tuned.set_bottommost_compression_options(ZSTD_WINDOW_BITS, 1, 0, 0, true);
     tuned.set_enable_blob_files(true);
     tuned.set_min_blob_size(BLOB_BYTES_MIN);
@@ -150,8 +150,9 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_block_cache(cache);
     table.set_block_size(8 << 10);
     table.set_format_version(6);
-    // Filter only on owner prefixes, which are a third as numerous as keys; other rows are found by scans. That pays
-    // for a false positive rate of 0.1%, which matters because every workflow start checks all level-0 filters.
+    // Add only owner prefixes to the filters, since scans find the other rows. There are a third as many prefixes as
+    // keys, so the filters can afford a false positive rate of 0.1%. The rate matters because every workflow start
+    // checks all level-0 filters.
     table.set_whole_key_filtering(false);
     table.set_bloom_filter(16.0, false);
     table.set_optimize_filters_for_memory(true);
