@@ -156,7 +156,7 @@ pub(crate) fn run_in_any_namespace(
     run_id: &str,
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
     let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else { return Ok(None) };
-    // Decoded from a slice, payloads are copied: the start event must not keep the rest of its batch alive.
+    // Decode from a slice to copy the payloads, so that the start event does not keep its whole batch in memory.
     let events = History::decode(&bytes[..]).map_err(|error| corrupt("history", &error))?.events;
     let end_event_id = 1 + events.len() as i64;
     let first = WrittenHistory { run_id: run_id.to_string(), first_event_id: 1, end_event_id, bytes };

@@ -82,7 +82,7 @@ pub enum Urgency {
 pub struct Stream {
     queue: NonBlocking,
     shared: Arc<Shared>,
-    /// Never dropped in a server: that would print to standard output if the queue is full, which can block.
+    /// A server never drops this guard. If the queue is full, dropping it prints to standard output, which can block.
     _worker: WorkerGuard,
 }
 

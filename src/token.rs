@@ -7,8 +7,9 @@
 //! bytes 2-17  first half of HMAC-SHA256(cluster key, format | kind | body)
 //! bytes 18..  body, an encoded message
 //! ```
-//! A token opens only if this cluster sealed it, so its contents can be trusted. The caller still has to check that the
-//! token belongs to the request's namespace. Tokens are not encrypted.
+//! *Sealing* encodes and signs a token, and *opening* verifies and decodes it. Only tokens that this cluster sealed can
+//! be opened, so their contents can be trusted. The caller must still check that the token belongs to the request's
+//! namespace. Tokens are not encrypted.
 
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bytes::{BufMut, Bytes, BytesMut};

@@ -150,8 +150,8 @@ impl Ledger {
         self.inner.lock().waiting_by_priority = Some(waiting);
     }
 
-    /// Records that a workflow reached a worker. It is out of order if a higher priority still has more than
-    /// `concurrency` undelivered workflows, which is the most that can be in flight.
+    /// Records that a workflow reached a worker. At most `concurrency` workflows can be in flight, so the delivery is
+    /// out of order if a higher priority still has more than that many undelivered.
     pub fn record_delivery(&self, priority: u64, concurrency: u64) {
         let mut inner = self.inner.lock();
         let Some(waiting) = &mut inner.waiting_by_priority else { return };

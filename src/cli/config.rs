@@ -170,7 +170,7 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
     (problems, named)
 }
 
-/// Runs the checks of `start`. Those stop at the first error, so the key at fault is removed and they run again.
+/// Runs the same checks as `start`. They stop at the first error, so this removes the offending key and repeats them.
 fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usize>) -> Vec<Problem> {
     let mut problems = Vec::new();
     while let Some(message) = first_error(flags, &file) {

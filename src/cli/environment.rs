@@ -12,7 +12,7 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Parser};
 
-/// Shorter values, such as `3` or `false`, appear in messages by coincidence.
+/// Minimum length of a value to search for in error messages. Shorter ones, such as `false`, match by coincidence.
 const DISTINCTIVE_BYTES_MIN: usize = 6;
 
 /// The variables that supplied a value to the command being run.
@@ -76,7 +76,7 @@ impl Variables {
         Self(command.get_arguments().filter_map(variable).collect())
     }
 
-    /// Appends to an error message the variables whose flag or value it mentions.
+    /// Appends a note to an error message for each variable whose flag or value the message mentions.
     pub(super) fn annotate(&self, message: String) -> String {
         let words: Vec<&str> = message.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect();
         let is_quoted = |value: &String| value.len() >= DISTINCTIVE_BYTES_MIN && message.contains(value);

@@ -65,7 +65,7 @@ pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
         "error" | "fatal" => format!("error,{STOPPED_GROUP}"),
         "trace" | "debug" | "info" | "warn" => format!("{name},{QUIET},{STOPPED_GROUP}"),
         _ if level.contains(['=', ',', ':']) || level.starts_with("bristlecone") => level.to_string(),
-        // As a directive it would name a module that does not exist, and turn all logging off.
+        // Reject any other word: the filter would read it as the name of an unknown module, and log nothing.
         _ => anyhow::bail!("--log-level {level:?} is not trace, debug, info, warn, error, off or a filter directive"),
     };
     EnvFilter::try_new(&directives).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))

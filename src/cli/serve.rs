@@ -50,7 +50,7 @@ pub(super) async fn node(
         signal = signals.stop_requested() => {
             tracing::info!(signal, "stop requested while starting");
             return match tokio::time::timeout(START_GRACE, starting).await {
-                // It was never ready, so no load balancer needs time to notice.
+                // Skip the shutdown delay: the node was never ready, so no load balancer routes to it.
                 Ok(started) => Ok(outcome(started?.stop(Duration::ZERO).await)),
                 Err(_) => Ok(Outcome::Done),
             };

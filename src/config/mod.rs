@@ -87,7 +87,7 @@ pub struct FrontendSettings {
     pub history_wait_ms: i64,
     /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
     pub activity_wait_ms: i64,
-    /// How long before the caller's deadline that long poll returns (`activity.longPollBuffer`).
+    /// How long before the caller's deadline a long poll for a standalone activity returns (`activity.longPollBuffer`).
     pub activity_wait_buffer_ms: i64,
     /// How long a stopping node fails readiness checks before it drains connections
     /// (`frontend.shutdownFailHealthCheckDuration`). `--shutdown-delay` overrides it.

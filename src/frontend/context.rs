@@ -128,7 +128,7 @@ impl Frontend {
         if let Some(start) = self.inner.starts.begin(namespace, None) {
             return Ok(Some(start));
         }
-        // A start that is about to be rejected must not keep other calls out.
+        // This start may be shed, so refund its rate limit tokens rather than keep them from other calls.
         self.refund();
         let yielded = Instant::now();
         tokio::task::yield_now().await;

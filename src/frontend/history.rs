@@ -61,7 +61,7 @@ pub struct HistoryResponse {
 /// A source of history events.
 pub(super) trait HistorySource: Sync {
     /// Returns the end of a run's history. With `wait_after`, first waits until the history grows past that event id,
-    /// the run closes, or the deadline `deadline` passes.
+    /// the run closes, or `deadline` passes.
     fn end(
         &self,
         entity: &EntityId,

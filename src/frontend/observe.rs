@@ -1,9 +1,9 @@
 //! Metrics, deadline enforcement and panic recovery for calls.
 //!
 //! # Contract
-//! The metrics have the names that dashboards for Temporal's server query: `service_requests`, `service_latency` (in
-//! seconds), `service_pending_requests` and `service_error_with_type`. Their `operation` label is the name of an RPC,
-//! so its cardinality is bounded.
+//! The metrics use the same names as Temporal's server, so that existing dashboards work: `service_requests`,
+//! `service_latency` (in seconds), `service_pending_requests` and `service_error_with_type`. Their `operation` label is
+//! the name of an RPC, so its cardinality is bounded.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -40,7 +40,7 @@ const ERROR_TYPES: [&str; 17] = [
 
 /// The result of a call, in the form that its transport sends.
 pub(crate) trait Outcome {
-    /// Converts a rejection.
+    /// Builds a failed outcome from a rejection.
     fn rejected(rejection: Rejection) -> Self;
 
     /// Returns the `google.rpc.Code` and the message if the call failed.

@@ -31,7 +31,7 @@ use crate::rate_limit::{Rate, TokenBucket};
 
 /// Number of priority levels. Level 0 is the most urgent.
 const LEVELS: usize = 6;
-/// One for each level, one for visibility and one for metadata.
+/// Number of buckets: one for each level, one for visibility and one for metadata.
 const BUCKETS: usize = LEVELS + 2;
 /// The node's burst in seconds, the same as a namespace's default.
 const NODE_BURST: f64 = 2.0;
@@ -126,7 +126,8 @@ impl Rates {
         Ok(Tokens([of_namespace, Some(of_node)]))
     }
 
-    /// `rate` is per second; `burst` is what a bucket holds, in seconds of the rate, and one token at least.
+    /// Takes a call's tokens from `buckets`, or returns `None` if the call is rejected. `rate` is per second. A bucket
+    /// holds `burst` seconds' worth of tokens, and at least one.
     fn take(&self, buckets: Arc<Buckets>, quota: Quota, rate: f64, burst: f64) -> Option<Taken> {
         let now = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let rate = Rate::new(rate, burst);
@@ -155,7 +156,7 @@ impl Rates {
 }
 
 impl Tokens {
-    /// Returns the tokens, for a call that another limit rejected.
+    /// Refunds the tokens of a call that another limit rejected.
     pub fn refund(self) {
         for Taken { buckets, from, rate } in self.0.into_iter().flatten() {
             for (bucket, _) in buckets.0.iter().zip(from).filter(|(_, took)| *took) {

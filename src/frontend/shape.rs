@@ -26,9 +26,9 @@ use super::Result;
 use crate::memory::next_field;
 use crate::memory::schema::{Content, Field, Role, SCHEMA, Shape};
 
-/// Largest estimated size of a decoded request. Enough for more commands than a history may have events.
+/// Maximum estimated size of a decoded request. It fits more commands than the history event limit allows.
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of causes of a failure. The last is replaced with a note.
+/// Maximum length of a failure's chain of causes. The cause at this depth is replaced with a note.
 const CAUSES_MAX: usize = 64;
 /// Maximum message nesting. Leaves 20 of the decoder's 100 levels for events, rows and calls between nodes.
 const DEPTH_MAX: usize = 80;
@@ -120,7 +120,8 @@ impl Scan {
             let replacement = match (field.content, content, packed_type) {
                 (Content::Message(inner), Some(content), _) => {
                     let inner = SCHEMA.shape(inner);
-                    // The decoder would merge the two, and could pair a value with a type that it was not checked for.
+                    // Reject a second occurrence of a singular `Any`. The decoder would merge the two, and could pair
+                    // a value with a type that it was not checked against.
                     if inner.role == Role::Any && !field.repeated && std::mem::replace(&mut has_any, true) {
                         return Err(Fault::Malformed);
                     }

@@ -1,8 +1,8 @@
 //! Limits a namespace's concurrent long polls: task polls, queries, updates, and waits on histories and activities.
 //!
 //! # Contract
-//! `frontend.namespaceCount` is the limit per node. `frontend.globalNamespaceCount` is the limit for the cluster; each
-//! node enforces its share, and it takes precedence.
+//! `frontend.namespaceCount` is the limit per node. `frontend.globalNamespaceCount` is the limit for the cluster, of
+//! which each node enforces its share. If both are set, the cluster limit takes precedence.
 //!
 //! The limit applies to each RPC and namespace separately, as in Temporal's `service/frontend/configs/quotas.go`. A
 //! call over the limit is rejected immediately.
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::{Result, errors};
 
-/// The names of an RPC and a namespace.
+/// The key of a counter: an RPC name and a namespace name.
 type Kind = (&'static str, String);
 
 /// Counts the long polls on a node.

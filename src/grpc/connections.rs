@@ -23,10 +23,10 @@ use tonic::codegen::Body as _;
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
 
-/// A connection yields after reading this many bytes. HTTP/2 buffers all that is read, and the bytes are charged to the
-/// memory budget only when the calls run.
+/// A connection yields after reading this many bytes. The HTTP/2 library buffers everything it reads, and those bytes
+/// are not charged to the memory budget until the calls run.
 const READ_BYTES_PER_YIELD: usize = 32 << 10;
-/// How long the server waits on a silent client to close its side of the connection.
+/// How long the server waits for a silent client to close its side of the connection.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 /// Sizes of the HTTP/2 client preface and of the following SETTINGS frame's header, which starts with a 24-bit length.
 const PREFACE_BYTES: usize = 24;

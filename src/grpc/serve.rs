@@ -227,8 +227,8 @@ fn builder(settings: &ConnectionSettings) -> http2::Builder<TokioExecutor> {
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        // By default, 20 calls that are canceled before they are read count as an attack and close the connection, with
-        // all its other calls. A node that stalls briefly sees many more than that.
+        // By default, the HTTP/2 library treats 20 calls that are canceled before they are read as an attack, and
+        // closes the connection with all its other calls. A node that stalls briefly sees many more than that.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         // The same applies to calls that are rejected before their message has arrived.
         .max_local_error_reset_streams(None)

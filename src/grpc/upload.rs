@@ -23,7 +23,7 @@ use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 const PREFIX_BYTES: usize = 5;
 /// Memory for the HTTP/2 stream and the task of a call that waits for its body.
 const STREAM_BYTES: usize = 8 << 10;
-/// An upload of this age counts as stalled. A small request may evict younger ones too.
+/// Age at which an upload counts as stalled and can be evicted. A small request may also evict younger uploads.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The request bodies that a node is receiving.
@@ -44,7 +44,7 @@ struct Table {
 struct Running {
     since: Instant,
     charge: Charge,
-    /// Dropping it evicts the upload.
+    /// Dropping this sender evicts the upload.
     _alive: oneshot::Sender<()>,
 }
 

@@ -194,7 +194,8 @@ impl Clocks {
         if alone { since.elapsed() >= STEP_CONFIRMATION_DELAY } else { self.agrees(wall, since) }
     }
 
-    /// Like [`Clocks::excessive_skew`], but remembers the skew for four seconds, so that leadership does not flap with the clock.
+    /// Like [`Clocks::excessive_skew`], but remembers the skew for four seconds, so that leadership does not flap with
+    /// the clock.
     pub fn recent_excessive_skew(&self) -> Option<i64> {
         let now = self.excessive_skew().map(|offset| (Instant::now(), offset));
         let mut last_skew = self.last_skew.lock();

@@ -37,7 +37,7 @@ impl Disk {
         let Ok(space) = self.vfs.space(dir) else { return };
         let held = match self.vfs.file_type(&ballast) {
             Ok(Some(FileType::File(BALLAST_BYTES))) => true,
-            // A crash can leave it empty.
+            // A crash can leave the ballast file empty.
             Ok(None | Some(FileType::File(0))) => false,
             Ok(Some(_)) => {
                 return tracing::warn!(path = %ballast.display(), "ballast file not created: another file has its name");

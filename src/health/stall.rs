@@ -20,8 +20,9 @@ const WINDOW_SAMPLES: usize = 20;
 /// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.
 const DELAY_MIN: Duration = Duration::from_millis(30);
 const PEER_FACTOR: u32 = 4;
-/// How long a stalled node declines leadership. A follower has less load, so looking healthy does not prove that it has
-/// recovered. Another stall within `RELAPSE_WINDOW` of the cooldown's end doubles it, up to `LEADERSHIP_COOLDOWN_MAX`.
+/// How long a stalled node declines leadership. A follower has less load, so a node that looks healthy as a follower
+/// may not have recovered. If it stalls again within `RELAPSE_WINDOW` after a cooldown, the next cooldown is twice as
+/// long, up to `LEADERSHIP_COOLDOWN_MAX`.
 const LEADERSHIP_COOLDOWN: Duration = Duration::from_secs(60);
 const LEADERSHIP_COOLDOWN_MAX: Duration = Duration::from_secs(960);
 const RELAPSE_WINDOW: Duration = Duration::from_secs(600);

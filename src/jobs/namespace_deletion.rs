@@ -88,7 +88,7 @@ impl NamespaceDeletion {
                     if let Err(rejection) = self.data.fence_shards(&namespace.id, call_deadline()).await {
                         let reason = rejection.message;
                         tracing::info!(namespace = namespace.name, reason, "namespace removal postponed");
-                        // The other namespaces need the same shards.
+                        // Postpone the other namespaces too, because they need the same shards.
                         break;
                     }
                     fenced.insert(namespace.id.clone());

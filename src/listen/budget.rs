@@ -4,11 +4,11 @@ use std::sync::LazyLock;
 
 use anyhow::ensure;
 
-/// Below this, the shares are too small for a cluster of three.
+/// Lowest accepted limit. Below it, the shares are too small for a three-node cluster.
 const LIMIT_MIN: usize = 256;
-/// Below this, storage and the ports get less than they can use in a small production cluster.
+/// Recommended minimum limit. Below it, storage and the ports get less than they can use in a small production cluster.
 const LIMIT_ADVISED: usize = 4_096;
-/// Standard streams, the runtime, listeners, the directory lock, configuration files and name lookups.
+/// Descriptors for standard streams, the runtime, listeners, the directory lock, configuration files and name lookups.
 const BASE: usize = 24;
 /// RocksDB rounds its table cache up to a multiple of its number of shards.
 const TABLE_CACHE_SHARDS: usize = 64;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause after the operating system failed to accept for lack of resources.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A younger connection is not evicted, because its request may be waiting to be read. This also slows down a flood.
+/// Minimum age for eviction, because a new connection's request may still be unread. This also slows down a flood.
 const PROTECTED_AGE: Duration = Duration::from_millis(20);
 /// A connection that is still unused at this age is evicted before any other.
 const STALE_AGE: Duration = Duration::from_secs(1);
@@ -146,8 +146,9 @@ impl Pool {
         Some(Slot { pool: self.clone(), usage: Usage(entry) })
     }
 
-    /// Chooses a connection to evict. A few young unused connections are probably clients about to send their first
-    /// request, so idle connections go first. Otherwise a flood of one-request connections would evict new clients.
+    /// Chooses a connection to evict. While unused connections are few and young, they are probably clients about to
+    /// send their first request, so idle connections are evicted first. Otherwise a flood of one-request connections
+    /// would evict new clients.
     fn victim(&self) -> Option<Arc<Entry>> {
         let now = Instant::now();
         let table = self.0.table.lock();

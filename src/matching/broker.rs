@@ -37,8 +37,9 @@ use capacity::Capacity;
 use hints::Recall;
 use poll_queue::{PollQueue, Waiting};
 
-/// Tasks that a queue holds per shard with a backlog. It equals the most that a shard offers, because a shard offers
-/// more only as earlier tasks are dispatched: a dropped offer would delay later tasks until the next periodic reoffer.
+/// Maximum tasks that a queue holds for each shard with a backlog. This equals the shard's offer limit, so that no
+/// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
+/// tasks until the next periodic reoffer.
 const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
 /// Lower and upper bound on the number of shards for which a queue holds tasks.
 const SHARDS_MIN: usize = 2;
@@ -121,7 +122,7 @@ struct Queue {
     clock: (Instant, UnixNanos),
     used: Instant,
     last_poll: Instant,
-    /// Whether the queue has been polled since this node began to broker it, even by a worker that is now forgotten.
+    /// Whether any worker has polled the queue since this node began to broker it, even one that is no longer listed.
     polled: bool,
     /// Whether the sticky queue's worker has shut down and stopped polling.
     abandoned: bool,
@@ -139,7 +140,7 @@ struct Throughput {
 
 #[derive(Debug)]
 struct Backlog {
-    /// By priority.
+    /// The backlog of each priority.
     levels: BTreeMap<u32, LevelBacklog>,
     reported_at: Instant,
 }
@@ -358,8 +359,9 @@ impl Brokers {
             queue.rate.iter_mut().chain(of_key).for_each(|limiter| limiter.refund());
         }
         match (outcome, reoffered) {
-            // The task was offered again during the claim. If it was started, either its poll had ended and the new
-            // offer overtook the claim's response, or the offer predates the start and the next claim finds it stale.
+            // The task was offered again during the claim, so keep the new offer. This is safe even if the claim
+            // started the task. Either the start was undone because its poll had ended, and the offer overtook the
+            // claim's response; or the offer predates the start, and the next claim finds it stale.
             (Outcome::Started | Outcome::Retry, Some(reoffered)) => queue.hold(order, reoffered),
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
@@ -403,7 +405,7 @@ impl Brokers {
             queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < super::REFRESH_INTERVAL * 3);
             // Shards repeat their offers, so tasks that no shard reports any more are gone.
             if queue.backlogs.is_empty() {
-                // A shard with very many queues may only be slow to repeat this offer, so ask again at the next poll.
+                // A shard with very many queues may just be slow to repeat its offer, so request it at the next poll.
                 queue.lacks_offers |= !queue.tasks.take().is_empty();
             }
             let idle = queue.polls.is_empty() && queue.tasks.is_empty() && queue.claimed_tasks.is_empty();

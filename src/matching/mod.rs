@@ -55,7 +55,7 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(250);
 /// How long a broker waits for the outcome of a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Most task starts that a node undoes concurrently with retries. Beyond this, it notifies the delivering node once.
+/// Maximum concurrent undos that a node retries. Each further undo is sent to the delivering node once, without retry.
 const UNDOS_MAX: usize = 10_000;
 /// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
 pub const OFFERED_PER_QUEUE_MAX: usize = 16 * 512;
@@ -509,7 +509,7 @@ impl Queues {
         };
         let mut outcome = self.ask(matched.node, claim.clone()).await;
         if outcome == Outcome::Unspecified {
-            // The task may have started, and then no other poll can get it. Ask the current leader, which knows.
+            // If the task has started, no other poll can get it. Ask the current leader until the outcome is known.
             let give_up = Instant::now() + CLAIM_TIMEOUT;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;
@@ -533,7 +533,8 @@ impl Queues {
 
     /// Submits a claim to a shard on this node and returns the outcome.
     pub async fn decide(&self, claim: Claim) -> Outcome {
-        // Begun before the check, so that a stopping node either waits for this claim or is seen by it.
+        // Register the start before the quorum check, so that either a stopping node waits for this claim, or the
+        // check sees that the node is stopping.
         let _deciding = self.begin_start();
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;

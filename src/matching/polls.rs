@@ -34,8 +34,8 @@ pub struct Polls {
     /// When each worker instance announced its shutdown, by queue and instance key.
     gone: Mutex<HashMap<(QueueKey, String), Instant>>,
     last_id: AtomicU64,
-    /// Recent deliveries, as poll id and encoded undo (decoded, it takes 2 KiB). A retried claim delivers its task
-    /// again, and this detects the duplicate.
+    /// Recent deliveries, used to detect the duplicate that a retried claim delivers. Each is a poll id and an undo
+    /// message, which is kept encoded because it takes 2 KiB when decoded.
     served: Mutex<VecDeque<(u64, Vec<u8>)>>,
 }
 

@@ -22,7 +22,8 @@ use crate::in_flight::wait_until;
 /// How long a poll waits if it arrives after the withdrawal. SDKs poll again immediately after an empty response, so
 /// responding without a delay would make them spin until they see the GOAWAY.
 const LATE_POLL_TIME: Duration = Duration::from_millis(200);
-/// How long after a stopping member was last seen a leader may still append entries that only it could commit.
+/// How long a stopping member still counts as departing after it was last seen. During this time, a leader may append
+/// entries that cannot commit without that member.
 const DEPARTURE_TIME: Duration = Duration::from_secs(3);
 
 /// The cluster members, as far as they matter to task queues.
@@ -32,7 +33,7 @@ pub(super) struct Members {
     pub live: Vec<u64>,
     /// The live members that have not withdrawn.
     pub brokers: Vec<u64>,
-    /// When a live member was last seen to have withdrawn, if that was recent.
+    /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
     departure: Option<Instant>,
 }
 
@@ -63,7 +64,7 @@ impl Queues {
     /// completed. The caller bounds the wait.
     pub async fn flush(&self) {
         self.inner.starts.barrier().await;
-        // The request follows this node's deliveries, and also collects any that a slow withdrawal left behind.
+        // This request is queued behind this node's deliveries. It also flushes any that a slow withdrawal left behind.
         self.call_peers(request::Kind::FlushDeliveries(Done {})).await;
         self.inner.undos.barrier().await;
     }
@@ -80,10 +81,11 @@ impl Queues {
     /// Serves `flush_deliveries` for a stopping node.
     pub async fn serve_flush(&self, node: u64, deadline: Instant) {
         self.inner.starts.barrier().await;
-        // Deliveries travel on this node's own connections, and the response on another one.
+        // Deliveries use this node's outbound connections but the response does not, so ping to confirm their arrival.
         let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
         let (_, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
-        // An undo may need the caller's vote. One that these deliveries cause is awaited by the caller's next flush.
+        // Wait for undos, because they may need the caller's vote. The caller's next flush waits for any undo that
+        // these deliveries cause.
         self.inner.undos.barrier().await;
     }
 

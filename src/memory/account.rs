@@ -78,7 +78,7 @@ struct Inner {
 struct Usage {
     total: usize,
     peak: usize,
-    /// Only tenants that hold something.
+    /// Bytes held by each tenant. Tenants that hold nothing have no entry.
     by_tenant: BTreeMap<u64, usize>,
 }
 

@@ -31,7 +31,7 @@ impl Default for CacheShare {
 impl CacheShare {
     /// Creates the share of `owner`, a number that must be unique within the account.
     pub fn new(account: &Account, owner: u64) -> Self {
-        // An account counts only the tenants that hold something.
+        // Charge one byte, because an account counts only the tenants that hold something.
         Self { account: account.clone(), charge: account.charge(Tenant::numbered(owner), 1), headroom: None }
     }
 

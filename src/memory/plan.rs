@@ -3,11 +3,11 @@
 use super::percent;
 
 const MIB: usize = 1 << 20;
-/// Below this the largest request would not fit into its accounts.
+/// Lowest accepted memory limit. Below it, the largest request would not fit into its accounts.
 const LIMIT_MIN: usize = 256 * MIB;
-/// Code, threads, descriptors and metadata of an idle node.
+/// Memory for the code, threads, descriptors and metadata of an idle node.
 const BASE: usize = 64 * MIB;
-/// Buffers and tables of one HTTP/2 connection.
+/// Memory for the buffers and tables of one HTTP/2 connection.
 const CONNECTION_BYTES: usize = 48 << 10;
 /// A limit for development servers and the simulation, which must not depend on the machine.
 const DEVELOPMENT_LIMIT: usize = 4095 * MIB;

@@ -50,7 +50,8 @@ impl Priority {
         if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
     }
 
-    /// Returns two percentages: how full the account may become, and how much a tenant may hold of what others leave.
+    /// Returns two percentages: how full the account may become, and how much one tenant may hold of the memory that
+    /// the other tenants leave free.
     pub(super) fn limits(self, is_large: bool) -> (usize, usize) {
         match (self, is_large) {
             (Self::Completion, false) => (100, 80),

@@ -188,7 +188,7 @@ impl<'a> Types<'a> {
         for field in &message.field {
             let inline = match (field.label(), field.r#type()) {
                 (Label::Repeated, _) => size_of::<Vec<u8>>(),
-                // With the tag of its `Option`.
+                // Add one word for the tag of the `Option`.
                 (_, Type::Message) => self.element_size(field) + size_of::<usize>(),
                 _ => self.element_size(field),
             };

@@ -21,7 +21,7 @@ const ORDINARY_BYTES: usize = 4 << 10;
 /// - `INVALID_ARGUMENT`: the record is too large.
 /// - `RESOURCE_EXHAUSTED`: the metadata as a whole is too large.
 pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejection> {
-    // Covers a new version, a new state, and the name that a deleted namespace gets.
+    // How much a deleted namespace may grow, to cover its new version, state and name.
     const SLACK_BYTES: usize = 256;
     let (what, weight) = match changed {
         MetaReply { namespace: Some(namespace), .. } => {

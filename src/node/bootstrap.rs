@@ -40,8 +40,8 @@ pub struct Startup {
     pub members: Vec<Member>,
 }
 
-/// Reads the node's identity, or obtains a new one. Writes nothing, and leaves the incarnation at that of the previous
-/// start; [`persist_identity`] does both.
+/// Reads the node's identity, or obtains a new one. It does not increment the incarnation or write anything;
+/// [`persist_identity`] does both.
 ///
 /// # Errors
 /// The identity file is unreadable, or missing on a plain restart; or joining was rejected or timed out.

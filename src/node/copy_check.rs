@@ -29,13 +29,13 @@ use crate::transport::{Peers, ProbeResult};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between probes while startup waits for [`DUPLICATE_CONFIRM_TIME`] or [`FORMER_ADDRESS_WAIT`].
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Another process that stays connected to a member for this long is alive: a dead one times out in two seconds.
+/// How long another process must stay connected to a member to count as alive. A dead one times out in two seconds.
 const DUPLICATE_CONFIRM_TIME: Duration = Duration::from_secs(6);
 /// How long startup waits for a former address that hangs, or whose name lookup is still running.
 const FORMER_ADDRESS_WAIT: Duration = Duration::from_secs(10);
 /// Interval between probes until the node has been part of a quorum.
 const STARTUP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between probes from then on.
+/// Interval between probes after the node has been part of a quorum.
 const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long after startup a node that has moved keeps probing its former address, which may get reused.
 const FORMER_WATCH_TIME: Duration = Duration::from_secs(600);
@@ -48,7 +48,7 @@ pub struct CopyCheck {
     view: watch::Receiver<Arc<MetaView>>,
     seeds: Vec<String>,
     started: Instant,
-    /// Since when members have continuously reported another running process of this node.
+    /// When members began to report, without interruption, that another process of this node is running.
     running_since: Option<Instant>,
 }
 
@@ -58,7 +58,7 @@ type Survey = BTreeMap<String, ProbeResult>;
 /// The state of this process, which determines how much evidence is needed to stop it.
 #[derive(Debug, Clone, Default)]
 struct LocalState {
-    /// Its former address, while the cluster has not accepted the move.
+    /// This node's former address, until the cluster accepts the move.
     moving_from: Option<String>,
     /// Whether this process has been part of a quorum.
     is_established: bool,
@@ -142,7 +142,7 @@ impl CopyCheck {
         let missing = members.into_iter().filter(|(node_id, _)| !self.peers.heard_lately(*node_id));
         let mut addresses: BTreeSet<String> = missing.flat_map(|(_, addresses)| addresses).collect();
         if !is_established {
-            // This node's own advertised name may resolve to another process.
+            // Also probe this node's own advertised name, which may resolve to another process.
             addresses.extend(self.seeds.iter().cloned().chain([own.current]));
         }
         if !is_established || (!is_alone && self.started.elapsed() < FORMER_WATCH_TIME) {
@@ -265,7 +265,7 @@ mod tests {
             (vec![twin(true, false)], [true, false, false]),
             (vec![twin(true, true)], [true, true, true]),
             (vec![none(), refused(2, Refusal::OlderCopy), accepts()], [true, true, true]),
-            // One member that has only seen a copy does not lock the original out.
+            // A single member that has seen only a copy does not lock the original out.
             (vec![none(), refused(2, Refusal::Superseded), accepts()], [true, false, false]),
             (vec![none(), refused(2, Refusal::Superseded), none()], [true, true, false]),
             (vec![none(), refused(2, Refusal::Superseded), refused(3, Refusal::Superseded)], [true, true, true]),

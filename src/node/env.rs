@@ -1,6 +1,6 @@
 //! A node's environment: network, file system, state store, clock, randomness and tasks.
 //!
-//! The simulation supplies its own.
+//! The simulation supplies its own implementation of each.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -152,7 +152,7 @@ impl DataDir {
             "{log_dir} is an older copy: it ends during start {logged} of this node, but {file} has seen start {}",
             identity.incarnation
         );
-        // A stale identity file differs only in this number. It must still increase, because peers reject a reused one.
+        // A stale identity file differs only in its incarnation. Never reuse one, because peers would reject it.
         identity.incarnation = identity.incarnation.max(logged) + 1;
         identity.log_tracked = true;
         let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);

@@ -135,7 +135,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
-    // Not for a simulated node, which shares its process, or an in-memory one, whose data would be counted.
+    // Skip this for a simulated node, which shares its process, and an in-memory one, whose data would be counted.
     if env.tasks.has_threads() && config.data_dir.is_some() {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
@@ -143,8 +143,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
-    // Before the API port, so that a client that reaches the API also reaches the metrics, and before the data
-    // directory is initialized, so that a port conflict leaves nothing behind.
+    // Bind the metrics port before the API port, so that a client that reaches the API also reaches the metrics. Bind
+    // it before the data directory is initialized, so that a port conflict leaves nothing behind.
     let metrics = match config.metrics_listen {
         Some(address) => Some(bind(address).await?),
         None => None,
@@ -177,7 +177,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         // Opening the log can be slow, and a copy that probes this address meanwhile must find this node.
         policy.set_identity(&record::NodeIdentity { incarnation: 0, ..startup.identity.clone() });
     }
-    // No cluster can expect an in-memory node, or one on an ephemeral port.
+    // Skip the check for an in-memory node or an ephemeral port, because no cluster can expect a member there.
     if startup.bootstraps && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
         policy.ensure_no_member_expected_here().await?;
     }
@@ -255,7 +255,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     env.tasks.spawn(meta_actor.run());
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     server.set_service(peer_service);
-    // Before the first request, whose metrics would be lost without a recorder.
+    // Install the metrics recorder before the first request, whose metrics would otherwise be lost.
     if let Some(listener) = metrics {
         let sources = metrics::GaugeSources { control: Arc::clone(control), meta: meta.clone(), memory };
         metrics::serve(listener, Arc::clone(health), sources, &env.tasks)?;
@@ -265,7 +265,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
-    // Before the API is served, so that the first client already finds the namespaces.
+    // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone()).await;
     let api_service = ApiService::new(frontend, Routes::new(grpc::admin_server(admin)));
     let internal_work = queues.internal_work();

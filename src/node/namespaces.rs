@@ -36,7 +36,7 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
         description: "Temporal internal system namespace".to_string(),
         owner_email: "temporal-core@temporal.io".to_string(),
         retention: Some(duration(7 * RETENTION)),
-        // It has the same id in every cluster.
+        // The system namespace has the same id in every cluster.
         ..new_namespace("32049b68-7872-4094-8e63-d0dd59896a83".to_string(), SYSTEM_NAMESPACE, now)
     };
     [new_namespace(id, "default", now), system]

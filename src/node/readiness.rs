@@ -103,7 +103,7 @@ async fn lag(ctx: &ReadinessContext) -> Option<String> {
         if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
         } else if must_vote && shard.replicas.iter().filter(|node| stays(&view, **node)).count() < factor {
-            // Placement is about to assign it, to this node or another.
+            // Placement is about to assign the missing replica, to this node or another.
             return Some(format!("{} lacks a replica", name(shard.group_id)));
         }
     }

@@ -35,7 +35,7 @@ const PASS_INTERVAL: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries a replica may lag and still be promoted to voter or preferred leader.
 const LAG_MAX: u64 = 100;
-/// A replica that the metadata no longer assigns here is removed once its leader has confirmed that for this long.
+/// How long a replica must be both unassigned in the metadata and dropped by its leader before it is removed.
 const REPLICA_REMOVAL_GRACE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has been removed from the cluster.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,9 +154,9 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Returns the number of members of which a majority must agree with this node's clock: the voters of the meta group,
-/// plus all others that report their time. A silent non-voter, such as a node that joined but never started, must not
-/// prevent a node with a quorum from leading.
+/// Returns the number of members that count towards a clock majority: the voters of the meta group, plus all others
+/// that report their time. A silent non-voter, such as a node that joined but never started, must not prevent a node
+/// with a quorum from leading.
 fn clock_quorum_members(ctx: &ReconcilerContext, view: &MetaView) -> usize {
     let voters = ctx.meta.group().status().voters;
     let counts = |node: &u64| {
@@ -500,7 +500,7 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 let mut applied = ctx.meta.group().watch_applied();
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
                     ctx.health.set_caught_up();
-                    // Shards are waiting for this, so do not leave it to the next pass.
+                    // Shards cannot start until the clock is trusted, so do not wait for the next pass.
                     ctx.clocks.set_members(clock_quorum_members(&ctx, &ctx.meta.view()));
                 }
                 return;

@@ -1,9 +1,10 @@
 //! Graceful shutdown.
 //!
 //! # Contract
-//! Each step has a deadline, so by default a shutdown ends within 24 seconds after the delay, with or without a quorum.
-//! A step that times out logs a warning, and its unfinished work is recovered as after a crash. Each phase
-//! (`StopPhase`) is announced to the other nodes along with the clock readings.
+//! A shutdown begins with a configurable delay, during which the node keeps serving. Every later step has a deadline,
+//! so by default the rest takes at most 24 seconds, with or without a quorum. A step that times out logs a warning, and
+//! its unfinished work is recovered as after a crash. The node announces each `StopPhase` to its peers in its clock
+//! broadcasts.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -21,10 +22,10 @@ use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
 
-// Deadlines, counted from the end of the delay, so that a step can use the time that earlier ones left.
+// All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
 const WITHDRAWN_BY: Duration = Duration::from_secs(7);
-/// This and the later deadlines move if calls are given more than [`CALLS_TIME_DEFAULT`].
+/// This deadline and the later ones are extended if the drain duration exceeds [`CALLS_TIME_DEFAULT`].
 const CALLS_FINISHED_BY: Duration = Duration::from_millis(17_500);
 const DRAINED_BY: Duration = Duration::from_secs(20);
 const FLUSHED_BY: Duration = Duration::from_secs(23);
@@ -39,7 +40,7 @@ const GOAWAY_LEAD: Duration = Duration::from_millis(20);
 const LINGER: Duration = Duration::from_millis(20);
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a shutdown waits for, besides the task queues.
+/// The work that a shutdown waits for, in addition to the task queues.
 #[derive(Debug)]
 pub(super) struct Running {
     /// Closed when the API listener has closed its last connection.

@@ -172,7 +172,7 @@ impl Lexer<'_> {
                 (Some('#'), ..) | (Some('-'), Some('-'), _) | (Some('/'), Some('/'), _) => {
                     while self.next_if(|c| c != '\n').is_some() {}
                 }
-                // MySQL's dialect executes these: skipping one would drop a condition.
+                // MySQL executes the content of `/*! */` comments, so skipping one would drop a condition.
                 (Some('/'), Some('*'), Some('!')) => return Err(FilterError::NotSupported("'/*!' comment".into())),
                 (Some('/'), Some('*'), _) => self.skip_block_comment()?,
                 _ => return Ok(()),

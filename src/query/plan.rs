@@ -188,7 +188,7 @@ fn test(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
             let (from, to) = time_range(check)?;
             Some(vec![Access::Closed { from, to }])
         }
-        // A run that started after `from` is either open or closed after `from`.
+        // A run that started after `from` is either still open, or it closed after `from`.
         "StartTime" => {
             let (from, _) = time_range(check).filter(|(from, _)| *from != i64::MIN)?;
             Some(vec![Access::Open { start_from: from }, Access::Closed { from, to: i64::MAX }])

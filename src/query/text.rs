@@ -14,7 +14,7 @@ use super::plan::Probe;
 
 /// Combining diacritics. After a letter they are dropped and do not end the token.
 const MARKS: RangeInclusive<char> = '\u{300}'..='\u{331}';
-/// `İ` is the only letter whose lower case contains a mark, so this one can occur inside an index word.
+/// The only combining mark that can occur inside an index word. It comes from lowercasing `İ`.
 const DOT_ABOVE: char = '\u{307}';
 /// Start of the Latin Extended Additional block. Most other alphabets lie between it and the first Latin blocks.
 const LATIN_ADDITIONAL: char = '\u{1e00}';

@@ -167,7 +167,7 @@ impl ClusterControl {
             if let Some(ResumeOnDrop(shard)) = &paused {
                 shard.set_stopped(true);
                 let mut leads = shard.leads();
-                // Let the batch in flight commit, but transfer a shard that hangs anyway.
+                // Wait for the batch in flight to commit. If the shard hangs, transfer it anyway.
                 drop(timeout(LAST_BATCH_TIMEOUT, leads.wait_for(|leads| !leads)).await);
             }
             group.transfer_leader(to).await

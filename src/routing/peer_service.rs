@@ -194,7 +194,8 @@ impl PeerService {
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
                 match call.kind {
-                    // Forward it: a node that moved may reach only us, and the leader has its old address.
+                    // Forward the update to the leader. A node that moved may reach only this node, and the leader
+                    // still has its old address.
                     Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
                         match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).await {
                             Ok(reply) => response::Kind::Meta(reply),

@@ -25,11 +25,11 @@ use crate::metadata::{Meta, MetaView};
 use crate::shard::{CallError, Shard, Shards};
 use crate::transport::{PeerError, Peers};
 
-/// How long a call waits for a shard to elect a leader. This is longer than an election takes, because not every client
-/// retries, and none retries a call that has lasted ten seconds.
+/// How long a call waits for a shard to elect a leader. It outlasts an election, because some clients never retry. It
+/// is well under ten seconds, because no client retries a call that has lasted that long.
 pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
-/// The leaderless timeout of a history long poll. SDKs do not retry a call that has lasted more than ten seconds, so an
-/// error here would reach the application.
+/// The leaderless timeout of a history long poll. It is longer because an error here would reach the application: SDKs
+/// do not retry a call that has lasted more than ten seconds.
 const LEADERLESS_LONG_POLL_MAX: Duration = Duration::from_secs(5);
 /// Most leader hints that are followed in a row without a pause.
 const HOPS_MAX: u32 = 2;
@@ -197,7 +197,7 @@ impl Router {
         request: R,
         deadline: Instant,
     ) -> impl Future<Output = Result<R::Reply>> {
-        // Converted outside the future, which would otherwise reserve space for the unboxed request.
+        // Convert the request outside the future, which would otherwise reserve space for the unboxed request.
         let ask = self.wrap(request.into_input());
         async move { typed_reply::<R>(self.ask(entity, ask, deadline).await?) }
     }

@@ -158,7 +158,8 @@ impl VisibilityClient {
         Ok(requests.buffer_unordered(concurrency))
     }
 
-    /// Charges the memory of a filter and its text. Each of the `shards` concurrent requests holds two copies of the text.
+    /// Charges the memory of a filter and its text. Each of the `shards` concurrent requests holds two copies of the
+    /// text.
     fn charge_query(&self, namespace_id: &str, filter: &Filter, text: &str, shards: usize) -> Result<Charge> {
         let bytes = filter.bytes() + (1 + 2 * shards) * text.len();
         Ok(self.memory.requests.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)

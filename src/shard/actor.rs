@@ -167,8 +167,8 @@ impl Actor {
 
     /// Decides ready messages until the batch has used its work budget.
     ///
-    /// Short steps run in place. From the first step that may be long, the rest of the batch runs with this thread's
-    /// other tasks moved to another thread, so that Raft and the peer transport never wait for it.
+    /// Short steps run in place. Before the first step that may be long, this thread's other tasks are moved to another
+    /// thread, so that Raft and the peer transport never wait for the rest of the batch.
     fn decide_batch(&mut self) {
         self.ready.begin_batch();
         let full = self.proposer.limits().full;

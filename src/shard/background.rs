@@ -17,17 +17,17 @@ use crate::memory::Charge;
 /// The result of a background task.
 #[derive(Debug)]
 pub enum Event {
-    /// The completed fetches, those postponed to limit memory use, and the charge for the former.
+    /// The completed fetches, the fetches postponed to limit memory use, and the memory charge for the completed ones.
     Loaded(Vec<(EntityKey, Result<Loaded, Error>)>, Vec<Fetch>, Charge),
     /// A scan of deadline rows has finished.
     Deadlines(Result<deadlines::ScanResult, Error>),
-    /// A retention sweep has finished, after the given time.
+    /// A retention sweep has finished. The second field is how long it took.
     Expired(Result<Swept, Error>, Duration),
     /// More task rows were read for the backlog.
     Refill(Refill, Result<(), Error>),
     /// The metadata read barrier that blocks an entity has passed (`true`) or failed.
     Barrier(EntityKey, bool),
-    /// The same for the barrier before a retention sweep.
+    /// The metadata read barrier before a retention sweep has passed (`true`) or failed.
     SweepBarrier(bool),
     /// An erasure has been planned.
     ErasurePlan(EntityKey, Result<Box<ErasurePlan>, Error>),

@@ -67,12 +67,12 @@ pub struct Backlog {
 struct Queue {
     /// By priority, most urgent first.
     levels: BTreeMap<u8, Box<Level>>,
-    /// Whether it is among [`Backlog::changed`].
+    /// Whether the queue is listed in [`Backlog::changed`].
     is_changed: bool,
     /// The queue may have been evicted earlier, so it may have rows that no level tracks.
     is_partial: bool,
     awaits_reload: bool,
-    /// [`Backlog::uses`] at its last use.
+    /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
 }
 

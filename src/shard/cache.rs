@@ -50,7 +50,7 @@ pub struct CachedEntity {
     pub waiters: Vec<HistoryWaiter>,
     /// Number of failed steps since the last successful write.
     pub failures: u32,
-    /// Changed by a batch that is not applied yet.
+    /// Whether the entity was changed by a batch that is not applied yet.
     pub in_flight: bool,
     /// A message for this entity is ready. Evicting it before that message is decided could make it reload endlessly.
     pub has_ready_message: bool,
@@ -60,7 +60,7 @@ pub struct CachedEntity {
     pub faults: Faults,
     /// The next message has waited for a metadata read barrier.
     pub passed_barrier: bool,
-    /// Its charge against the memory budget.
+    /// The entity's charge against the memory budget.
     pub weight: Weight,
 }
 
@@ -135,7 +135,7 @@ impl CachedEntity {
 #[derive(Debug, Default)]
 pub struct RecentEvents {
     run_id: String,
-    /// By first event id: one past the last event, and the encoded batch.
+    /// Maps each batch's first event id to its end event id (exclusive) and its encoding.
     batches: BTreeMap<i64, (i64, Bytes)>,
     bytes: usize,
 }

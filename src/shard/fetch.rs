@@ -23,9 +23,9 @@ use crate::memory::{Budget, Charge, Tenant};
 
 /// Maximum number of entities per reader task. Several tasks run in parallel, in case the reads go to disk.
 const FETCHES_PER_TASK_MAX: usize = 32;
-/// Fetches are spread over this many reader tasks before the tasks are filled up.
+/// Number of reader tasks over which queued fetches are spread. More are used only if these are full.
 const READERS: usize = 8;
-/// Reserved for a reader task, which cannot know the size of an entity before it has read it.
+/// Bytes reserved for a reader task, which cannot know the size of an entity before it has read it.
 const LOAD_BYTES: usize = 4 << 20;
 /// A reader task returns once it has loaded this many bytes.
 const LOADED_BYTES_MAX: usize = LOAD_BYTES / 2;

@@ -38,15 +38,15 @@ const ROW_BYTES: usize = 192;
 /// The charge for one cached entity.
 #[derive(Debug, Default)]
 pub struct Weight {
-    /// Bytes when it was last weighed; 0 if it never was.
+    /// The entity's size in bytes when it was last weighed; 0 if it never was.
     weighed: usize,
-    /// Bytes of rows written since.
+    /// Bytes of rows written since it was last weighed.
     written: usize,
-    /// An upper bound of [`weigh_payloads`], so that it is computed only for entities that may be near their limit.
+    /// An upper bound on [`weigh_payloads`], which is called only if this bound suggests that the limit is near.
     payloads_bound: usize,
     /// Admitted updates with their weights, so that each is weighed once.
     admitted: Vec<(Arc<UpdateRequest>, usize)>,
-    /// In the `pinned` account while there are admitted updates, otherwise in `entities`.
+    /// Charged to the `pinned` account while there are admitted updates, otherwise to `entities`.
     charge: Option<Charge>,
 }
 
@@ -133,7 +133,7 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
     if !pins {
         return Ok(());
     }
-    // The completion may accept the very updates that fill the share, so it gets a larger one.
+    // A task completion may accept the updates that fill the share, so its priority gives it a larger share.
     budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Priority::of_input(input))
 }
 
@@ -181,7 +181,7 @@ fn admitted(entity: &Entity) -> impl Iterator<Item = &Arc<UpdateRequest>> {
 
 fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     let CachedEntity { entity, recent, weight, .. } = cached;
-    // Weighing takes time linear in the entity's size, so a large one is weighed only after as much was written.
+    // Weighing takes time linear in the entity's size, so repeat it only after a proportional amount was written.
     if weight.written * GROWTH_FACTOR >= weight.weighed {
         (weight.weighed, weight.written) = (weigh_entity(entity), 0);
     }

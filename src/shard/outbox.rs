@@ -38,7 +38,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a leadership confirmation that reached no quorum.
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a receipt outlives its row: until every attempt has expired by any leader's clock.
+/// How long a receipt outlives its row. This is long enough for every attempt to expire on any leader's clock.
 const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
 /// Number of attempts to delete a receipt.
 const FORGET_ATTEMPTS: u32 = 10;
@@ -85,8 +85,8 @@ impl Outbox {
         send.target
     }
 
-    /// Resends a message if its row still exists after its reply was decided. That happens when the step failed, or
-    /// when it ended the run instead, for example at a limit. The next reply then goes to the closed run.
+    /// Resends a message whose row still exists after the sender processed its reply. That happens if the step failed,
+    /// or if it ended the run instead, for example at a limit. The next reply then goes to the closed run.
     pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
@@ -149,7 +149,7 @@ pub struct Sender {
     pub group: Group,
     /// Delivery stops when this epoch ends.
     pub epoch: Epoch,
-    /// This node was still the leader at this wall time.
+    /// The latest wall time at which this node is known to have been the leader.
     pub led_at: UnixNanos,
 }
 
@@ -164,7 +164,7 @@ impl Sender {
                     self.led_at = now;
                     break;
                 }
-                // The epoch may survive this, and no other task would send the row during it.
+                // Retry, because the epoch may continue and no other task would send the row during it.
                 Err(ReadError::NoQuorum) => tokio::time::sleep(QUORUM_RETRY_DELAY).await,
                 Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
             }

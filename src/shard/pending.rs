@@ -22,7 +22,7 @@ pub struct PendingBatch {
 /// What the actor must do once a batch has committed.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// In the order in which they were decided.
+    /// The actions to perform, in the order in which they were decided.
     pub actions: Vec<PostCommit>,
     /// Entities that the batch changes. They stay cached until it is applied, because their stored rows are stale.
     pub touched: Vec<EntityKey>,

@@ -22,7 +22,7 @@ pub struct Proposer {
     epoch: Epoch,
     /// Number of the last decision in this epoch.
     number: u64,
-    /// This node was still the leader at this wall time.
+    /// The latest wall time at which this node is known to have been the leader.
     led_at: UnixNanos,
 }
 

@@ -30,7 +30,7 @@ const LISTED_MAX: usize = 100;
 pub struct Faults {
     /// Why its rows could not be loaded. At most the entity record is then in memory.
     pub corrupt: Option<String>,
-    /// The same for closed runs, by run id. They do not quarantine the entity.
+    /// Why each corrupt closed run could not be loaded, by run id. These runs do not quarantine the entity.
     pub corrupt_runs: BTreeMap<String, String>,
     /// Whether the quarantine index has a row for the entity.
     is_indexed: bool,

@@ -29,7 +29,7 @@ const BYTES_PER_WORK: usize = 64;
 pub struct ReadyQueue {
     /// Messages of all namespaces that are not deferred, in order of arrival.
     shared: VecDeque<ShardMessage>,
-    /// By namespace id; no queue is empty.
+    /// Messages of the deferred namespaces, by namespace id. No queue is empty.
     deferred: BTreeMap<String, VecDeque<ShardMessage>>,
     /// The deferred namespace that was served last.
     last_served: String,
@@ -137,7 +137,7 @@ impl ReadyQueue {
         let (heavy, others) = self.shared.drain(..).partition(is_heavy);
         self.shared = others;
         self.deferred.insert(namespace.clone(), heavy);
-        // The others have just waited for an expensive batch.
+        // Serve the other namespaces next, because they have just waited for an expensive batch.
         self.deferred_next = false;
         metrics::counter!("shard_namespace_deferrals").increment(1);
     }

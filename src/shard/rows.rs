@@ -19,7 +19,7 @@ use crate::visibility::index;
 
 /// A history up to about this many events is deleted key by key instead of by range.
 const FEW_EVENTS: i64 = 64;
-/// The same for a run's other rows, which include one per signal received.
+/// A run's other rows, which include one per signal received, are deleted key by key up to this number.
 const FEW_ROWS: usize = 64;
 
 /// Appends the writes for one row. For a history row, returns the encoded events so that they can be cached.
@@ -180,7 +180,7 @@ fn write_history(
     events: &[HistoryEvent],
     batch: &mut BatchBuilder,
 ) -> WrittenHistory {
-    // The encoding of a `History`, without moving the events into one.
+    // Encode the events as a `History` message, without moving them into one.
     const EVENTS_FIELD: u32 = 1;
     let mut encoded = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, events));
     message::encode_repeated(EVENTS_FIELD, events, &mut encoded);

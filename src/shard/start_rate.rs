@@ -26,7 +26,7 @@ pub type Row = (EntityKey, u64, Send);
 /// Holds back scheduled starts that exceed their namespace's rate limit.
 #[derive(Debug, Default)]
 pub struct StartRateLimiter {
-    /// By namespace name.
+    /// The held starts, by namespace name.
     namespaces: BTreeMap<String, Waiting>,
     next: Option<UnixNanos>,
 }
@@ -62,7 +62,7 @@ impl StartRateLimiter {
             while !waiting.starts.is_empty() {
                 let tick = if rate > 0.0 { next_tick(slots, rate, waiting.used.max(now - SECOND)) } else { now };
                 if tick > now {
-                    // At least once a second, to notice a changed limit.
+                    // Check again at least once a second, to notice a changed limit.
                     self.next = Some(self.next.unwrap_or(now + SECOND).min(tick));
                     break;
                 }

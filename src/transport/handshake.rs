@@ -92,7 +92,8 @@ pub(super) struct Connection {
     pub(super) peer: PeerIdentity,
     pub(super) process: Process,
     pub(super) lane: Lane,
-    /// Whether the dialler asked for a specific node. It keeps one such connection per lane; others are one-off calls.
+    /// Whether the dialler asked for a specific node. A dialler keeps one such connection per lane. Its other
+    /// connections carry a single call.
     pub(super) is_persistent: bool,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,

@@ -53,8 +53,8 @@ const PEERS: u64 = 1 << 62;
 /// Node ids that have a pseudo-group.
 const NODE_IDS: Range<u64> = 0..PEERS;
 
-/// For this long after it starts, a node defers a peer that has a new address and was started earlier. That peer may be
-/// a copy that was started while the cluster was down, and the original may be about to start.
+/// For this long after startup, a node temporarily rejects a peer that has a new address and started before it. That
+/// peer may be a copy that was started while the cluster was down, and the original may be about to start.
 const GRACE: Duration = Duration::from_secs(3);
 /// Replaces [`GRACE`] once a copy of this node has been seen, which suggests that the other nodes were copied too.
 const GRACE_WITH_COPIES: Duration = Duration::from_secs(60);
@@ -112,7 +112,7 @@ struct State {
 /// The history of one peer.
 #[derive(Debug, Default)]
 struct PeerHistory {
-    /// The last run's ticks count only what was reported to this process.
+    /// The peer's known runs. The tick count of the last run includes only what was reported to this process.
     runs: Vec<NodeRun>,
     /// The last run's ticks as stored by an earlier process of this node. They are used only if the peer has moved and
     /// this node has not: snapshots of a whole cluster are never simultaneous, but must still be restorable.

@@ -61,7 +61,7 @@ pub(super) struct LaneGuard {
 struct Registration {
     /// The address to dial.
     address: Option<Arc<str>>,
-    /// Its address in the metadata, which lags behind a move.
+    /// The peer's address in the metadata, which lags behind a move.
     registered: Option<Arc<str>>,
     /// Whether `address` was announced by the admitted process itself.
     is_announced: bool,

@@ -97,11 +97,12 @@ impl Peers {
         self.context.history.peer_addresses()
     }
 
-    /// Finds out what listens at `address` and whether it would admit this process. If that is a member without a
-    /// connection, it is dialled at its advertised address from then on.
+    /// Finds out what listens at `address` and whether it would admit this process. If the listener is a member that is
+    /// not connected, this node dials that member's advertised address from then on.
     ///
-    /// The name lookup, the connection and the response each have a timeout of `time`. A listener that still has not
-    /// reacted two seconds after the connection was made, even to the end of the stream, is [`ProbeResult::Hung`].
+    /// The name lookup, the connection and the response each have a timeout of `time`. A listener is
+    /// [`ProbeResult::Hung`] if it has reacted to neither the Hello nor the end of the stream two seconds after the
+    /// connection was made.
     pub async fn probe(&self, address: &str, time: Duration) -> ProbeResult {
         let mut streams = match handshake::connect(&*self.context.network, address, time).await {
             Ok(streams) => streams,

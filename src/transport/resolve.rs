@@ -76,7 +76,7 @@ impl Resolver {
             known if known.addresses.is_empty() => max_wait,
             known => REFRESH_WAIT.saturating_sub(known.age()).min(max_wait),
         };
-        // Whether it finished in time is read below.
+        // Ignore the timeout's result. The code below checks whether the lookup has finished.
         drop(tokio::time::timeout(wait, name.wait_for(|name| name.finished.is_some())).await);
         let name = name.borrow();
         match &name.error {

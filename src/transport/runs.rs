@@ -12,7 +12,7 @@ use bristlecone_proto::record::NodeRun;
 /// How a process's runs conflict with the known runs of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conflict {
-    /// Its disk is missing the end of one of its runs. That proves it is a copy, because an original never is.
+    /// The process's disk lacks the end of one of its runs. This proves that it is a copy.
     OlderCopy,
     /// The node has had a run that this process does not know. Either of the two may be the original.
     Superseded,
@@ -77,7 +77,7 @@ mod tests {
             (&[(3, 30, 9), (4, 41, 0)], Err(Conflict::Superseded)),
             (&[(3, 30, 9), (5, 51, 0)], Err(Conflict::Superseded)),
             (&[(3, 30, 9), (999, 1, 0)], Err(Conflict::Superseded)),
-            // Copied before all that is known.
+            // Copied before the oldest known run.
             (&[(1, 10, 1), (2, 21, 0)], Err(Conflict::Superseded)),
         ] {
             assert_eq!(continues(&known, &runs(presented)), verdict, "{presented:?}");

@@ -492,7 +492,7 @@ fn choose(
 enum Sorted {
     /// Rows of a single value in the default order. Each run appears once.
     DefaultOrder,
-    /// The same, but only open runs, so the latest start time comes first.
+    /// Like `DefaultOrder`, but with only open runs, so the latest start time comes first.
     Open,
     /// By start time, in the requested direction.
     Starts,

@@ -24,7 +24,7 @@ pub(crate) async fn leave_node(
     loop {
         let mut left = replicas_on(admin, node_id).await;
         if left == 0 {
-            // A leader drops the node from its voters before that change is committed.
+            // Check the quorums too, because a leader stops listing the node as a voter before that change commits.
             let survey = Survey::take(admin).await;
             left = u32::try_from(survey.groups_needing(node_id).len()).unwrap_or(u32::MAX);
             if left == 0 {
@@ -43,8 +43,8 @@ pub(crate) async fn leave_node(
     }
 }
 
-/// Returns how many groups still depend on the node: shards that the shard map places on it, or groups whose leader
-/// has not confirmed that the node is no longer a voter, whichever count is higher.
+/// Returns how many groups still depend on the node. This is the larger of two counts: the shards that the shard map
+/// places on it, and the groups whose leader has not confirmed that it is no longer a voter.
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
     let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();

@@ -44,7 +44,7 @@ pub(crate) use undrain_node::undrain_node;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress checks while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The part of a call's time that is reserved for removing a node that is slow to stop.
+/// Time reserved at the end of a call, so that a node can be removed even if it is slow to stop.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(3);
 /// How long a node that removes itself lets its other calls finish first.
 const SELF_REMOVAL_GRACE: Duration = Duration::from_secs(1);

@@ -68,7 +68,8 @@ impl Survey {
         let is_current = |reporter: u64| leader.is_none_or(|leader| leader.voters.contains(&reporter));
         let current = replicas.iter().filter(|(reporter, _)| is_current(**reporter));
         let mut voter_sets: Vec<&[u64]> = current.flat_map(|(_, status)| voter_sets(status)).collect();
-        // A node that is up may become a voter at any moment; without a leader the reports may be stale.
+        // Also check the planned placement: a node that is up may become a voter at any moment, and without a
+        // leader the reports may be stale.
         if leader.is_none() || self.responds(node) {
             voter_sets.push(placement);
         }

@@ -90,7 +90,7 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
         let activity = workflow.pending_activities.first();
         let progress: Progress =
             read(activity.and_then(|activity| activity.heartbeat_details.as_ref())).unwrap_or_default();
-        // More workflows may start matching while the job runs, so the estimate can be too low.
+        // The estimate can be too low, because more workflows may come to match the query while the job runs.
         let total = progress.total_estimate.max(progress.success_count + progress.error_count);
         (total, progress.success_count, progress.error_count)
     };

@@ -29,8 +29,8 @@ pub async fn handle(
     // The queue name becomes part of its tasks' storage keys, whose length is limited.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
-    // If a node's shutdown costs the shard its quorum, this call may commit although the worker never gets the
-    // response.
+    // Start no eager activities while a member is shutting down. If the shard loses its quorum, this call may commit
+    // although the worker never gets the response.
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }

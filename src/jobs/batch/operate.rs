@@ -61,11 +61,11 @@ impl Executor<'_> {
         let mut runs = vec![target.clone()];
         for _ in 0..LOOKUPS_MAX {
             let mut found = false;
-            // The current run goes last: without it the earlier ones cannot be attributed to the workflow.
+            // Process the current run last. Once it is deleted, earlier runs cannot be attributed to the workflow.
             for run in runs.iter().rev() {
                 found = self.apply(&run.execution()).await?;
             }
-            // Deleting a run succeeds even if it has continued as new.
+            // Deleting a run succeeds even if it has continued as new, so a deletion always looks for successors.
             if found && !self.targets.deletes() {
                 return Ok(());
             }

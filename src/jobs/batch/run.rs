@@ -126,7 +126,7 @@ impl Run<'_> {
     async fn restart(&self, before: &Progress) -> Result<Progress, AttemptOutcome> {
         let begun = self.with_heartbeats(before, self.targets.begin()).await?.map_err(search_failed)?;
         match self.targets.request.operation {
-            // That version left no trace of the job on the workflows that it reset.
+            // The earlier version did not mark the workflows that it reset, so resuming could reset them twice.
             Some(Operation::ResetOperation(_)) if before.current_page > 0 => Err(AttemptOutcome::Invalid(
                 "the batch reset was interrupted by an upgrade and cannot resume safely".into(),
             )),

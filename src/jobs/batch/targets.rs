@@ -41,7 +41,7 @@ impl Targets<'_> {
         };
         let total_estimate =
             self.visibility.count(self.namespace_id, filter, Call::internal().work_deadline()).await?.count;
-        // The limit is taken from the newest match and not from a clock, so clock skew cannot exclude a match.
+        // Take `started_until` from the newest match rather than a clock, so that clock skew cannot exclude a match.
         let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
         let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
         let page = self
@@ -80,8 +80,9 @@ impl Targets<'_> {
         Ok(next)
     }
 
-    /// Returns the matching runs that followed `of`, newest first, if `of` was open when the job found it. A deletion
-    /// gets up to a page of them, and other operations only the newest. Includes `of` itself if it still matches.
+    /// Returns the matching runs that followed the run `of`, newest first, including `of` if it still matches. Returns
+    /// none unless `of` was open when the job found it. A deletion gets up to a page of runs, and other operations get
+    /// only the newest.
     ///
     /// # Errors
     /// Fails if the workflow's shard did not respond.

@@ -87,8 +87,8 @@ impl Brokers {
                 return None;
             }
             let mut queue = Queue::new(now);
-            // A new sticky queue's worker may be about to poll it. One that expired has lost its worker, unless queues
-            // have just moved here.
+            // A new sticky queue counts as just polled, because its worker may be about to poll it. A sticky queue
+            // that expired earlier has lost its worker, unless queues have just been reassigned to this node.
             let since = *self.since.get_or_insert(now);
             if self.capacity.expired.remove(&self.queues.hasher().hash_one(key)) {
                 queue.last_poll = since;

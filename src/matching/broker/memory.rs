@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use super::{Brokers, Offered, Queue, Throughput};
 use crate::memory::{CacheShare, victims};
 
-/// A queue's entry in a table that may be half empty, and the first nodes of its trees.
+/// Size of a queue's entry in a table that may be half empty, plus the first nodes of its trees.
 const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Queue)>() + 1_024;
 /// Overhead of a priority or a fairness key, which is mostly the first node of its tree.
 const BRANCH_BYTES: usize = 1_024;
-/// A shard's report of its backlog.
+/// Size of a shard's backlog report.
 const REPORT_BYTES: usize = 512;
-/// A task without its strings: its box, its tree entry, and a second copy of its run id.
+/// Size of a task without its strings: its box, its tree entry, and a second copy of its run id.
 const TASK_BYTES: usize = size_of::<Offered>() + 256;
-/// The rate limiter of a fairness key of maximum length.
+/// Size of the rate limiter for a fairness key of maximum length.
 const KEY_RATE_BYTES: usize = 192;
 /// Tasks that a polled queue keeps when it has to shrink.
 const TASKS_KEPT: usize = 32;

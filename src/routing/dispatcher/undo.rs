@@ -1,4 +1,4 @@
-//! Undoes the start of a task that reached this node after its poll had ended.
+//! Undoes a task's start if the task reaches this node after the poll it was matched with has ended.
 
 use std::time::Duration;
 

@@ -369,8 +369,8 @@ impl Actor {
             _ => false,
         };
         if waits && let Some(cached) = self.entities.loaded(key) {
-            // On an idle run, nothing else here removes cancelled readers. On an active run, all readers pass through
-            // here at once, so prune only when their number doubles, to avoid quadratic cost.
+            // Prune cancelled readers, because nothing else removes them from an idle run. Do so only when their number
+            // doubles: on an active run all readers pass through here together, so the cost would be quadratic.
             let waiting = cached.waiters.len();
             if waiting.is_power_of_two() || waiting >= WAITERS_MAX {
                 cached.waiters.retain(|waiter| !waiter.respond.is_closed());
@@ -422,10 +422,10 @@ fn is_another_run(before: &Entity, now: &Entity) -> bool {
 }
 
 /// Returns whether the namespace accepts the input. A permanently deleted namespace starts no new runs. A deprecated or
-/// restorable one rejects scheduled starts here and client starts in the frontend, but still starts children.
+/// restorable one rejects scheduled starts but still starts children. The frontend rejects its client starts.
 fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
-    // A frontend with stale metadata resolves a name to its previous owner. Messages between entities keep the name
-    // under which they were written.
+    // Reject an outdated namespace name, which a frontend with stale metadata may have resolved to its previous owner.
+    // Internal messages are exempt, because they keep the name under which they were written.
     let is_internal = || {
         input.origin.is_some()
             || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))

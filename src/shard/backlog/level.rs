@@ -17,7 +17,7 @@ use super::TaskPosition;
 /// The window of waiting tasks held in memory, which the flows share, and the minimum share per flow.
 pub(super) const WAITING_MAX: usize = 4_096;
 const WAITING_SHARE_MIN: usize = 32;
-/// The same for offered tasks.
+/// The window of offered tasks, which the flows share, and the minimum share per flow.
 pub(super) const OFFERED_MAX: usize = 512;
 const OFFERED_SHARE_MIN: usize = 4;
 /// Maximum number of fairness keys that get a separate flow.
@@ -43,8 +43,8 @@ pub(super) struct Level {
     unread: u64,
     /// Number of tasks added since the last report.
     added: u32,
-    /// While a read is in flight: the rows changed since it began, for which its results may be stale. The value is the
-    /// task if it must be admitted after those results.
+    /// The rows that have changed since the read in flight began. The read may return stale results for them. The value
+    /// is the row's task if it must be admitted after those results. `None` if no read is in flight.
     changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
     /// Set under memory pressure, to hold and offer fewer tasks.
     is_narrow: bool,

@@ -78,7 +78,8 @@ impl Actor {
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(written) => {
-                // Clients and outboxes retry. The shard's own inputs carry no payloads.
+                // Drop a step only if its sender retries, as clients and outboxes do. The shard's own inputs are
+                // exempt, and carry no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
                 if let Err(error) = check_growth(&self.ctx.memory, cached, &step, batch.bytes_len() - start)
                     && is_retried
@@ -119,8 +120,8 @@ fn is_sampled(entity: &Entity, seed: u128) -> bool {
     seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
 }
 
-/// Returns whether a rejection would be lost or the input retried forever. Clients can handle a rejection, and so can
-/// entities that send starts, signals and cancellations, which record it as a failure.
+/// Returns whether rejecting this input would lose the rejection or cause endless retries. Inputs from clients can be
+/// rejected. So can starts, signals and cancellations from other entities, which record the rejection as a failure.
 fn cannot_be_rejected(kind: &Kind) -> bool {
     machine::ends_quarantine(kind)
         || matches!(
