@@ -201,7 +201,7 @@ keys! {
     "history.maxTotalUpdates": Namespace, number, core.updates_max;
     /// Fraction of `history.maxTotalUpdates` at which continue-as-new is suggested.
     "history.maxTotalUpdates.suggestContinueAsNewThreshold": Namespace, fraction, core.updates_suggest;
-    /// Maximum number of new events with which a speculative workflow task can still be discarded.
+    /// A speculative workflow task can be discarded only if it carries at most this many new events.
     "history.discardSpeculativeWorkflowTaskMaximumEventsCount": Cluster, number, core.speculative_events_max;
     /// Maximum number of auto-reset points kept.
     "history.historyMaxAutoResetPoints": Namespace, number, core.reset_points_max;

@@ -43,7 +43,7 @@ impl Tenant {
 /// A charge did not fit. Converts to `RESOURCE_EXHAUSTED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} (account {account}, {bytes} more bytes needed); retry with backoff, send less at once, or raise --memory-limit",
+    "{} (account {account}, {bytes} more bytes needed); retry with backoff, send fewer concurrent requests, or raise --memory-limit",
     if *.is_share { "the caller's share of the node's memory budget is used up" } else { "the node's memory budget is used up" }
 )]
 pub struct Exhausted {

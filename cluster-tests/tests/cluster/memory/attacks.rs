@@ -131,7 +131,8 @@ pub async fn worker_heartbeats(hostile: &Hostile) {
 pub async fn abandoned_updates(hostile: &Hostile) {
     let ids = &hostile.ids("updated", size(30, 80));
     for_each_concurrent(ids.len(), 16, |n| async move {
-        hostile.call_until_ok(n, &start_request(&ids[n], "updated")).await;
+        let request = start_request(&ids[n], "updated");
+        hostile.call_until_ok::<_, ()>(n, &request).await;
     })
     .await;
     let send = |n: usize| async move {
