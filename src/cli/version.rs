@@ -20,7 +20,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     match args.output {
         Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
         Output::Json => {
-            print_line(format_args!("{:#}", json!({ "name": "bristlecone", "version": version, "commit": COMMIT })))
+            print_line(format_args!("{:#}", json!({ "name": "bristlecone", "version": version, "commit": COMMIT })));
         }
     }
     Ok(Outcome::Done)

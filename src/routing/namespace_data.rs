@@ -33,7 +33,7 @@ impl NamespaceData {
         Self { router, store }
     }
 
-    /// Ensures that no shard uses metadata older than this call again; see [`crate::shard::freshness`]. The requests
+    /// Ensures that no shard uses metadata older than this call again; see `shard::freshness`. The requests
     /// are charged to `namespace_id`.
     ///
     /// # Errors
