@@ -12,7 +12,8 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 /// Size in bytes. The image file is sparse.
 const SIZE: u64 = 4 << 30;
-/// Bytes left free by [`Disk::fill`]: far below a node's free-space threshold, but enough for its remaining writes.
+/// Bytes left free by [`Disk::fill`]. This is far below the threshold at which a node considers its disk full, but
+/// enough for the writes that the node still makes after that.
 const FREE_BYTES_WHEN_FULL: u64 = 8 << 20;
 /// Issues EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH on each directory given as an argument.
 const SHUTDOWN_SCRIPT: &str = "

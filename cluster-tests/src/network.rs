@@ -5,8 +5,9 @@
 //!                                   ├─ namespace of node 2 (10.x.y.2)
 //!                                   └─ …
 //! ```
-//! A partition is a pair of blackhole routes: packets are dropped, but the test can still reach both sides. A lossy
-//! network routes traffic between nodes through a helper process that drops, duplicates and delays packets.
+//! A partition is a pair of blackhole routes: packets between the nodes are dropped, but the test can still reach both
+//! sides. A lossy network routes traffic between nodes through a helper process that drops, duplicates and delays
+//! packets.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};

@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::disk::Disk;
 use crate::wait::until;
 
-/// Ports below the ephemeral range, so that no outgoing connection takes a node's port while the node restarts.
+/// The ports that nodes listen on. They are below the ephemeral range, so that no outgoing connection takes a node's
+/// port while the node restarts.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// A node's addresses and network namespace.

@@ -11,8 +11,8 @@ use crate::cluster::RECOVERY_TIMEOUT;
 use crate::wait::until;
 use crate::{Cluster, Node};
 
-/// How often to try the comparison. A timer that fires during shutdown may reach only some replicas, but a real
-/// divergence persists across attempts.
+/// How many times to try the comparison. A timer that fires during shutdown may be applied on only some replicas, which
+/// makes one attempt fail. A real divergence makes every attempt fail.
 const ATTEMPTS: usize = 4;
 
 impl Cluster {

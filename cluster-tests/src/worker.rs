@@ -79,7 +79,7 @@ impl PythonWorker {
 
 impl Drop for PythonWorker {
     fn drop(&mut self) {
-        // It may have exited already, in which case the load reports its workflows as stuck.
+        // The process may have exited already. In that case, the load reports the worker's workflows as stuck.
         drop(self.0.kill());
         drop(self.0.wait());
     }

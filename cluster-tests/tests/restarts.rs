@@ -61,7 +61,8 @@ async fn rolling_restarts_behind_haproxy() {
         wait_progress(&api, &mut completed).await;
     }
 
-    // Only the connection age limit makes clients move back to the node that restarted last.
+    // Wait until clients poll every node again. They return to the most recently restarted node only when their
+    // existing connections reach the maximum connection age.
     until("polls on every node", TIMEOUT, || async {
         let status = cluster.status().await?;
         let polls: Vec<u64> = status.nodes.values().filter_map(|reply| Some(reply.node.as_ref()?.polls)).collect();
@@ -69,7 +70,7 @@ async fn rolling_restarts_behind_haproxy() {
         Ok(())
     })
     .await;
-    // Waiting closes their standard input, which tells them to finish.
+    // `wait` closes a load program's standard input, which tells the program to finish.
     let finishing = loads.map(|mut load| async move { load.wait().await.expect("wait for the process") });
     let ended = within("the load", TIMEOUT, futures::future::join_all(finishing)).await;
     assert!(ended.iter().all(std::process::ExitStatus::success), "a load program saw failures: {ended:?}");
@@ -77,7 +78,7 @@ async fn rolling_restarts_behind_haproxy() {
     assert_eq!(unfinished.expect("counted"), 0);
 }
 
-/// Runs the configuration of the operations guide, with this cluster's addresses.
+/// Starts HAProxy with the configuration from the operations guide, using this cluster's addresses.
 fn start_haproxy(cluster: &mut Cluster, nodes: &[(usize, u16)], address: &str) -> Child {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples/haproxy.cfg");
     let mut config = std::fs::read_to_string(example).expect("it is in the repository");

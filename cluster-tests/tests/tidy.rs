@@ -202,7 +202,8 @@ fn state_machine_is_pure() {
     assert_none(std.map(|(name, _)| name).collect());
 }
 
-/// Cargo only warns if openraft starts to require a version that `raft/histogram` does not provide.
+/// Checks that the build uses the patched crate in `raft/histogram`. If openraft starts to require a version that the
+/// patch does not provide, Cargo only prints a warning.
 #[test]
 fn histogram_patch_is_in_use() {
     let lock = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock is readable");
@@ -384,9 +385,11 @@ fn first_segments(text: &str) -> Vec<&str> {
     segments
 }
 
-/// Returns the names that `source` takes from the crate root. `depth` is its module's distance from the root.
+/// Returns the names that `source` imports or references from the crate root. `depth` is the number of levels between
+/// the file's module and the root.
 ///
-/// Inline modules are not tracked, so a `super::` path inside one counts if it could reach the root from the file.
+/// Inline modules are not tracked. A `super::` path inside an inline module is resolved as if it were written at the
+/// top level of the file.
 fn root_references(source: &str, depth: usize) -> Vec<String> {
     let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let code = code.join("\n");

@@ -1,8 +1,8 @@
 //! Simulated clients that start, signal, query and read workflows, and record the responses.
 //!
 //! # Contract
-//! A call with an unknown outcome is retried with the same request id, on a randomly chosen node. The expectations for
-//! a read are captured before it is sent, so it only has to reflect what was acknowledged by then.
+//! A call with an unknown outcome is retried with the same request id, on a randomly chosen node. Before a client sends
+//! a read, it captures what has been acknowledged so far. The response is only required to reflect that much.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
     }
 }
 
-/// Signals a workflow until it closes, or indefinitely if its id can have further runs.
+/// Signals a workflow until it closes. If the workflow id can have further runs, keeps signaling indefinitely.
 async fn signal(world: Arc<World>, plan: Plan, mut rng: Rng) {
     for number in 0.. {
         let pause = rng.millis(200..=6_000);
@@ -175,7 +175,7 @@ async fn signal(world: Arc<World>, plan: Plan, mut rng: Rng) {
     }
 }
 
-/// Reads the history of, describes or queries random runs, until cancelled.
+/// Until cancelled, repeatedly picks a random run and reads its history, describes it or queries it.
 pub async fn read(world: Arc<World>, mut rng: Rng) {
     loop {
         let pause = rng.millis(50..=800);
@@ -208,7 +208,7 @@ pub async fn compare(world: Arc<World>, mut rng: Rng) {
                 drop(describe_at(&world, service, &workflow_id, &run_id).await);
             })
         });
-        // Detach the reads, because a paused node may never respond.
+        // Do not wait for the spawned reads, because a paused node may never respond.
         let reads: Vec<_> = reads.collect();
         drop(reads);
     }

@@ -1,9 +1,9 @@
 //! The copied-disk fault: starts clones of some or all machines next to the originals, while other faults continue.
 //!
 //! # Contract
-//! Copies start only after all originals have been in contact since the disks were copied. Until then, a copy is
-//! indistinguishable from a node that changed its address. Clients never connect to a copy. The checks are in
-//! `invariants/b11_copies.rs`.
+//! The copies start only after the original nodes have all communicated with each other since the disks were copied.
+//! Before that, a copy is indistinguishable from a node that changed its address. Clients never connect to a copy. The
+//! checks are in `invariants/b11_copies.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,8 @@ use super::world::World;
 
 /// Added to a machine's number to get the number of its copy.
 pub const COPY_OFFSET: u64 = 100;
-/// Long enough for every node to advance its tick counter and for its peers to persist it, even with slow disks.
+/// How long it takes for every node to advance its tick counter and for its peers to persist the new value, even with
+/// slow disks.
 const TICK_WAIT: Duration = Duration::from_secs(4);
 /// How long a copy may take to exit once the network is healed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
@@ -171,12 +172,13 @@ fn set_cut(world: &World, copies: &[DiskCopy], is_cut: bool) {
     }
 }
 
-/// Checks that, in the healed cluster, every copy of a node that still exists exits.
+/// Checks that each copy exits once the cluster is healed. Skips copies whose original machine no longer exists.
 pub async fn finish(world: &World) {
     let Some(copies) = world.copies.get() else { return };
     set_cut(world, copies, false);
     for copy in copies.iter().filter(|copy| world.node(copy.original.number).is_some()) {
-        // A copy in a cluster of copies yields only to an older process, so it may need a restart.
+        // A copy that has formed a cluster with other copies exits only when it meets a process that is older than
+        // itself. The copy may therefore have to be restarted before it exits.
         let mut has_ended = false;
         for _ in 0..3 {
             let since = Instant::now();

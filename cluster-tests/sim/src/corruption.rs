@@ -1,5 +1,5 @@
-//! The corruption-at-rest fault: corrupts a stopped machine's files while another replica lags, then starts those two
-//! first.
+//! The corruption-at-rest fault. It makes one node lag behind, stops all nodes, and corrupts the files of a second
+//! node. It then starts the lagging node and the corrupted node before the others.
 //!
 //! # Contract
 //! The corrupted node must either refuse to start or still have everything it acknowledged. Otherwise the pair elects a
@@ -24,7 +24,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Injects the fault and returns whether it took effect. Runs to completion even if the fault phase ends first.
 pub async fn inject(world: &Arc<World>, rng: &mut Rng, victim: &Arc<SimNode>, lagging: &Arc<SimNode>) -> bool {
-    // Replicas are only caught up between commits, and an earlier fault may still be active.
+    // Wait for all replicas to catch up. They are caught up only in the gaps between commits, and an earlier fault may
+    // still be holding one back.
     let since = Instant::now();
     while !is_fully_replicated(world) && since.elapsed() < CATCH_UP_TIMEOUT {
         sleep(Duration::from_millis(50)).await;
@@ -42,7 +43,8 @@ async fn run(world: Arc<World>, mut rng: Rng, victim: Arc<SimNode>, lagging: Arc
     victim.disk.cut_power_at(None);
     world.crash(&lagging, false);
     sleep(rng.millis(1_000..=4_000)).await;
-    // A node cannot detect corruption of its last writes if it also lost power.
+    // Abandon the fault if the fault phase has ended, or if the victim is down or has lost power. After a power loss, a
+    // node cannot detect that its last writes were corrupted.
     if world.call_faults.is_healed() || victim.up().is_none() || !victim.has_power() {
         start_all(&world);
         return false;

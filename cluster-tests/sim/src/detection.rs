@@ -1,7 +1,7 @@
 //! Maps each planted bug to the invariants that are expected to detect it.
 //!
-//! Other violations do not count as a detection: they mean that the bug was misunderstood, or that something else
-//! failed.
+//! A violation of any other invariant does not count as detecting the bug. It means that the bug's effect was
+//! misunderstood, or that something else failed.
 
 use bristlecone_storage::planted::Bug;
 

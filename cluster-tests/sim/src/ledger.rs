@@ -51,7 +51,7 @@ pub struct Observed {
     pub tasks: BTreeMap<(String, i64), Accepted>,
     /// When each workflow task completion was first sent, by run id and started event id.
     pub sent: BTreeMap<(String, i64), Instant>,
-    /// When the cluster was healed or, if later, when a node was last seen not ready.
+    /// The later of two times: when the cluster was healed, and when a node was last found not to be ready.
     pub healed_since: Option<Instant>,
 }
 

@@ -12,7 +12,7 @@
 //! Each process performs one run. Its randomness is seeded (`seeded.c`), so a given seed and build always produce the
 //! same trace, byte for byte.
 
-// `cargo test --lib` ignores `test = false`.
+// This library has no unit tests. `cargo test --lib` ignores `test = false` in the manifest, so exclude the code here.
 #![cfg(not(test))]
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index just fails the test")]
 

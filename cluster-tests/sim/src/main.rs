@@ -94,7 +94,8 @@ fn prepare(flags: &Flags) -> anyhow::Result<()> {
             .exec();
         return Err(failed.into());
     }
-    // Always make the first draw here, so that optional setup such as logging does not shift later draws.
+    // Creating the first `RandomState` consumes random bytes. Always do that here, so that optional setup such as
+    // logging does not change the random numbers that the run receives.
     drop(std::hash::RandomState::new());
     if let Some(filter) = &flags.log {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();

@@ -26,12 +26,13 @@ use super::world::World;
 /// Maximum number of machines in a run, including those that were removed.
 pub const MACHINES_MAX: u64 = 8;
 /// Points that random power cuts rarely hit: process startup, changes to log files, snapshot creation and snapshot
-/// receipt. Each is a path fragment that triggers the cut, and the maximum number of disk changes until it happens.
+/// receipt. Each entry is a path fragment and a count. The power is cut at most that many disk changes after the node
+/// creates or removes a matching path.
 const POWER_CUT_TARGETS: [(&str, u64); 4] = [("", 40), ("/log/", 8), ("/snapshots/cut", 8), ("/snapshots/in", 12)];
 
 /// How long a fault waits for a workflow to signal another workflow.
 const SIGNAL_WAIT: Duration = Duration::from_millis(1_500);
-/// Approximate time to deliver the signaling workflow's eight signals in sequence, in milliseconds.
+/// Approximate time, in milliseconds, that it takes to deliver one workflow's burst of eight signals to another.
 const SIGNAL_BURST_MS: u64 = 50;
 
 /// Injects faults until cancelled.
@@ -51,7 +52,8 @@ pub async fn run(world: Arc<World>) {
         }
         let pause = rng.millis(200..=world.options.fault_pause_ms);
         sleep(pause).await;
-        // A randomly timed fault would rarely land between a message's effect and its acknowledgement, so aim for that.
+        // A randomly timed fault would rarely occur after a signal between workflows is applied but before it is
+        // acknowledged. To hit that window, wait until a workflow sends signals, and inject the fault during the burst.
         let is_signalling =
             world.options.external_signals && timeout(SIGNAL_WAIT, world.external_signal.notified()).await.is_ok();
         if is_signalling {
@@ -115,7 +117,7 @@ pub async fn supervise(world: Arc<World>, mut node_events: mpsc::UnboundedReceiv
             NodeEvent::Up(node) => world.trace.line(&format!("node {node} is up")),
             NodeEvent::Retired(number) => {
                 world.trace.line(&format!("node {number} has stopped for its removal"));
-                // Restart it, as a supervisor would. It exits again if the removal has completed.
+                // Restart the node, as a process supervisor would. The node exits again if its removal has completed.
                 let Some(node) = world.node(number) else { continue };
                 world.crash(&node, false);
                 restart_later(&world, node, Duration::from_secs(1));

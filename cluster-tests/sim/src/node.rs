@@ -1,8 +1,9 @@
 //! A simulated machine: its disk, its clock, and the node process that runs on it.
 //!
 //! # Contract
-//! Everything that a node spawns belongs to its `Tasks`, so a crash stops those tasks and then rolls back the disk. A
-//! node that exits by itself reports the reason, and the nemesis decides whether that reason is legitimate.
+//! Every task that a node spawns belongs to the node's `Tasks`. A simulated crash stops all of those tasks and then
+//! rolls back the disk. A node that exits by itself reports the reason, and the nemesis decides whether that reason is
+//! legitimate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -194,7 +195,8 @@ impl SimNode {
             state.ended = false;
             state.starts
         };
-        // The check fails if the disk has no power. Keep the store in that case.
+        // A disk without an identity file gets an empty state store. If the disk has no power, `exists` returns an
+        // error and the store is kept.
         if matches!(self.disk.exists(&Path::new(DATA).join("identity")), Ok(false)) {
             *self.store.lock() = Arc::new(Self::fresh_store(&self.disk));
         }
@@ -291,8 +293,8 @@ impl SimNode {
         self.disk.exists(Path::new(DATA)).is_ok()
     }
 
-    /// Describes the process's role and its last disk change, for crash coverage. Returns `None` if no process is
-    /// running.
+    /// Describes the process's role and its last disk change, so that the summary can show where crashes occurred.
+    /// Returns `None` if no process is running.
     pub fn crash_point(&self) -> Option<String> {
         let state = self.state.lock();
         state.tasks.as_ref()?;

@@ -61,7 +61,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Faults that are selected with a separate random stream, so that they do not shift the other draws.
+    /// Faults that are selected with a separate random stream, so that selecting them does not change the random
+    /// numbers from which the other options are derived.
     const MORE: [Self; 2] = [Self::Pause, Self::BitFlip];
 
     const MOST: [Self; 22] = [
@@ -150,7 +151,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Derives the options from a seed. Changing a stream name or the order of draws changes what existing seeds do.
+    /// Derives the options from a seed. Renaming a random stream, or reordering the calls that take numbers from it,
+    /// changes the options of existing seeds.
     pub fn draw(seed: u64) -> Self {
         let mut rng = Rng::of(seed, "options");
         let nodes = if rng.per_mille(700) { 3 } else { rng.between(4..=5) };

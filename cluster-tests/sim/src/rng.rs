@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A SplitMix64 generator. Each purpose gets a separate stream, so that extra draws in one do not shift the others.
+/// A SplitMix64 generator. Each purpose gets a separate stream, so that taking more numbers from one stream does not
+/// change the numbers in the others.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 

@@ -235,8 +235,9 @@ fn report_timeout(world: &World, what: &str) {
     }
 }
 
-/// Reads the final history of every observed or listed run. Listing is needed because a reset can end a run before its
-/// first workflow task. Such a run is never observed, but may have accepted signals.
+/// Reads the final history of every run that was observed or that a visibility query returns. The query is needed
+/// because a reset can end a run before its first workflow task. No worker observes such a run, but it may have
+/// accepted signals.
 async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
     let rng = &mut Rng::of(world.options.seed, "final reads");
     let mut runs: BTreeMap<String, String> = {
@@ -270,6 +271,7 @@ async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> 
     }
 }
 
+/// Returns whether every node is ready and knows the default namespace, and every group is fully replicated.
 pub(crate) fn is_formed(world: &World) -> bool {
     let ready = |node: &Arc<super::node::SimNode>| node.up().is_some_and(|up| up.internals.health.is_ready());
     let named = world

@@ -9,8 +9,9 @@
 //! - `X<n>` sends `n` signals to the [`SIGNAL_RECEIVER`] workflow, ignoring failures.
 //! - `R<n>`, as the last word, continues as new `n` times.
 //!
-//! [`decide`] depends only on the events up to a `WorkflowTaskStarted`. Each activity's input includes a hash of that
-//! event, much as real workflows depend on its timestamp. Rewriting the event therefore makes replay fail.
+//! [`decide`] depends only on the events up to a `WorkflowTaskStarted` event. Each activity's input includes a hash of
+//! that event, which imitates how real workflows depend on the event's timestamp. If the server rewrites the event,
+//! replay therefore fails.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! A secondary workload that registers namespaces, uses run ids across them, and sends inputs near the store's size
-//! limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
+//! A secondary workload that registers namespaces, tries one namespace's run ids in another, and sends inputs near the
+//! store's size limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::world::World;
 pub const ID_BYTES_MAX: usize = 20_000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// How long a healed cluster may take to give a definite response.
+/// How long a healed cluster may take to return either a success or a non-retryable error.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ pub struct Client {
     pub rng: Rng,
 }
 
-/// Calls an RPC through a [`Client`] until the response is definite; see [`Client::call`].
+/// Calls an RPC through a [`Client`] until it succeeds or fails with a non-retryable error; see [`Client::call`].
 macro_rules! call {
     ($client:expr, $invariant:expr, $rpc:ident, $request:expr) => {{
         let request = $request;

@@ -1,9 +1,9 @@
 //! Simulated workers. They execute scripts using the same RPCs as an SDK worker, and occasionally misbehave.
 //!
 //! # Contract
-//! Every workflow task replays the full history. Earlier tasks must reproduce their commands, and their started events
-//! must be unchanged, byte for byte. A worker may crash and lose its cache, stall past its timeouts, fail a task, or
-//! complete a task twice.
+//! Every workflow task replays the full history. Replaying an earlier task must produce the same commands as before,
+//! and that task's started event must be unchanged, byte for byte. A worker may crash and lose its cache, stall past
+//! its timeouts, fail a task, or complete a task twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -262,7 +262,8 @@ impl Poller {
         if first > events.len() as i64 + 1 {
             return Ok(None);
         }
-        // The server resends any cached events from `first` on, which belong to this worker's previous task.
+        // Discard the cached events from `first` on, because the server has sent them again. They belong to this
+        // worker's previous task.
         events.truncate(usize::try_from(first - 1).unwrap_or(0));
         events.extend(fresh);
         b2_histories::contiguous(&self.world, workflow_id, run_id, &events);

@@ -1,7 +1,8 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
-//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. If `BRISTLECONE_SIM_BUG_SEEDS` is set, each
-//! bug is searched for in that many seeds, starting at 1. Otherwise the seed that last detected it is tried first.
+//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. If `BRISTLECONE_SIM_BUG_SEEDS` is set, the
+//! tests try up to that many seeds for each planted bug, starting at 1. Otherwise they first try the seed that last
+//! detected the bug.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.

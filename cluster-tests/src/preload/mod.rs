@@ -13,7 +13,7 @@ use crate::node::Node;
 pub struct ClockSkew(File);
 
 impl ClockSkew {
-    /// Takes effect on the node's next start. The initial offset is zero.
+    /// Preloads the library into the node. This takes effect on the next start, with a clock offset of zero.
     pub fn install(node: &mut Node) -> Self {
         let path = preload(node, include_str!("skew.c"), "SKEW_FILE");
         let skew = Self(File::create(path).expect("write to the temporary directory"));
@@ -36,7 +36,7 @@ impl SyncFault {
     /// Text that appears in the node's log if it syncs a file again after a failed sync.
     pub const RETRIED: &str = "synced again after a failure";
 
-    /// Takes effect on the node's next start.
+    /// Preloads the library into the node. This takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("sync.c"), "SYNC_FAULT"))
     }
@@ -52,7 +52,7 @@ impl SyncFault {
     }
 }
 
-/// Tears one node's writes to its Raft log.
+/// Simulates torn (partially persisted) writes to one node's Raft log.
 #[derive(Debug)]
 pub struct TornWrite(PathBuf);
 
@@ -60,7 +60,7 @@ impl TornWrite {
     /// The parts of a write that can be dropped.
     pub const PARTS: [&str; 3] = ["first", "middle", "last"];
 
-    /// Takes effect on the node's next start.
+    /// Preloads the library into the node. This takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("tear.c"), "TORN_WRITE"))
     }
@@ -76,7 +76,7 @@ impl TornWrite {
 pub struct FakeDns(PathBuf);
 
 impl FakeDns {
-    /// Takes effect on the node's next start.
+    /// Preloads the library into the node. This takes effect on the node's next start.
     pub fn install(node: &mut Node) -> Self {
         Self(preload(node, include_str!("names.c"), "NAMES_FILE"))
     }

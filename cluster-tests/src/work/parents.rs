@@ -5,8 +5,8 @@ use temporalio_sdk::{ChildWorkflowOptions, ParentClosePolicy, SignalWorkflowOpti
 
 use super::workflows::{Fails, Greeting, Inbox, Sleeper};
 
-/// Runs a child, signals one through both APIs, cancels one, awaits one that fails, and signals a missing workflow.
-/// Returns the outcome of each step.
+/// Runs a child to completion, signals a child through both signal APIs, cancels a child, awaits a child that fails,
+/// and signals a workflow that does not exist. Returns the outcome of each step.
 #[workflow]
 #[derive(Default)]
 pub struct Parent;

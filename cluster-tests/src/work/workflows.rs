@@ -31,7 +31,8 @@ fn plain() -> ActivityOptions {
     ActivityOptions::start_to_close_timeout(LONG)
 }
 
-/// The load of the fault tests. Receives `expected` numbers by signal and doubles each in an activity.
+/// The workflow that the fault tests run as load. Receives `expected` numbers by signal and doubles each in an
+/// activity.
 #[workflow]
 #[derive(Default)]
 pub struct Doubles {
@@ -72,8 +73,8 @@ impl Greeting {
     }
 }
 
-/// Exercises activity retries. Returns the attempt that succeeded, the step resumed from a heartbeat, and the messages
-/// of two activities that failed permanently.
+/// Exercises activity retries. Returns the number of the attempt that succeeded, the step at which an activity resumed
+/// from its heartbeat details, and the error messages of two activities that failed permanently.
 #[workflow]
 #[derive(Default)]
 pub struct Retries;

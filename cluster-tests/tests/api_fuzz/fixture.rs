@@ -91,8 +91,9 @@ pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
     }
 }
 
-/// A workflow that has completed its first task and has a started activity. RPCs that need one also get a schedule, a
-/// standalone activity or a started workflow task. All share the same id.
+/// The entities that generated requests refer to. There is always a workflow that has completed its first task and has
+/// a started activity. Depending on the RPC, there is also a schedule, a standalone activity or a started workflow
+/// task. All of these entities share the same id.
 #[derive(Debug)]
 pub struct Fixture {
     namespace: String,
@@ -105,7 +106,8 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a fixture, in a new namespace if the RPC may have deprecated the old one or paused its activities.
+    /// Creates a fixture. Switches to a new namespace if the RPC may have deprecated the current namespace or paused
+    /// its activities.
     pub async fn create(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
         let changes_namespace = ["Namespace", "Rule", "Batch"].iter().any(|noun| method.name().contains(noun));
         if changes_namespace {

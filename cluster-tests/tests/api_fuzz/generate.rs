@@ -1,4 +1,5 @@
-//! Generates requests from descriptors. Most fields are plausible, to pass validation; one or two are extreme.
+//! Generates requests from protobuf descriptors. Most fields get plausible values, so that the request passes
+//! validation. One or two fields get extreme values.
 
 use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor};
 use rand::RngExt;
@@ -31,7 +32,8 @@ const NUMBERS: [i64; 12] = [
     999_999_999,
     i32::MAX as i64,
     i32::MIN as i64,
-    // The largest second in 64-bit nanoseconds, the end of the year 9999, and the longest protobuf duration.
+    // In seconds: the largest time that fits in 64-bit nanoseconds, the end of the year 9999, and the longest protobuf
+    // duration.
     9_223_372_036,
     253_402_300_799,
     315_576_000_000,

@@ -7,12 +7,12 @@
 //! The test fails if:
 //! - a call returns INTERNAL, or keeps returning UNAVAILABLE
 //! - a response or a stored entity cannot be read through some node
-//! - a bystander's call in another namespace fails
+//! - a call by a well-behaved client in another namespace (the bystander) fails
 //! - a namespace cannot be deleted afterwards
 //! - a node panics or exceeds its memory limit
 //!
-//! `BRISTLECONE_FUZZ_INPUTS` is the number of requests for each RPC, `BRISTLECONE_FUZZ_SEED` the seed, and
-//! `BRISTLECONE_FUZZ_RPC` selects the RPCs whose name contains it.
+//! `BRISTLECONE_FUZZ_INPUTS` sets the number of requests for each RPC, and `BRISTLECONE_FUZZ_SEED` sets the seed.
+//! `BRISTLECONE_FUZZ_RPC` restricts the test to the RPCs whose names contain its value.
 
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
 
@@ -57,7 +57,8 @@ const SETTINGS: [&str; 3] = [
     "frontend.workflowRulesAPIsEnabled=true",
     "system.enableCrossNamespaceCommands=true",
 ];
-/// The share of implemented RPCs that must accept a request. Below it, the fuzzer would mostly test validation.
+/// The minimum percentage of implemented RPCs that must accept at least one generated request. A lower percentage would
+/// mean that the fuzzer mostly tests validation.
 const ACCEPTING_PERCENT_MIN: usize = 70;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +184,8 @@ async fn send_requests(
     let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
     for _ in 0..inputs {
         let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
-        // Until a request is accepted, extreme values would mostly fail the same early validation.
+        // Use fewer extreme values until a request has been accepted, because most such requests would fail the same
+        // early validation check.
         let (mutated, extreme) = if accepted.is_empty() { (0.4, 0.3) } else { (0.9, 0.7) };
         let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(mutated)).cloned();
         *request = Generator::new(&mut rng).request(&method.input(), parent, extreme);
@@ -208,7 +210,7 @@ async fn send_requests(
                 if report.kinds.insert(format!("{:?} {words}", status.code())) && request.is_small() {
                     rejected.push(request.clone());
                 }
-                // A rejected completion still consumes its task.
+                // Even a rejected completion consumes its task, so the next request needs a new fixture.
                 if fixture.has_token() {
                     fixture.verify(client).await?;
                     fixture = Fixture::create(client, &mut tenant, method).await?;

@@ -21,7 +21,8 @@ use super::isolation::{
 /// How long to wait for a condition. It is well below the 55 s after which a long poll would expire anyway.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The node's burst of 80 covers every call that should be admitted, so the test does not depend on machine speed.
+/// The rate limits under test. The node-wide limit allows a burst of 80 calls. That is enough for all the calls that
+/// should be admitted, so the test does not depend on machine speed.
 const RATE_LIMITS: &str = "
 frontend.rps:
 - value: 40
@@ -89,7 +90,8 @@ async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     flood(api, "Error deserializing task token", || fail("garbage".into())).await;
 }
 
-/// Sends calls that must fail with `message` once the burst is used up, then checks that another namespace is served.
+/// Sends a flood of calls, which must fail with `message` once the rate limit's burst allowance is used up. Then checks
+/// that another namespace is still served.
 async fn flood<'a>(api: &Api, message: &str, send: impl Fn() -> Outcome<'a>) {
     let outcomes: Vec<_> = stream::repeat_with(send).take(FLOOD).buffer_unordered(50).collect().await;
     let is_other = |outcome: &Result<(), Status>| !outcome.as_ref().is_err_and(|e| e.message().starts_with(message));

@@ -37,7 +37,8 @@ async fn batch_processes_each_workflow_once() {
     workers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// Both the reset run and its successor close during the job, so a visibility query would return the workflow again.
+/// Checks that a reset job resets each workflow once, even if the node crashes. The run that a reset creates and that
+/// run's successor both close during the job, so the job's visibility query would return the same workflow again.
 async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
     start(api, "Reset", workflows).await;
     for number in 0..workflows {
@@ -50,8 +51,8 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
     let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
     start_job(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0))
         .await;
-    // Crash when the job has done more than it has recorded. After the restart it retries workflows that have since
-    // been reset and have continued as new.
+    // Crash the node when the job has reset more workflows than it has recorded. After the restart, the job retries
+    // workflows that it has already reset and that have since continued as new.
     until("some resets", TIMEOUT, || async {
         let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
         if closed >= 10 { Ok(()) } else { Err(closed) }
@@ -81,7 +82,8 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
     assert_eq!(api.count("WorkflowType = 'Reset'").await.expect("counted"), 0);
 }
 
-/// These jobs are rate-limited, so most of the runs that they list have closed before the operation reaches them.
+/// Checks that jobs reach workflows that keep continuing as new. The jobs are rate-limited, so most of the runs that a
+/// job lists have closed before it operates on them.
 async fn jobs_follow_continue_as_new(api: &Api) {
     const WORKFLOWS: i64 = 12;
     const QUERY: &str = "WorkflowType = 'Loop' AND ExecutionStatus = 'Running'";
@@ -117,7 +119,8 @@ async fn jobs_follow_continue_as_new(api: &Api) {
     assert_eq!(api.count(QUERY).await.expect("counted"), 0);
 }
 
-/// Runs a worker. `Loop` always continues as new. `Reset` waits until reset, continues as new, and then completes.
+/// Runs a worker for two workflow types. `Loop` always continues as new. `Reset` waits until it is reset, continues as
+/// new, and then completes.
 async fn work(api: Api) {
     loop {
         let task_queue = Some(TaskQueue { name: "batch".into(), ..Default::default() });

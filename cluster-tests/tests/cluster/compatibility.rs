@@ -282,7 +282,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
     parents.work("parent", vec![complete(0)]).await;
     children.work("foreign", vec![complete(42)]).await;
     assert_eq!(type_in(&children.describe("foreign").await.search_attributes), Some("Text"));
-    // Reuse the child's workflow id, so that its outcome is no longer in the current run.
+    // Start a new run with the child's workflow id, so that the child's run is no longer the current one.
     children.start("foreign", None).await;
 
     call!(

@@ -13,7 +13,8 @@ use bristlecone_cluster_tests::{Cluster, Node, until};
 use tokio::sync::oneshot;
 
 const NODES: [usize; 3] = [1, 2, 3];
-/// How long the originals keep running after a copy. They report their progress to each other once a second.
+/// How long the original nodes keep running after their directories are copied, so that the copies become outdated.
+/// Nodes report their progress to each other once a second.
 const DIVERGENCE_TIME: Duration = Duration::from_secs(3);
 
 /// Pauses `original`, and copies its directory to that of `copy`.
@@ -100,7 +101,8 @@ async fn copies_exit_and_originals_lose_nothing() {
         seed_each_other(&mut copies);
     }
 
-    // Start one copy while its original is down. By now the copy has the higher incarnation.
+    // Start one copy while its original is down. The copy has been started more often than the original, so it has the
+    // higher incarnation, but it must still exit.
     sleep_for(DIVERGENCE_TIME).await;
     originals.node(2).kill();
     copies.node(2).start().expect("spawn the server");

@@ -45,7 +45,8 @@ fn assert_intact(paths: &[PathBuf]) {
     }
 }
 
-/// Runs a start that must fail, and checks that the last log line has the path, the cause, and no misleading cause.
+/// Starts a node with `command`, which must fail. Checks that the last log line names the path and the actual cause,
+/// and does not suggest a different cause.
 async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
     node.start_command(command, |_| {}).expect("spawn the server");
     let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
@@ -146,7 +147,7 @@ async fn first_start_rejects_conflicting_files() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_missing_permission() {
-    // Root ignores permissions only while it has these capabilities.
+    // Drop the capabilities that let root ignore file permissions.
     let capabilities = "-dac_override,-dac_read_search";
     let as_root = ["setpriv", "--bounding-set", capabilities, "--inh-caps", capabilities];
     let wrapper: &[&str] = if rustix::process::geteuid().is_root() { &as_root } else { &["env"] };

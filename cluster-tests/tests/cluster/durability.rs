@@ -79,7 +79,8 @@ impl Scenario {
         self.files().into_iter().rfind(|path| name(path).contains(name_part)).expect("a matching file exists")
     }
 
-    /// Returns the newest log segment: the last one that changed and starts with data. Spare segments are blank.
+    /// Returns the newest log segment, which is the last segment that has changed and that starts with data. The second
+    /// condition excludes spare segments, which are blank.
     fn newest_segment(&self) -> PathBuf {
         let changed = self.images[CORRUPTED - 1].changed_since(&self.earlier_log);
         let is_used = |path: &PathBuf| fs::read(path).expect("readable").iter().take(512).any(|byte| *byte != 0);
@@ -102,7 +103,8 @@ impl Scenario {
         self.cluster.node(second).start().expect("spawn the server");
         let mut refuses = !self.wait_serves_or_exits(path, &case).await;
         if refuses {
-            // Restart it, as a supervisor would. The first attempt must not have hidden the corruption.
+            // Restart the node, as a process supervisor would. It must fail again: the first start must not have hidden
+            // the corruption.
             self.cluster.node(CORRUPTED).start().expect("spawn the server");
             assert!(!self.wait_serves_or_exits(path, &case).await, "{case}: the second start succeeded");
         }
@@ -231,7 +233,8 @@ async fn rejects_removal_that_would_break_a_quorum() {
     for name in &names {
         wait_cli_error(&cluster, up, &["remove", name], &format!("shard {shard}")).await;
     }
-    // Only three of the five meta group voters are up. No flag overrides that check.
+    // Only three of the five meta group voters are up, so removing one of them would break the quorum. No flag
+    // overrides that check.
     let last_voter = format!("n{up}");
     wait_cli_error(&cluster, up, &["remove", &last_voter, "--force", "--accept-data-loss"], "the metadata group").await;
 

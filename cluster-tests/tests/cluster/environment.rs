@@ -155,7 +155,8 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
         let (mut cluster, port) = single("reload");
         let node = cluster.node(1);
         let path = node.dir.join("dynamic.yaml");
-        // Keep the length and modification time constant, as a store of immutable files does.
+        // Keep the file's length and modification time constant, so that only its content shows the change. This
+        // happens when files come from an immutable store that gives them all the same timestamp.
         let write = |bytes| {
             let fresh = path.with_extension("new");
             fs::write(&fresh, limit(bytes)).expect("written");

@@ -316,7 +316,8 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
     assert!(foreign.is_err_and(|error| matches!(error.code(), Code::InvalidArgument | Code::NotFound)));
 }
 
-/// Asserts that every RPC that takes a run id returns NOT_FOUND when the intruder passes the owner's.
+/// Asserts that every RPC that takes a run id returns NOT_FOUND when it is called in the intruder's namespace with one
+/// of the owner's run ids.
 async fn intrude(api: &Api, owned: &Owned) {
     macro_rules! not_found {
         ($rpc:ident, $request:ident { $($fields:tt)* }) => {
@@ -465,7 +466,8 @@ async fn intrude(api: &Api, owned: &Owned) {
     );
 }
 
-/// Has one of the intruder's workflows signal the owner's run id, which goes through the outbox.
+/// Makes a workflow in the intruder's namespace signal the owner's run id. Such a signal is delivered through the
+/// outbox instead of an RPC.
 async fn signal_from_a_workflow(api: &Api, owned: &Owned) {
     start(api, INTRUDER, "sender", "senders").await.expect("started");
     let signal = SignalExternalWorkflowExecutionCommandAttributes {

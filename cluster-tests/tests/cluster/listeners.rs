@@ -168,7 +168,8 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
     .await;
     probe.expect("served once descriptors are available");
     assert!(client.is_served(1).await);
-    // On a slow machine the server may not have tried to accept in time.
+    // The metric may be absent, because on a slow machine the server may not have tried to accept a connection while
+    // it was out of file descriptors.
     let errors = metric(server.metrics_port, "listener_accept_errors{port=\"api\"}").await.unwrap_or_default();
     assert!(errors <= 10.0 * started.elapsed().as_secs_f64() + 1.0, "{errors} attempts");
 }
@@ -233,7 +234,8 @@ async fn idle_and_dead_connections_are_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
-        // The drain duration exceeds the test's timeout, so the test fails if connections without calls delay the stop.
+        // The drain duration is longer than the test's timeout. The test therefore fails if the node waits for idle
+        // connections before it stops.
         let mut server = DevServer::start(&["frontend.shutdownDrainDuration=600"]).await;
         let _silent = TcpStream::connect(&server.address).await.expect("connect to the port");
         let _deaf = Http2::connect(&server.address).await;

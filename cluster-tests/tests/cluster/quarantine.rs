@@ -66,7 +66,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     let error = api.start("typed", &long, "queue", &(), "once").await.expect_err("its index key is too long");
     assert!(error.code() == Code::InvalidArgument && error.message().contains("storage limit"), "{error}");
 
-    // If an outbox message causes it, the sender records the rejection.
+    // If an outbox message causes an oversized step, the message's sender records the rejection.
     create_schedule(&api, "poison", &long, true).await;
     until("the backfill to finish", TIMEOUT, || async {
         let described = call!(
@@ -82,7 +82,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     call!(api, delete_schedule, DeleteScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "poison".into() })
         .expect("deleted");
 
-    // If a timer causes it, the workflow is quarantined, and quarantined again after a release.
+    // If a timer causes an oversized step, the workflow is quarantined. If it is released, it is quarantined again.
     start_quarantined(&api, "delayed").await;
     expect_quarantined(&cluster, &["delayed"]).await;
     let health = assert_success(&cluster.cli(1, &["health"]));
@@ -264,7 +264,8 @@ async fn node_exits_when_history_read_finds_corrupt_file() {
     assert!(cluster.node(1).log().contains("is corrupt"));
 }
 
-/// A worker packs the outcome of an update in an `Any`, which only the state machine decodes.
+/// Checks that a history stays readable when an update fails with deeply nested causes. This case is special because a
+/// worker packs an update's outcome in an `Any`, which only the state machine decodes.
 async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
     start(api, NAMESPACE, "updated", "updates").await.expect("started");
     let task = poll_workflow(api, NAMESPACE, "updates").await;
@@ -297,8 +298,8 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
     assert!(matches!(last, Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(_))), "{last:?}");
 }
 
-/// Gives "hoarder" more activities than a shard offers at one time, and queues one activity of another workflow in the
-/// same slot behind them. Returns that workflow's id.
+/// Schedules more activities for the workflow "hoarder" than a shard offers at one time. Then queues one activity
+/// behind them, for another workflow in the same slot. Returns the id of that other workflow.
 async fn fill_offer_window(api: &Api) -> String {
     let namespace_id = api.namespace_id().await.expect("look up the namespace id");
     let shares_slot = |id: &String| slot_of(&namespace_id, id) == slot_of(&namespace_id, "hoarder");

@@ -40,7 +40,8 @@ async fn rejects_another_cluster_at_a_members_address() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
     ours.node(3).kill();
-    // A node with an empty directory must not bootstrap at this address: it could be our node with its disk unmounted.
+    // A node with an empty directory must refuse to bootstrap at a member's address, because it could be that member
+    // with its disk unmounted.
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
     assert_eq!(other.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));

@@ -99,7 +99,8 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Adds a backlog, and returns while pollers that prefer the nodes in `first` are draining it.
+    /// Adds activities to the backlog and starts pollers that prefer the nodes in `first`. Returns while the pollers
+    /// are still receiving the activities.
     async fn begin(&mut self, first: &[usize]) {
         let api = Api::new(&self.addresses);
         let start = |number: usize| {
@@ -153,7 +154,8 @@ impl Backlog {
         .await;
         assert!(self.received.lock().values().all(|times| *times == 1), "an attempt was delivered twice");
         self.pollers.shutdown().await;
-        // Wait for the polls to end. A task dispatched to a cancelled poll would be lost, and blamed on the next stop.
+        // Wait for the polls to end. Otherwise a task could be dispatched to a cancelled poll and be lost, and the test
+        // would wrongly attribute that loss to the next shutdown.
         until("all polls to end", TIMEOUT, || async {
             let status = cluster.status().await?;
             ensure!(status.nodes.values().flat_map(|reply| &reply.node).all(|node| node.polls == 0));
@@ -169,8 +171,8 @@ async fn stops_never_strand_an_activity() {
     let mut backlog =
         Backlog { addresses: cluster.addresses(), started: 0, received: Arc::default(), pollers: JoinSet::new() };
 
-    // Pause the other nodes briefly, so that claims for the stopping node's polls are in flight. The node is drained,
-    // so it has no other reason to wait for its peers.
+    // Pause the other nodes briefly, so that the stopping node's claims for its polls are still in flight when it
+    // stops. The node is drained first, so that these claims are its only reason to wait for its peers.
     assert_success(&cluster.cli(1, &["drain", "n1"]));
     backlog.begin(&[1]).await;
     cluster.node(2).pause();
@@ -214,7 +216,8 @@ async fn stops_never_strand_an_activity() {
         cluster.start_all();
         backlog.finish(&cluster).await;
         cluster.wait_healthy().await;
-        // This covers the first start and every restart so far. A later stop without a quorum may warn.
+        // The logs cover the first start and every restart so far. Check them now, because in the next round the last
+        // node stops without a quorum and may log a warning.
         if simultaneous {
             assert_no_warnings(&mut cluster);
         }

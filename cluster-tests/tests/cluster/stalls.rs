@@ -1,4 +1,5 @@
-//! Expensive requests neither stall other namespaces nor cause elections, and queries time out alike on every node.
+//! Expensive requests neither stall other namespaces nor cause elections. A query times out in the same way on every
+//! node.
 
 #![allow(deprecated, reason = "clients still send exclusions as calendar strings")]
 
@@ -82,7 +83,8 @@ async fn queues_beyond_the_limit_are_served() {
         metric(metrics_port, "task_queue_offers_not_held").await.filter(|count| *count > 0.0).ok_or("none")
     })
     .await;
-    // The last workflow's queues either were not admitted, or evicted those of the first.
+    // The node either did not load the last workflow's queues into memory, or evicted the first workflow's queues to
+    // load them. Both workflows must still be served.
     for name in [0, WORKFLOWS - 1]
         .into_iter()
         .flat_map(|workflow| [0, ACTIVITIES - 1].map(|number| format!("{workflow}-{number}")))
@@ -280,7 +282,7 @@ async fn create_schedule(
     api.call(request, |mut c, r| async move { c.create_schedule(r).await }).await.map(drop)
 }
 
-/// Returns a spec that matches every second up to and including the first of 2021.
+/// Returns a spec that matches every second up to and including the first second of 2021.
 fn every_second_of_2020() -> ScheduleSpec {
     let interval = vec![IntervalSpec { interval: seconds(1), phase: None }];
     ScheduleSpec { interval, end_time: in_2020(366 * 86_400), ..Default::default() }

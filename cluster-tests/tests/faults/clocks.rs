@@ -60,7 +60,8 @@ async fn f13_clock_skew() {
         harness.record_outage(&led);
         harness.load.wait_for(PROGRESS).await;
         let elected = harness.terms().await - terms;
-        // Allow two elections for each of the node's shards and the meta group. Leadership must not bounce back to it.
+        // Allow two elections for each shard that the node led, and two for the meta group. More would mean that
+        // leadership keeps returning to the node.
         assert!(elected <= 2 * (led.len() as u64 + 1), "{elected} elections for {led:?}");
         assert!(
             harness.cluster.node(victim).log().matches(SKEW_MESSAGE).count() > logged,

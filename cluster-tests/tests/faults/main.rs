@@ -111,7 +111,8 @@ impl Harness {
         let status = until("the status", SETTLE_TIMEOUT, || cluster.status()).await;
         let probes = Probes::start(name, clients, &status).await;
         if python.is_some() {
-            // The Python worker exits if its node is down while it connects, so no fault may begin before it works.
+            // The Python worker exits if its node is down while it connects. Wait until it has completed a workflow
+            // before any fault is injected.
             let first = Load::start(&format!("{name}-python"), clients, &[PYTHON_QUEUE]);
             first.wait_for(1).await;
             first.finish(clients).await;
@@ -136,8 +137,9 @@ impl Harness {
         self.load.wait_for(PROGRESS).await;
     }
 
-    /// Records whether a latency or throughput target was met. The short form only prints it, because it has too few
-    /// samples, an unoptimized server and a shared machine. In the full form a missed target fails the test.
+    /// Records whether a latency or throughput target was met. In the full form of the tests, a missed target fails the
+    /// test. The short form only prints the result, because it has too few samples, an unoptimized server and a shared
+    /// machine.
     fn target(&mut self, target: &str, is_met: bool) {
         self.targets.push((target.to_owned(), is_met));
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{BASELINE, Harness, SETTLE_TIMEOUT, percentile, rounds};
 
-/// One new node and one old node leave, so each round also replaces a node.
+/// In each round, two nodes join. Then one of them and one of the older nodes leave, so the round also replaces a node.
 #[tokio::test(flavor = "multi_thread")]
 async fn f18_two_nodes_join_and_two_leave() {
     let rounds = rounds(1);

@@ -16,7 +16,7 @@ use super::{BASELINE, FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT, rounds
 
 /// How quickly a node in the minority must reject a call.
 const REJECTED_WITHIN: Duration = Duration::from_secs(5);
-/// How long a node can receive but not send.
+/// The duration of the one-way partition, during which a node can receive but not send.
 const MUTE_DURATION: Duration = Duration::from_secs(6);
 /// The maximum number of terms that a group may advance during a one-way partition.
 const LEADER_CHANGES_MAX: u64 = 2;

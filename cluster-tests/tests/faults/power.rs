@@ -26,7 +26,8 @@ async fn f3_power_failure_on_all_nodes() {
     harness.finish("F-3 power failure on all nodes", rounds).await;
 }
 
-/// The leader may have replicated entries that its disk then lost. If it kept its term, it would reuse their log ids.
+/// A leader that loses power may lose entries that it has already replicated. If it resumed leading in the same term,
+/// it would write different entries with the same log ids.
 #[tokio::test(flavor = "multi_thread")]
 async fn f27_leader_loses_power_and_restarts_immediately() {
     let mut harness = Harness::on_machines("blink").await;

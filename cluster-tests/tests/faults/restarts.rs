@@ -15,7 +15,8 @@ use super::{Harness, rounds};
 const OPEN_FULL: usize = 100_000;
 const OPEN_SHORT: usize = 10_000;
 const MEMORY_MIB_MAX: u64 = 2 << 10;
-/// `DUE` extra workflows time out while all nodes are down, `LEAD` after the first of them is started.
+/// The number of extra workflows that time out while all nodes are down. They all time out at the same moment, which is
+/// `LEAD` after the first of them is started.
 const DUE: usize = 10_000;
 const LEAD: Duration = Duration::from_secs(6);
 const STARTERS: usize = 256;
@@ -24,7 +25,8 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const FIRED_WITHIN: Duration = Duration::from_secs(120);
 const FIRED: &str = "ExecutionStatus = 'TimedOut'";
 
-/// Starts workflows that time out at `due`, or one second after their start if the machine is too slow for that.
+/// Starts workflows that time out at `due`. If the machine is too slow to start a workflow in time, that workflow times
+/// out one second after its start instead.
 async fn start_due(api: &Api, round: usize, due: Instant) {
     let mut starters = JoinSet::new();
     for starter in 0..STARTERS {

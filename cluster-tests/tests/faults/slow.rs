@@ -14,7 +14,7 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// How long the cluster has to adapt to a slow disk or a starved node.
 const DISK_SETTLES: Duration = Duration::from_secs(10);
 const CPU_SETTLES: Duration = Duration::from_secs(15);
-/// A sync takes two writes, so this limit adds 200 ms to it.
+/// The write limit of the throttled disk. A sync takes two writes, so this limit adds 200 ms to each sync.
 const WRITES_PER_SECOND: u32 = 10;
 const BYTES_PER_SECOND: u32 = 1 << 20;
 const CPU_PERCENT: u32 = 5;

@@ -75,7 +75,8 @@ async fn f20_snapshot_transfer_is_interrupted_twice() {
     let mut harness = start_with_large_state("snapshot").await;
     let rounds = rounds(1);
     for round in 0..rounds {
-        // Spare node 1, which the probes use: they should measure the effect on the leaders.
+        // Never pick node 1, which the probes send their calls to. The probes should measure only the effect on the
+        // shard leaders.
         let victim = 3 - round % 2;
         let before = harness.measure_throughput(WINDOW).await;
         harness.times.add("signal p99 before", before.p99);

@@ -1,5 +1,6 @@
-//! B-10: an input near the store's size limits is either accepted and readable, or rejected, or quarantines only its
-//! own workflow, which can then be deleted. The main workload checks that the shard keeps working.
+//! B-10: an input near the store's size limits has one of three outcomes. It is accepted and can be read back, or it is
+//! rejected, or it quarantines only its own workflow, which can then be deleted. The main workload checks that the
+//! shard keeps working.
 
 use std::time::Duration;
 
@@ -29,8 +30,8 @@ pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option
         0 => start.workflow_type = Some(WorkflowType { name: text(client.rng.between(key_max - 120..=key_max + 20)) }),
         1 => start.input = Some(script::payload(&text(client.rng.between(entry_max / 2..=entry_max * 5 / 4)))),
         _ => {
-            // The start fits, but the task row that its timer writes does not. A timer has no caller to receive a
-            // rejection, so the workflow is quarantined.
+            // The start request is within the limits, but the task row that is written when the start delay expires is
+            // not. At that point there is no caller to receive a rejection, so the workflow is quarantined.
             start.task_queue = Some(TaskQueue { name: text(key_max), ..TaskQueue::default() });
             start.workflow_start_delay = script::millis(500);
             return quarantined_by_its_timer(client, start).await;

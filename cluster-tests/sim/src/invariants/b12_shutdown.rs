@@ -1,8 +1,8 @@
 //! B-12: a graceful shutdown never leaves an activity started but undelivered.
 //!
 //! # Contract
-//! A crash or a lost message may legitimately strand an attempt, so this check runs last, without faults. Each activity
-//! has one attempt and a one-hour timeout, so a stranded one is never redelivered.
+//! A crash or a lost message may legitimately leave an attempt started but undelivered, so this check runs last,
+//! without faults. Each activity has one attempt and a one-hour timeout, so a retry cannot hide a lost delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -30,7 +30,7 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
         }
         for event in events {
             if let Some(Attributes::WorkflowExecutionSignaledEventAttributes(a)) = &event.attributes {
-                // A signal that a reset reapplied may also be retried by its sender.
+                // A signal may appear twice after a reset: the reset reapplies it, and its sender may also retry it.
                 if !here.insert(a.signal_name.clone()) && !known.reset.contains(&workflow_id) {
                     world.report_violation(format!(
                         "B-4: signal {} to {workflow_id} {run_id} was recorded twice",

@@ -25,7 +25,8 @@ pub async fn wait(world: &Arc<World>) {
             known.runs.values().map(|run| run.workflow_id.clone()).chain(known.workflows.iter().cloned()).collect()
         };
         let started = world.counters.get("workflow started");
-        // Workflows that share an id run sequentially, so each start resets the timeout. Their number is bounded.
+        // Workflows that share an id run one after another, so restart the timeout whenever a workflow starts. This
+        // cannot extend the wait forever, because the number of workflows is bounded.
         if started > started_before {
             (since, started_before) = (Instant::now(), started);
         }
@@ -45,7 +46,8 @@ pub async fn wait(world: &Arc<World>) {
         }
         for workflow_id in open {
             let ended = clients::is_closed(world, rng, &workflow_id).await == Some(true);
-            // A shared id can be reused until all starts have succeeded.
+            // A shared workflow id can get a new run until all planned starts have succeeded. Keep checking it until
+            // then.
             if ended && (all_started || !workflow_id.starts_with("shared")) {
                 closed.insert(workflow_id);
             }

@@ -1,6 +1,7 @@
 //! B-3, checked during the run: each pending deadline or task has exactly one row, and no such row is orphaned.
 //!
-//! A new leader recovers from these rows. `b3_liveness.rs` checks that the in-memory state acts on them.
+//! A new leader rebuilds its in-memory state from these rows. `b3_liveness.rs` checks that the deadlines then fire and
+//! that the tasks are delivered.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! B-4: at most one accepted completion per activity and per workflow task, one run per start request id, and one open
-//! run per workflow id.
+//! B-4: nothing happens twice. Each activity and each workflow task has at most one accepted completion. Each start
+//! request id creates at most one run, and each workflow id has at most one open run.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +112,8 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
         };
         let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.clone()).unwrap_or_default();
-        // A reset copies earlier events with their timestamps.
+        // Skip workflows that were reset. A reset copies earlier events with their timestamps, so the runs seem to
+        // overlap.
         if known.reset.contains(&workflow_id) {
             continue;
         }

@@ -1,5 +1,5 @@
-//! B-3 and B-4 for schedules: each due time triggers exactly one action. Actions run in order and without overlap if
-//! the overlap policy requires it.
+//! B-3 and B-4 for schedules: each time at which a schedule is due triggers exactly one action. If the overlap policy
+//! requires it, the actions run in order and do not overlap.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -18,8 +18,8 @@ use crate::world::World;
 
 /// Maximum number of candidate orders for one workflow id. Beyond it, the id counts as unchecked.
 const ORDERS_MAX: usize = 20_000;
-/// Maximum number of candidate orders, summed over all steps of the search for one id. Without this limit, an id shared
-/// by dozens of clients takes minutes to check.
+/// Maximum total number of candidate orders over all steps of the search for one workflow id. Without this limit,
+/// checking an id that dozens of clients share takes minutes.
 const CARRIED_MAX: usize = 200_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -43,7 +43,8 @@ pub struct Runs {
     pub started: BTreeSet<String>,
 }
 
-/// Checks every workflow id that is affected only by recorded calls.
+/// Checks that the calls on each workflow id are linearizable. Skips child, scheduled and reset workflows, because they
+/// are also changed by operations that are not recorded as calls.
 pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     for (workflow_id, ops) in world.calls.all() {
         let by_others = workflow_id.contains('/') || is_scheduled(&workflow_id);
@@ -121,8 +122,8 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
     Ok(true)
 }
 
-/// Returns whether a call with an unknown outcome can affect any response. Reads cannot, and neither can signals that
-/// were never acknowledged on a retry.
+/// Returns whether a call with an unknown outcome can affect the response to any other call. A read cannot. A signal
+/// can only if another attempt to send the same signal was acknowledged.
 fn can_affect_results(op: &Op, ops: &[Op]) -> bool {
     match &op.call {
         Call::Start | Call::Close { .. } => true,
@@ -135,7 +136,8 @@ fn can_affect_results(op: &Op, ops: &[Op]) -> bool {
     }
 }
 
-/// Adds every in-flight call that is valid in this state and does not change it. Deferring such a call never helps.
+/// Extends an order with every in-flight call that is valid in the order's state and does not change that state. The
+/// search does not need to try placing such a call later, because that would never make another order possible.
 fn place_no_ops((state, mut done): Order, ops: &[Op], runs: &Runs, in_flight: &BTreeSet<usize>) -> Order {
     for next in in_flight {
         let Some(op) = ops.get(*next).filter(|op| op.returned.is_some() && !done.contains(next)) else { continue };
@@ -146,7 +148,8 @@ fn place_no_ops((state, mut done): Order, ops: &[Op], runs: &Runs, in_flight: &B
     (state, done)
 }
 
-/// Returns the in-flight calls that may come next. Identical calls with unknown outcomes are represented by the first.
+/// Returns the in-flight calls that may come next. If several identical calls have unknown outcomes, returns only the
+/// first of them.
 fn candidates<'a>(done: &BTreeSet<usize>, ops: &'a [Op], in_flight: &BTreeSet<usize>) -> Vec<(usize, &'a Op)> {
     let mut candidates: Vec<(usize, &Op)> = Vec::new();
     for next in in_flight.iter().filter(|next| !done.contains(next)) {

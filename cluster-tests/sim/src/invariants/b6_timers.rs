@@ -1,5 +1,5 @@
-//! B-6: a timer never fires early, by event timestamps or by simulated time. In a healed cluster it fires less than a
-//! second late.
+//! B-6: a timer never fires early, whether measured by event timestamps or by simulated time. In a healed cluster, a
+//! timer fires less than a second late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,14 +10,16 @@ use tokio::time::Instant;
 
 use crate::world::World;
 
-/// Maximum clock skew between two eligible leaders, each of which is within half a second of the median.
+/// Maximum clock skew between two leaders. A node may lead only if its clock is within half a second of the median of
+/// the nodes' clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_millis(1_100);
 /// Time for leaders and clocks to settle after the last fault.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// How late a timer may fire in a settled cluster.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
-/// Restarts the settling period while any node is not ready. Restarts and replacements can outlast the fault phase.
+/// Restarts the `SETTLE_TIME` period if any node is not ready. This is needed because node restarts and replacements
+/// can continue after the fault phase has ended.
 pub fn track_readiness(world: &World) {
     if let Some(since) = &mut world.ledger.known.lock().healed_since
         && !world.nodes().iter().all(|node| node.up().is_some_and(|up| up.internals.health.is_ready()))

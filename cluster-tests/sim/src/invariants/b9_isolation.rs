@@ -1,5 +1,5 @@
-//! B-9: a run cannot be read or changed through another namespace, even one that shares its slot. No node reports a
-//! namespace as missing once its registration has been acknowledged.
+//! B-9: a run cannot be read or changed through another namespace, even if its workflow id maps to the same slot in
+//! both namespaces. No node reports a namespace as missing once its registration has been acknowledged.
 
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -29,8 +29,8 @@ pub async fn check_namespace_on_all_nodes(world: &World, namespace: &str) {
     world.counters.count("new namespace checked on every node");
 }
 
-/// Starts a run in `owner` with an id that maps to the same slot in both namespaces, then uses its run id in
-/// `intruder`.
+/// Starts a run in the `owner` namespace, with a workflow id that maps to the same slot in both namespaces. Then tries
+/// to reach the run through the `intruder` namespace by its run id.
 pub async fn check_foreign_run_id(client: &mut Client, owner: &Tenant, intruder: &Tenant) -> Option<()> {
     let mut ids = (0_u64..).map(|number| format!("{}-{number}", intruder.name));
     let workflow_id = ids.find(|id| slot_of(&owner.id, id) == slot_of(&intruder.id, id))?;

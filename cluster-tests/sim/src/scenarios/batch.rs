@@ -18,7 +18,8 @@ use crate::tenants::{Tenant, execution};
 const WORKFLOWS: i64 = 130;
 const NAMESPACE: &str = "default";
 
-/// Another node finishes the job. Each workflow is reset exactly once, although the job retries unrecorded work.
+/// Checks that another node finishes the job, and that each workflow is reset exactly once. This must hold although the
+/// second attempt repeats the resets that the first attempt performed but did not record.
 #[allow(deprecated, reason = "tools still send the reset type")]
 pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
     let any = internals(&*cluster.other(&[])?)?;
@@ -26,7 +27,8 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
     let queue = QueueKey { namespace_id: id.clone(), name: TASK_QUEUE.into(), kind: TaskKind::Activity.into() };
     let brokers = [TaskKind::Activity, TaskKind::Workflow]
         .map(|kind| any.queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
-    // The job's queues are polled by their brokers' nodes, so one of those nodes runs the job.
+    // Each of the job's task queues is polled by the node that hosts its broker, so one of those nodes runs the job.
+    // Send requests through a different node, which will not be killed.
     let survivor = cluster.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
     let api = cluster.api(&survivor.context("all nodes are brokers")?);
 
@@ -68,7 +70,7 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
     for node in &killed {
         cluster.world.crash(node, false);
     }
-    // A quorum needs two nodes.
+    // Restart all but one of the killed nodes, because a quorum needs two nodes.
     for node in killed.iter().skip(1) {
         cluster.world.start(node);
     }

@@ -27,7 +27,8 @@ use crate::wire::Wire;
 const NAMESPACE: &str = "tenant";
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// A child is started although its shard's leader does not know the namespace when the message first arrives.
+/// Checks that a child workflow is started even if the leader of its shard does not yet know the child's namespace when
+/// the start message first arrives.
 pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
@@ -58,7 +59,8 @@ pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// A run is not purged under its old retention period by a shard leader that has missed the increase.
+/// Checks that a shard leader that has missed an increase of the retention period does not purge a run under the old
+/// period.
 pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
     let tenant = register(cluster, &current).await?;
@@ -82,7 +84,8 @@ pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()>
     until("sweeps to resume", async || matches!(exists(cluster, &current, "w").await, Ok(false))).await
 }
 
-/// A namespace's name is not freed while a leader would still accept writes under it.
+/// Checks that a deleted namespace's name cannot be reused while a stale shard leader would still accept writes to the
+/// old namespace.
 pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [stale, meta_leader, current]) = cluster.roles().await?;
     let former = register(cluster, &current).await?;
@@ -98,7 +101,7 @@ pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow:
     until_removed(&current, &former).await
 }
 
-/// A node that missed a whole deletion becomes the shard's leader.
+/// Checks that no start is lost when a node that missed the entire deletion of a namespace becomes a shard's leader.
 pub(super) async fn deletion_before_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [current, meta_leader, stale]) = cluster.roles().await?;
     let former = register(cluster, &current).await?;

@@ -125,7 +125,8 @@ fn messages() {
         notice().encode_to_vec(),
         failed.encode_to_vec(),
     ];
-    // An empty message in a repeated field takes two bytes on the wire, but hundreds in memory.
+    // The allocation limit is generous because an empty message in a repeated field takes two bytes on the wire, but
+    // hundreds in memory.
     let target = Target { name: "messages", corpus, dictionary: &[], inputs: 50_000, bytes: 64 << 10 };
     target.run(|input| {
         let read = [

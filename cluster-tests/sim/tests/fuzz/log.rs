@@ -88,7 +88,8 @@ impl Sample {
             log.close().await;
             written
         });
-        // Remove the high-water mark, which would reject every changed batch before its records are decoded.
+        // Remove the log's high-water mark file. Otherwise, opening the log would reject every modified batch before
+        // decoding its records.
         disk.remove(&mark_path(Path::new("/log"))).expect("the log has a mark");
         let content = |path: &PathBuf| {
             let mut bytes = vec![0; 64 << 10];

@@ -98,7 +98,7 @@ fn kind(verdict: &Verdict) -> Verdict {
     }
 }
 
-/// Runs inputs one by one. Each is first saved to a file, so that it is available even if the process aborts.
+/// Runs inputs one by one. Each input is first saved to a file, so that it can be inspected even if the process aborts.
 struct Trial {
     name: &'static str,
     seed: u64,

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
-/// The last stream id in the first of two GOAWAY frames.
+/// The value of the "last stream id" field in the first of the two GOAWAY frames of a graceful shutdown.
 pub const ANY_STREAM: u32 = (1 << 31) - 1;
 
 const DATA: u8 = 0;
@@ -57,7 +57,8 @@ impl Http2 {
         ];
         let mut block = Vec::new();
         for (name, value) in headers {
-            // A literal without indexing; both lengths are below 127.
+            // Encode the header as an HPACK literal without indexing. The name and value are shorter than 127 bytes, so
+            // each length fits in one byte.
             block.push(0);
             for text in [name, value] {
                 block.push(text.len() as u8);

@@ -38,7 +38,7 @@ use super::hostile::{
     HOSTILE, Hostile, TIMEOUT, call_many, endpoint, for_each_concurrent, path, poll_request, queue, start_request,
 };
 
-/// Just below the limits of a payload and of a request.
+/// Sizes just below the server's limits for a payload and for a request.
 const BLOB_BYTES: usize = 2_000_000;
 const REQUEST_BYTES: usize = 4_000_000;
 /// How long an attack holds memory, so that it overlaps with the honest client's requests.
@@ -71,7 +71,8 @@ pub fn schedule_activity(id: &str, queue_name: &str) -> Command {
     }
 }
 
-/// Sends a few kilobytes of gzip that expand to empty commands: first far too many, then as many as this node accepts.
+/// Sends gzip requests of a few kilobytes that expand to lists of empty commands. The first requests contain far too
+/// many commands, and the later ones contain as many as the node accepts.
 pub async fn many_commands(hostile: &Hostile) {
     for (commands, count) in [(2_000_000, 3), (15_000, size(96, 300))] {
         let request = Bytes::from([2 << 3 | 2, 0].repeat(commands));
@@ -80,7 +81,8 @@ pub async fn many_commands(hostile: &Hostile) {
     }
 }
 
-/// Sends queries that grow many times larger when parsed and planned. Some are rejected, but a single one succeeds.
+/// Sends visibility queries that grow many times larger when parsed and planned. When they are sent concurrently, some
+/// are rejected. The same query must succeed when it is sent alone.
 pub async fn large_queries(hostile: &Hostile) {
     let ids: Vec<String> = (0..60_000).map(|number| format!("'{number}'")).collect();
     let query = format!("WorkflowId IN ({})", ids.join(","));
@@ -105,7 +107,8 @@ pub async fn many_sort_keys(hostile: &Hostile) {
     call_many(3, 3, &[Code::Ok, InvalidArgument, ResourceExhausted], |n| hostile.call(n, &list, TIMEOUT)).await;
 }
 
-/// Sends oversized heartbeats, then more acceptable ones than fit into the namespace's budget.
+/// Sends oversized worker heartbeats. Then sends heartbeats of an acceptable size, but more of them than fit into the
+/// namespace's memory budget.
 pub async fn worker_heartbeats(hostile: &Hostile) {
     for bytes in [REQUEST_BYTES, 100_000] {
         let record = |n: usize| async move {
@@ -295,7 +298,7 @@ pub async fn unfinished_requests(hostile: &Hostile) {
         if settled == counts.iter().sum::<usize>() { Ok(()) } else { Err(settled) }
     })
     .await;
-    // A large request waits only until the stalled ones become eligible for eviction.
+    // A new large request must succeed. It only has to wait until the node is allowed to evict the stalled requests.
     hostile
         .call_until_ok::<_, ()>(0, &StartWorkflowExecutionRequest { input: blobs(), ..start_request("late", "late") })
         .await;
@@ -347,7 +350,8 @@ pub async fn one_heavy_workflow(hostile: &Hostile) {
     }
 }
 
-/// Creates backfills that would put all their starts in the outbox simultaneously. They must be delayed, but not lost.
+/// Creates backfills that are large enough to flood the outbox with workflow starts. The starts must be delayed, but
+/// none may be lost.
 pub async fn scheduled_starts(hostile: &Hostile) {
     const MINUTES: i64 = 12;
     const EPOCH: i64 = 1_700_000_000;
